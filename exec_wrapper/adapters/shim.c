@@ -66,6 +66,8 @@
 #include "preload/privacy.c"
 #include "preload/queries.c"
 #include "preload/sessions.c"
+#include "preload/confinement.c"
+#include "preload/appending.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

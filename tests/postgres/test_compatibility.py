@@ -25,6 +25,16 @@ def test_a_prepared_statement_outlives_its_table(db):
     assert value(db, 'EXECUTE "a b" (1)') == 3
 
 
+@pytest.mark.parametrize(("encoding", "word"), [("LATIN1", "süß"), pytest.param("SJIS", "表a", marks=pytest.mark.long)])
+def test_only_a_prepare_that_has_run_is_kept_in_any_encoding(replicas, encoding, word):
+    with replicas.connect(client_encoding=encoding) as db:
+        assert sqlstate(db, f"SELECT '{word}'; PREPARE q AS SELECT '{word}'; PREPARE q AS SELECT 'second'") == "42P05"
+        db.execute("""DO $$ BEGIN EXECUTE 'PREPARE U&"r" AS SELECT 1; PREPARE r AS SELECT 2';
+            EXCEPTION WHEN duplicate_prepared_statement THEN END $$""")
+        replicas.do(replicas.rotate)
+        assert [value(db, "EXECUTE q"), value(db, "EXECUTE r")] == [word, 1]
+
+
 def test_a_transaction_that_has_only_read_is_still_read_write(db):
     for statement in ("BEGIN", "SELECT 1", "SAVEPOINT a", "SET TRANSACTION READ WRITE", "COMMIT"):
         db.execute(statement)

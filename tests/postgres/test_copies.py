@@ -131,7 +131,7 @@ def test_no_role_reaches_the_objects_of_the_store(replicas, db):
     for statement in statements:
         assert sqlstate(db, f"DO $$ BEGIN EXECUTE $s${statement}$s$; END $$") == "42501", statement
     for read in ("count(pg_sequence_last_value(seqrelid)) FROM pg_sequence", "count(last_value) FROM pg_sequences"):
-        unprotected = replicas.do(replicas.adapters[0]._store._session.query, "SET LOCAL ROLE app; SELECT " + read)
+        unprotected = replicas.do(replicas.adapters[0]._store._session.query, "SELECT " + read)
         assert (unprotected, rows(db, "SELECT " + read)) == ([(2,)], [(1,)])
     assert value(db, "SELECT max(last_value) FROM pg_sequences") == 2
     # From PostgreSQL 16 on, a membership has an OID, which each replica has chosen by itself here.

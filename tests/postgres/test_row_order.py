@@ -92,6 +92,7 @@ SORTED_VIEWS = [
     "SELECT n, md5(n::text)::varchar FROM t ORDER BY 2 USING ~>~, pad",
     "SELECT n, rank() OVER (ORDER BY n DESC) FROM t",
     "SELECT ARRAY[n] FROM t UNION SELECT ARRAY[-n] FROM t ORDER BY 1",
+    "SELECT pad FROM t ORDER BY n DESC",
 ]
 UNEVEN_ROWS = """
     CREATE TABLE t AS SELECT n, repeat('x', n * 7919 % 1500) pad FROM generate_series(1, 120) n
@@ -109,6 +110,7 @@ def test_copies_of_a_materialized_view_have_its_order(replicas, db):
     db.execute("UPDATE t SET n = -1 WHERE n = 1; REFRESH MATERIALIZED VIEW m0")
     queries = [f"TABLE m{at}" for at in range(len(SORTED_VIEWS))]
     filled = [rows(db, query) for query in queries]
+    assert filled[0] == rows(db, SORTED_VIEWS[0])
     use_copies(replicas)
     for query, wanted in zip(queries, filled, strict=True):
         assert rows(db, query) == wanted, query
@@ -120,21 +122,44 @@ def test_copies_of_a_materialized_view_have_its_order(replicas, db):
 
 
 @pytest.mark.long
-def test_a_materialized_view_that_cannot_be_sorted_is_still_copied(replicas, db, caplog):
+def test_unusual_materialized_views_have_the_same_order_in_all_copies(replicas, db):
     db.execute(f"""{UNEVEN_ROWS}
         CREATE MATERIALIZED VIEW long_key AS TABLE t ORDER BY pad;
         CREATE MATERIALIZED VIEW untoasted AS SELECT n::text FROM t ORDER BY 1;
         ALTER MATERIALIZED VIEW untoasted ALTER n SET STORAGE PLAIN;
         CREATE MATERIALIZED VIEW hidden AS SELECT FROM t ORDER BY n;
-        CREATE MATERIALIZED VIEW joined AS SELECT n FROM t JOIN t u USING (n);
+        CREATE MATERIALIZED VIEW joined AS SELECT n, u.pad FROM long_key JOIN t u USING (n);
+        CREATE MATERIALIZED VIEW tied AS SELECT pad, n % 2 FROM t ORDER BY 2;
+        CREATE TYPE pair AS (n int); CREATE MATERIALIZED VIEW composite AS SELECT ROW(n)::pair FROM t ORDER BY 1;
+        ALTER TYPE pair ADD ATTRIBUTE j json;
         CREATE MATERIALIZED VIEW called AS SELECT * FROM generate_series(0, 120);
         CREATE MATERIALIZED VIEW listed AS VALUES (1), (2);
         CREATE MATERIALIZED VIEW unfilled AS TABLE t ORDER BY n WITH NO DATA""")
+    names = ("long_key", "untoasted", "hidden", "joined", "tied", "composite", "called")
+    filled = [rows(db, "TABLE " + name) for name in names]
+    assert filled[0] == rows(db, "TABLE t ORDER BY pad")
     use_copies(replicas)
-    for name in ("long_key", "untoasted", "hidden", "joined", "called"):
-        assert value(db, f"SELECT count(*) FROM {name}") == 121
-    assert "long_key cannot be sorted" in caplog.text
-    assert "untoasted cannot be sorted" in caplog.text
+    assert [rows(db, "TABLE " + name) for name in names] == filled
+
+
+@pytest.mark.long
+def test_replicas_agree_on_the_order_of_a_materialized_view_after_every_change(replicas, db):
+    define = "CREATE OR REPLACE FUNCTION f(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN {}; END';"
+    db.execute(f"""{UNEVEN_ROWS} {define.format("n")} CREATE VIEW v AS TABLE t;
+        CREATE MATERIALIZED VIEW m AS TABLE v; CREATE UNIQUE INDEX ON m (n); CREATE INDEX ON m (f(n))""")
+    for change, is_fresh in (
+        ("CREATE OR REPLACE VIEW v AS TABLE t ORDER BY -n", False),
+        ("UPDATE t SET pad = '' WHERE n % 7 = 1; REFRESH MATERIALIZED VIEW CONCURRENTLY m", False),
+        ("REFRESH MATERIALIZED VIEW m", True),
+        (define.format("1 / (n % 2)"), True),
+        ("DROP INDEX m_f_idx; CREATE OR REPLACE VIEW v AS TABLE t ORDER BY pad", False),
+        ("REFRESH MATERIALIZED VIEW m", True),
+    ):
+        db.execute(change)
+        filled = rows(db, "TABLE m")
+        assert not is_fresh or [pad for _, pad in filled] == [pad for (pad,) in rows(db, "SELECT pad FROM v")]
+        use_copies(replicas)
+        assert rows(db, "TABLE m") == filled, change
 
 
 def test_only_built_in_objects_are_refused_however_they_are_named(db):

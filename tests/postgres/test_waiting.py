@@ -112,6 +112,40 @@ def test_values_that_cannot_be_drawn_again_are_a_conflict(sessions, change):
     assert sqlstate(idle, "SELECT nextval('s')") == "40001"
 
 
+def test_a_replay_that_draws_more_before_its_reserved_values_is_a_conflict(sessions):
+    idle, other, _ = sessions(0.05)
+    run(idle, "BEGIN", "UPDATE t SET n = CASE n WHEN 0 THEN 0 ELSE nextval('s') END")
+    other.execute("UPDATE t SET n = 0")
+    assert value(idle, "SELECT nextval('s')") == 1
+    other.execute("UPDATE t SET n = -1")
+    assert sqlstate(idle, "COMMIT") == "40001"
+
+
+@long
+@pytest.mark.parametrize("cache", [1, 10])
+def test_of_two_fronts_only_one_commits_a_sequence_value(replicas, db, cache):
+    """To the cell, a front that has crashed is one that sends nothing more."""
+    db.execute(f"CREATE SEQUENCE s CACHE {cache}")
+    draw = "SELECT nextval('s')"
+    with replicas.connect(port=replicas.add_front()) as second:
+        run(db, "BEGIN", draw, "SAVEPOINT a", draw, "ROLLBACK TO a", "COMMIT", "BEGIN", draw)
+        replicas.do(replicas.restart)
+        assert value(second, draw) == 3
+        assert sqlstate(db, "COMMIT") == "40001"
+        replicas.do(replicas.rotate)
+        assert [value(one, draw) for one in (db, second)] == [4, 5]
+
+
+@long
+def test_a_query_that_makes_itself_writable_draws_its_value_as_a_write(replicas, db):
+    db.execute("""CREATE SEQUENCE s; CREATE FUNCTION draw() RETURNS bigint LANGUAGE sql AS $$
+        SELECT nextval('s') WHERE current_setting('server_version_num')::int >= 160000
+        OR set_config('transaction_read_only', NULL, true) = 'off' $$""")
+    assert [value(db, f"SELECT {call}") for call in ("nextval('s')", "draw()")] == [1, 2]
+    replicas.do(replicas.rotate)
+    assert value(db, "SELECT nextval('s')") == 3
+
+
 @long
 def test_a_transaction_gives_way_during_copy_and_after_a_staged_step(sessions):
     idle, other, _ = sessions(0.05)

@@ -12,9 +12,11 @@ struct executor { int tag, direction; void *lists[3]; unsigned table_count; void
 struct running_query { int operation; void *planned, *inputs[8]; struct executor *executor; };
 struct lock_statement { int tag; void *relations; int mode; bool is_nowait; };
 struct portal { const char *name, *statement; void *memory; };
+struct prepare_statement { int tag; const char *name; };
+struct prepared { char name[64]; struct { int magic; void *tree; char *text; } *source; };
 struct memory_callback { void (*call)(void *); void *argument, *next; };
 struct setting { const char *name; int context, group; const char *description; };
-struct builtin { uint32_t oid, traits; const char *name; long (*call)(void *); };
+struct builtin { uint32_t oid, traits; const char *name; void *call; };
 struct output_methods { void *others[4]; int (*put)(char, const char *, size_t); void *put_without_blocking; };
 
 static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
@@ -74,6 +76,16 @@ static void note_cursor(const struct portal *portal) {
     page->cursor_count++;
 }
 
+/* The server remembers the whole query of a PREPARE, which may have others with the same name that have not run. */
+static void trim_prepared_text(const struct utility *utility) {
+    const char *name = ((struct prepare_statement *)utility->statement)->name;
+    char *text = SERVER(struct prepared *(*)(const char *, bool), "FetchPreparedStatement")(name, true)->source->text;
+    const char *start = text + (utility->location > 0 ? utility->location : 0);
+    size_t size = utility->length > 0 ? strnlen(start, utility->length + strlen(";")) : strlen(start);
+    memmove(text, start, size);
+    text[size] = 0;
+}
+
 /* LOCK counts as a write, so only the transaction with the turn can execute it. */
 static long on_client_utility(EIGHT_WORDS) {
     static const char without_tables[] = "|BEGIN|START TRANSACTION|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET|RESET|SHOW|DO|CALL"
@@ -84,6 +96,7 @@ static long on_client_utility(EIGHT_WORDS) {
         require_turn(locks && ((struct lock_statement *)utility_of(a)->statement)->is_nowait);
     inner_utility(a, b, c, d, e, f, g, h);
     if (locks) note_lock();
+    if (!strcmp(tag, "PREPARE")) trim_prepared_text(utility_of(a));
     return 0;
 }
 
@@ -109,9 +122,12 @@ static long on_client_query(EIGHT_WORDS) {
 
 /* ---- Settings and sequences ---- */
 
-/* The server's hook for functions runs when an expression is prepared, and PL/pgSQL evaluates that many times. */
+/* The server's hook for functions runs when an expression is prepared, and PL/pgSQL evaluates that many times.
+ * Since its statement began, a read may have made its transaction writable: PostgreSQL 15 does not check a RESET. */
 #define REPORTING(name, effect) \
-    static long reporting_##name(void *call) { return page->effects |= effect, SERVER(long (*)(void *), #name)(call); }
+    static long reporting_##name(void *call) { \
+        if (effect != CHANGED_SESSION && is_restricted()) *SERVER(bool *, "XactReadOnly") = true; \
+        return page->effects |= effect, SERVER(long (*)(void *), #name)(call); }
 REPORTING(set_config_by_name, CHANGED_SESSION)
 REPORTING(nextval_oid, DREW_VALUE) REPORTING(setval_oid, SET_VALUE) REPORTING(setval3_oid, SET_VALUE)
 
@@ -122,15 +138,20 @@ struct function_call { void *function, *context, *result; uint32_t collation; bo
 static long last_value_for_client(void *arguments) {
     struct function_call *call = arguments;
     long value = SERVER(long (*)(void *), "pg_sequence_last_value")(call);
-    return (uint32_t)call->first < FIRST_AGREED_OID ? (call->is_null = true, 0) : value;
+    return (uint32_t)call->first < FIRST_AGREED_OID && !is_superuser() ? (call->is_null = true, 0) : value;
+}
+
+static void replace_constant(void **place, void *value) {
+    void *start = (void *)((uintptr_t)place & -(uintptr_t)getpagesize());
+    if (mprotect(start, 1, PROT_READ | PROT_WRITE)) abort();
+    *place = value;
+    mprotect(start, 1, PROT_READ);
 }
 
 static void replace_builtin(uint32_t oid, long (*call)(void *)) {
     struct builtin *entry = SERVER(struct builtin *, "fmgr_builtins") + SERVER(uint16_t *, "fmgr_builtin_oid_index")[oid];
-    void *start = (void *)((uintptr_t)&entry->call & -(uintptr_t)getpagesize());
-    if (entry->oid != oid || mprotect(start, 1, PROT_READ | PROT_WRITE)) abort();
-    entry->call = call;
-    mprotect(start, 1, PROT_READ);
+    if (entry->oid != oid) abort();
+    replace_constant(&entry->call, call);
 }
 
 /* No query can list the custom settings, and none can remove one. See `Backend.custom_settings`. */
@@ -171,7 +192,6 @@ static void observe_client(void) {
     replace_builtin(NEXTVAL_OID, reporting_nextval_oid);
     replace_builtin(SETVAL_OID, reporting_setval_oid);
     replace_builtin(SETVAL3_OID, reporting_setval3_oid);
-    replace_builtin(SEQUENCE_LAST_VALUE_OID, last_value_for_client);
     page->first_lock = page->cursor_count = page->is_probe = page->was_refused = 0;
     report_timeouts(true);
 }

@@ -29,6 +29,8 @@ static void define_objects(EIGHT_WORDS);
 static void mark_temporary(void);
 static void observe_client(void);
 static void protect_store(void);
+static void confine_clients(void);
+static void allow_appending(void);
 static long on_executor_start(EIGHT_WORDS);
 
 static void refuse_write(const char *what) {
@@ -141,7 +143,9 @@ static void observe_sql_session(void) {
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
         if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client();
+        else allow_appending();
         protect_store();
+        confine_clients();
     }
     page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");

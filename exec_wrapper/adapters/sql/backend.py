@@ -45,8 +45,6 @@ class Backend:
         self.process_id = self.temporary_schema = 0
         self.custom_settings: Set[str] = set()
         """Their names, which the shim sends in messages of its own."""
-        self.completed_counts: Dict[int, int] = {}
-        """For the hash of each query that has failed since the session changed, how many of its statements have run."""
         self.on_wait: Callable[[], None] = lambda: None
         self._directory = socket_directory
         self._socket = socket.socket(socket.AF_UNIX)
@@ -100,7 +98,7 @@ class Backend:
             setup = [_SETS_ROLE + "'none', false)", *setup]
         self.call("restore_session", setup)
         self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
-        self._unchanged, self.completed_counts = set(), {}
+        self._unchanged = set()
         return setup
 
     @property
@@ -289,8 +287,6 @@ class Backend:
             raise ConnectionResetError(error.text) if error.code.startswith(("57", "25")) else error
         elif kind != b"A":
             self._result.add_report(kind, body)
-            if kind == b"E" and self._statement_index and self.lane.sql.effects & SqlFields.CHANGED_SESSION:
-                self.completed_counts[hash(self._awaited[0][2])] = self._statement_index
             if kind == b"E" and self._awaited and self._awaited[0][0] != b"Q":
                 while self._awaited and self._awaited[0][0] != b"S":
                     self._awaited.popleft()

@@ -279,15 +279,13 @@ class Engine:
         found = backend.call("describe_session", sorted(backend.custom_settings))
         for name, text in found["cursors"]:
             result.facts.setdefault("cursors", []).append([name, result.output.size])
-            backend.fetch_all(name, _statement_about(b"declare", name, text, backend), result)
+            backend.fetch_all(name, _statement_about(b"declare", name, text), result)
         if may_have_defined and backend.lane.sql.temporary_schema and not backend.lane.sql.forbids_commit:
             backend.temporary_schema, has_dropped = backend.call("settle_temporary", None, writes=True)
             if has_dropped:
                 result.facts["warning"] = "temporary objects of this kind end with their transaction, and were dropped"
-        prepared = [
-            [name, _statement_about(b"prepare", name, text, backend).decode()] for name, text in found["prepared"]
-        ]
-        result.facts.update(setup=backend.reset(found["settings"] + prepared), schema=backend.temporary_schema)
+        setup = backend.reset(found["settings"] + found["prepared"])
+        result.facts.update(setup=setup, schema=backend.temporary_schema)
 
     # ── the pool ──
 
@@ -346,10 +344,8 @@ def _start_of_last_step(request: Request) -> int:
     return start
 
 
-def _statement_about(command: bytes, name: str, query: str, backend: Backend) -> bytes:
-    """The server remembers the whole query that has created a cursor or a prepared statement."""
+def _statement_about(command: bytes, name: str, query: str) -> bytes:
+    """The server remembers the whole query that has created a cursor."""
     text = query.encode()
-    statements, count = split(text), backend.completed_counts.get(hash(text), 0)
-    likeliest_last = [*statements[count:], *statements[:count]]  # The same text may have run further before.
-    found = (one for one in reversed(likeliest_last) if [*map(name_of, one.tokens[:2])] == [command, name.encode()])
+    found = (one for one in reversed(split(text)) if [*map(name_of, one.tokens[:2])] == [command, name.encode()])
     return next((text[one.start : one.end] for one in found), b"")

@@ -3,21 +3,18 @@
 # ruff: noqa: S608 - names are quoted by the server
 
 import hashlib
-import logging
 from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Rows, Unbuilt
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
 from exec_wrapper.adapters.sql.statements import WORD
-from exec_wrapper.adapters.sql.view_order import SortKey, sort_keys
+from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.adapters.stores.postgresql_catalog import CONTAINING_TYPES, read_catalog
 from exec_wrapper.adapters.stores.postgresql_session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
 from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
-
-_logger = logging.getLogger(__name__)
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
@@ -96,23 +93,13 @@ _NET_EFFECT = """
     ) net, generate_series(1, sum) ORDER BY 1
 """
 _VIEW_RULE = "SELECT min(ev_action::text) FROM pg_rewrite WHERE ev_class = %d AND ev_type = '1'"
-_INDEX_COLUMN = """
-    SELECT format('%%I %%s.%%I %%s NULLS %%s', attname, opcnamespace::regnamespace, opcname,
-        CASE amopstrategy WHEN 5 THEN 'DESC' END, CASE WHEN nulls_first THEN 'FIRST' ELSE 'LAST' END)
-    FROM (VALUES (%s, %s, %s, %s)) key (attrelid, attnum, amopopr, nulls_first)
-    JOIN pg_attribute USING (attrelid, attnum) JOIN pg_amop USING (amopopr)
-    JOIN pg_opclass ON opcfamily = amopfamily AND opcintype = amoplefttype
-    WHERE amopmethod = 403 ORDER BY NOT opcdefault, opcname LIMIT 1
+# A database of release 0.3.0 lacks this function. Its views are in another order on each replica.
+_FILLED_VIEWS = """
+    SELECT oid FROM pg_class WHERE relkind = 'm' AND relispopulated
+    AND to_regproc('spare_capture.require_small') IS NOT NULL
 """
-_OWN_INDEX = """
-    SELECT oid::regclass::text, quote_ident(relname) FROM pg_index JOIN pg_class ON oid = indexrelid
-    WHERE indrelid = %d AND oid < %d
-"""
-_RESTORE_INDEX_FLAGS = """
-    SELECT format('UPDATE pg_class SET relhasindex = %L WHERE oid = {0};', relhasindex) FROM pg_class WHERE oid = {0}
-    UNION ALL SELECT format('UPDATE pg_index SET indisclustered = true WHERE indexrelid = %s;', indexrelid)
-    FROM pg_index WHERE indrelid = {0} AND indisclustered
-"""
+_DIRECTIONS = "SELECT oid, CASE oprname WHEN '<' THEN 'ASC' ELSE 'DESC' END FROM pg_operator WHERE oprname ~ '^[<>]$'"
+_TIES = """left({0}, 256) COLLATE "C", sha256(convert_to({0}, 'UTF8'))"""
 _REFERENCES = """
     SELECT relname, used FROM pg_class JOIN (
         SELECT ev_class, pg_get_ruledef(oid) FROM pg_rewrite WHERE oid >= {0}
@@ -148,6 +135,8 @@ class SqlSession(Session):
         self._names: Dict[int, str] = {}
         self.catalogs = Catalogs(self)
         self.has_cached_sequences = False
+        self.view_orders: Dict[int, ViewOrder] = {}
+        """Of the sorted materialized views, by their OIDs."""
         self._naming: Optional[Set[str]] = None
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
@@ -164,6 +153,7 @@ class SqlSession(Session):
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
         self.query(_TAKE_LOG % reads)
         self._names, self._naming = {table.oid: name for name, table in tables.items()}, None
+        self.view_orders = dict(self._read_view_orders())
         self.note_symptoms()
         self.has_cached_sequences = bool(self.query("SELECT 1 FROM pg_sequence WHERE seqcache > 1 LIMIT 1"))
         self._changes[""] += _VACUUM_ROWS_MIN
@@ -235,7 +225,9 @@ class SqlSession(Session):
 
     def insert(self, name: str, rows: List[bytes]) -> None:
         """See `Session`."""
-        super().insert(name, rows)
+        appending = {"SET LOCAL spare.appends = 1": "RESET spare.appends"}  # See preload/appending.c.
+        with self._suspending(appending if self._keeps_order(name) else {}):
+            super().insert(name, rows)
         self.count_changes(name, len(rows))
 
     def delete(self, name: str, rows: List[bytes], are_readable: bool = True) -> None:
@@ -274,31 +266,37 @@ class SqlSession(Session):
             self.query(_SET_EXPRESSIONS, [*saved, index])
         return failed
 
-    def sort_views(self, filled: Container[int], rows: Rows) -> None:
-        """Within a transaction, sort the `filled` materialized views as their queries do. `rows` are the definitions.
+    # ── sorted materialized views; see `view_order` ──
 
-        Inserting in order would not do, because short rows fill the gaps in earlier pages.
-        """
-        for (oid,) in self.query("SELECT oid FROM pg_class WHERE relkind = 'm' AND relispopulated ORDER BY 1"):
-            if oid in filled and (keys := sort_keys(oid, lambda view: self.query(_VIEW_RULE % view)[0][0])):
-                self.query("SAVEPOINT sorting")
-                # After SET STORAGE, a rewrite may add or remove the TOAST table.
-                if not self._cluster(oid, keys) or self.catalogs.read().rows != rows:
-                    self.query("ROLLBACK TO sorting")
-                    _logger.warning("materialized view %s cannot be sorted; read it with ORDER BY", self._names[oid])
-                self.query("RELEASE sorting")
+    def read_sorted(self, name: str) -> Iterator[bytes]:
+        """Like `fetch_sorted`, in a transaction of its own."""
+        with self._reading(name):
+            yield from self.fetch_sorted(name)
 
-    def _cluster(self, oid: int, keys: List[SortKey]) -> bool:
-        name, restore = self._names[oid], "".join(one for (one,) in self.query(_RESTORE_INDEX_FLAGS.format(oid)))
-        columns = ",".join(column for key in keys for (column,) in self.query(_INDEX_COLUMN, [oid, *key]))
-        with self.suspended([name]):
-            if not self._attempt("CREATE INDEX ON %s (%s)" % (name, columns)):
-                return False
-            qualified, index = self.query(_OWN_INDEX % (oid, FIRST_OID))[0]
-            self.query("SET LOCAL enable_indexscan = off")  # The order of ties must not depend on statistics.
-            is_sorted = self._attempt_rebuild(name, "CLUSTER %s USING %s" % (name, index))
-            self.query("RESET enable_indexscan; DROP INDEX %s; %s" % (qualified, restore))
-        return is_sorted
+    def fetch_sorted(self, name: str) -> Iterator[bytes]:
+        """Within a transaction, yield the rows of a `suspended` view, sorted by its keys and then by their text."""
+        table = self.tables[name]
+        keys = "".join(
+            "t.%s %s NULLS %s," % (table.columns[key.column - 1], key.direction, key.nulls)
+            for key in self.view_orders[table.oid].keys
+        )
+        # A composite type may since have got an attribute that cannot be compared.
+        can_sort = self._attempt("SELECT 1 FROM ONLY %s t ORDER BY %s 1 LIMIT 0" % (name, keys))
+        return self._fetch_in_order(name, (keys if can_sort else "") + _TIES.format(table.image(table.columns)))
+
+    def _fetch(self, name: str) -> Iterator[bytes]:
+        order = self.view_orders.get(self._table(name).oid)
+        return self._fetch_in_order(name, "t.ctid") if order and order.is_recorded else super()._fetch(name)
+
+    def _keeps_order(self, name: str) -> bool:
+        return self._table(name).oid in self.view_orders
+
+    def _read_view_orders(self) -> Iterator[Tuple[int, ViewOrder]]:
+        views = self.query(_FILLED_VIEWS)
+        directions = {row[0]: row[1] for row in self.query(_DIRECTIONS)} if views else {}
+        for (oid,) in views:
+            if order := view_order(oid, lambda view: self.query(_VIEW_RULE % view)[0][0], directions):
+                yield oid, order
 
     # ── checks ──
 

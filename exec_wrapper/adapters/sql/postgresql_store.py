@@ -27,6 +27,7 @@ from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGE
 from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
 from exec_wrapper.adapters.sql.results import Spool
 from exec_wrapper.adapters.sql.statements import WORD
+from exec_wrapper.adapters.sql.view_order import ViewOrder
 from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.adapters.stores.postgresql import Effect, PostgreSqlStore, _row_records, _sequence_records
@@ -214,10 +215,13 @@ class SqlStore(PostgreSqlStore):
             self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
             self._former = None
             unwatched: Set[int] = set()
+            unsorted: List[str] = []
             if self.has_changed_catalog:
-                unwatched = session.unwatched_tables()
+                unwatched, orders = session.unwatched_tables(), session.view_orders
                 self._save_next_oid()
                 self._read_definitions()
+                unsorted = list(self._unsorted_views(old, orders))
+                unwatched.update(session.tables[name].oid for name in unsorted)
             has_only_rows = old is self._definitions and not unwatched
             log, self._sequences = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
             moved = [name for name, value in self._sequences.items() if before.get(name) != value]
@@ -231,7 +235,7 @@ class SqlStore(PostgreSqlStore):
                     self._prepared, self.ahead = Change(pack_fields(forward), pack_fields(backward)), None
                     self._former = old, before
                 else:
-                    self._prepare_large(old, before, unwatched)
+                    self._prepare_large(old, before, unwatched, unsorted)
             except UndoneChange:
                 self.ahead = None
                 self._note_own_rebuilds()
@@ -443,7 +447,22 @@ class SqlStore(PostgreSqlStore):
             self._session.count_changes(name, len(gone) + len(new))
         return super()._row_changes(listed)
 
-    def _prepare_large(self, old: Definitions, sequences: Dict[str, str], unwatched: Set[int]) -> None:
+    def _unsorted_views(self, old: Definitions, orders: Dict[int, ViewOrder]) -> Iterator[str]:
+        """Yield the sorted views whose stored order may differ between replicas since `old` and `orders`."""
+        session = self._session
+        logged = session.logged_tables() if session.view_orders else {}  # by REFRESH CONCURRENTLY
+        for name, table in session.tables.items():
+            if order := session.view_orders.get(oid := table.oid):
+                if old.files.get(oid) != self._definitions.files[oid]:
+                    is_sorted = order.is_recorded
+                else:  # A view that it reads may have been replaced.
+                    is_sorted = oid not in logged and oid in orders and (order.is_recorded or order == orders[oid])
+                if not is_sorted:
+                    yield name
+
+    def _prepare_large(
+        self, old: Definitions, sequences: Dict[str, str], unwatched: Set[int], unsorted: List[str]
+    ) -> None:
         session, update = self._session, Spool()
         self._history.clear()
         unlogged = self._unlogged_relations(old, unwatched)
@@ -459,7 +478,7 @@ class SqlStore(PostgreSqlStore):
             self._check_new_indexes(old.index_files)
             for name in narrowed:
                 session.require_distinct_keys(name)
-            for record in self._large_change(old, sequences, unlogged.union(*map(session.files, copied))):
+            for record in self._large_change(old, sequences, unlogged.union(*map(session.files, copied)), unsorted):
                 update.write(pack_fields([record]))
             for kind, subject, *rows in map(unpack_fields, read_fields(update.pages())):
                 if kind in (b"rows", b"delete"):
@@ -472,6 +491,10 @@ class SqlStore(PostgreSqlStore):
             raise UndoneChange(str(error)) from error
         for name in narrowed:
             session.rebuild_all_indexes(name)
+            self._read_definitions()
+        if unsorted:
+            with session.transaction(), session.suspended(unsorted):
+                self._sort_views(unsorted, self._definitions.rows)
             self._read_definitions()
         session.query("TRUNCATE spare_capture.changed_rows")
         if has_kept_content and not reindexed and not copied:
@@ -503,11 +526,15 @@ class SqlStore(PostgreSqlStore):
                 found.update(filter(None, (oid, toast)))
         return found
 
-    def _large_change(self, old: Definitions, sequences: Dict[str, str], emptied: Set[int]) -> Iterator[bytes]:
+    def _large_change(
+        self, old: Definitions, sequences: Dict[str, str], emptied: Set[int], unsorted: List[str]
+    ) -> Iterator[bytes]:
         session, new, logged = self._session, self._definitions, self._session.logged_tables()
         yield from _definition_records(old.rows, new.rows, emptied)
         for name, table in session.tables.items():
-            if table.oid in emptied:
+            if name in unsorted:
+                yield from _row_records(b"rows", name, session.read_sorted(name))
+            elif table.oid in emptied:
                 yield from _row_records(b"rows", name, session.read_rows(name))
             elif table.oid in logged:
                 yield from _row_records(b"delete", name, session.read_log(table.oid, is_new=False))
@@ -562,8 +589,11 @@ class SqlStore(PostgreSqlStore):
                     self._refill(failed, +wanted)
                 for one in fields:
                     self._write([one])
+                keyed = {oid for oid, order in session.view_orders.items() if not order.is_recorded}
+                views = {name: table.oid for name, table in session.tables.items() if table.oid in keyed}
+                if unsorted := [name for name, oid in views.items() if oid in emptied or name in failed]:
+                    self._sort_views(unsorted, +wanted)
                 session.rebuild_indexes(emptied)
-            session.sort_views({*emptied, *(session.tables[name].oid for name in failed)}, +wanted)
         self._start_capture()
 
     def _refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:
@@ -571,9 +601,15 @@ class SqlStore(PostgreSqlStore):
 
         `unbuilt` has each table with those of its indexes that have no file. `rows` are the current definitions.
         """
+        self._rewrite(list(unbuilt), lambda name: self._session.read_unindexed(name, unbuilt[name]), rows)
+
+    def _sort_views(self, names: List[str], rows: Rows) -> None:
+        self._rewrite(names, self._session.fetch_sorted, rows)
+
+    def _rewrite(self, names: List[str], read: Callable[[str], Iterator[bytes]], rows: Rows) -> None:
         session = self._session
-        files = [oid for name in unbuilt for oid in session.files(name)]
-        tables = (_row_records(b"rows", name, session.read_unindexed(name, unbuilt[name])) for name in unbuilt)
+        files = [oid for name in names for oid in session.files(name)]
+        tables = (_row_records(b"rows", name, read(name)) for name in names)
         with spooled(chain.from_iterable(tables)) as records:
             session.build_indexes(session.catalogs.write(rows, rows, files), files)
             self._write(map(unpack_fields, records))

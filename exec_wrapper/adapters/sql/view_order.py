@@ -1,11 +1,14 @@
-"""Finds the order in which a materialized view was filled, so that a copy can be sorted likewise.
+"""Finds how the query of a materialized view sorts its rows.
 
-Records list rows in canonical order. Only the sort keys that are columns of the view can restore another one.
+Clients read a sorted view in its stored order, so that must be the same on all replicas. If the view has all of its
+sort keys as columns, its records are in canonical order, and each replica sorts it by the keys and then by the text of
+its rows. Otherwise the stored order is part of the state: the records have it, and the replicas vote on it.
 """
 
 import re
+from functools import lru_cache
 from itertools import takewhile
-from typing import Any, Callable, Dict, List, NamedTuple, Optional
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional
 
 Node = Dict[str, Any]
 _TOKEN = re.compile(r"[{}()]|(?:\\.|[^ \n\t{}()\\])+", re.DOTALL)
@@ -14,15 +17,32 @@ _DEPTH_MAX = 64
 
 
 class SortKey(NamedTuple):
-    """An item of ORDER BY. Columns count from 1, and the operator is an OID."""
+    """An item of ORDER BY."""
 
     column: int
-    operator: int
-    has_nulls_first: bool
+    """Counts from 1, and is 0 for a value that the view does not store."""
+    direction: str
+    """`ASC` or `DESC`, or nothing for another operator."""
+    nulls: str
+    """`FIRST` or `LAST`."""
 
 
-def sort_keys(view: int, rule_of: Callable[[int], Optional[str]]) -> List[SortKey]:
-    """Return the leading sort keys that are columns of a view. `rule_of` gives a view's `pg_rewrite.ev_action`."""
+class ViewOrder(NamedTuple):
+    """The order of a view whose query sorts."""
+
+    keys: List[SortKey]
+    """The leading keys by which a copy can be sorted. None remain after a join, a grouping or a set operation."""
+    is_recorded: bool
+    """Whether there are further keys, so that the records must keep the order."""
+
+
+def view_order(
+    view: int, rule_of: Callable[[int], Optional[str]], directions: Mapping[int, str]
+) -> Optional[ViewOrder]:
+    """Return None if no source of a view's rows is sorted.
+
+    `rule_of` gives a view's `pg_rewrite.ev_action`. `directions` has the operators `<` and `>`, by their OIDs.
+    """
 
     def query_of(relation: int) -> Node:
         return dict(_parse(rule)[0]) if (rule := rule_of(relation)) else {}
@@ -32,24 +52,45 @@ def sort_keys(view: int, rule_of: Callable[[int], Optional[str]]) -> List[SortKe
             return []
         targets = [one for one in query["targetList"] if one["resjunk"] == "false"]
         clauses, sources, keys = query["sortClause"], query["jointree"]["fromlist"], []
+        if not clauses and (query["distinctClause"] or (query["groupClause"] and not query["windowClause"])):
+            return []
         if not clauses and len(windows := query["windowClause"]) == 1:
             clauses = windows[0]["partitionClause"] + windows[0]["orderClause"]
         if clauses:
             columns = {one["ressortgroupref"]: int(one["resno"]) for one in targets}
             for one in clauses:
                 column = columns.get(one["tleSortGroupRef"], 0)
-                keys.append(SortKey(column, int(one["sortop"]), one["nulls_first"] == "true"))
-        elif len(sources) == 1 and "jointype" not in sources[0]:
+                nulls = "FIRST" if one["nulls_first"] == "true" else "LAST"
+                keys.append(SortKey(column, directions.get(int(one["sortop"]), ""), nulls))
+        elif not query["windowClause"] and len(sources) == 1 and "jointype" not in sources[0]:
             entry = query["rtable"][int(sources[0]["rtindex"]) - 1]
             named = {**named, **{one["ctename"]: one["ctequery"] for one in query["cteList"]}}
             inner = entry.get("subquery") or named.get(entry.get("ctename")) or query_of(int(entry.get("relid", 0)))
-            columns = {one["expr"].get("varattno"): int(one["resno"]) for one in targets}
+            columns = {one["expr"].get("varattno"): int(one["resno"]) for one in targets} | {"0": 0}
             keys = [key._replace(column=columns.get(str(key.column), 0)) for key in keys_of(inner, named, depth + 1)]
-        return list(takewhile(lambda key: key.column and key.operator, keys))
+        return keys
 
-    return keys_of(query_of(view), {}, 0)
+    if not _has_sort(view, query_of):
+        return None
+    found = keys_of(query_of(view), {}, 0)
+    usable = list(takewhile(lambda key: key.column and key.direction, found))
+    return ViewOrder(usable, usable != found)
 
 
+def _has_sort(view: int, query_of: Callable[[int], Node]) -> bool:
+    """This is `FROM_SORT` of preload/queries.c."""
+    queries, seen = [query_of(view)], {view}
+    for query in filter(None, queries):
+        if query["sortClause"] or any(window["orderClause"] for window in query["windowClause"]):
+            return True
+        views = {int(entry["relid"]) for entry in query["rtable"] if entry.get("relkind") in ("v", "m")} - seen
+        seen |= views
+        queries.extend(map(query_of, views))
+        queries.extend(one.get("subquery") or one.get("ctequery") for one in query["rtable"] + query["cteList"])
+    return False
+
+
+@lru_cache(64)
 def _parse(tree: str) -> Any:
     """Turn `{KIND :field value ...}` into a dictionary, and `(item ...)` and `<>` into lists."""
     stack: List[List[Any]] = [[]]

@@ -14,7 +14,7 @@ from typing import Collection, List, Optional
 
 import psycopg2
 
-from exec_wrapper.adapters.stores.postgresql_session import Session, _is_operating_error
+from exec_wrapper.adapters.stores.postgresql_session import CONFINE, Session, _is_operating_error
 from exec_wrapper.adapters.stores.sql_records import batches
 from exec_wrapper.adapters.stores.store import UnsupportedChange
 
@@ -74,7 +74,8 @@ def _has_keys(
         predicate,
     )
     nulls = "ARRAY[%s]" % ",".join("num_nulls(k%d)" % at for at in range(len(keys)))
-    session.query("SAVEPOINT search; SET LOCAL enable_seqscan = off; SET TRANSACTION READ ONLY")
+    confine = CONFINE % session.tables[name].oid
+    session.query("SAVEPOINT search; SET LOCAL enable_seqscan = off; SET TRANSACTION READ ONLY;" + confine)
     patterns = session.query("SELECT DISTINCT %s FROM %s" % (nulls, computed))
     for (pattern,) in patterns if all(operator for _, operator in keys) else ():
         conditions = (

@@ -122,8 +122,10 @@ _MARK_INCOMPLETE = """
 """
 _READ_ONLY = "set_config('transaction_read_only', 'on', true)"
 """Until the end of the subtransaction. It keeps the service's functions from writing, which no trigger would log."""
-_END_OF_CALLS = "; RELEASE calls;" + ";".join(_TEXT_SETTINGS)
-"""The service's functions may also have changed settings."""
+CONFINE = "SET LOCAL spare.confined_table = %d"
+"""In a server for SQL clients, queries then run as the owner of this table; see preload/confinement.c."""
+_END_OF_CALLS = "; RESET spare.confined_table; CLOSE ALL; RELEASE calls;" + ";".join(_TEXT_SETTINGS)
+"""The service's functions may also have opened cursors and changed settings."""
 _TOO_LARGE = "54000"
 _COMPRESSED_INSERTION = (
     "SET LOCAL default_toast_compression = pglz;"
@@ -378,6 +380,8 @@ class Session:
             groups: Dict[Tuple[int, ...], List[bytes]] = {}
             for row in rows:
                 groups.setdefault(tuple(index for index in indexes if row in rejected[index]), []).append(row)
+            if self._keeps_order(name):
+                groups = {tuple(index for index in indexes if rejected[index]): rows}
             for failing, group in groups.items():
                 with self._without_indexes(name, failing):
                     self._insert_all(name, group)
@@ -472,6 +476,9 @@ class Session:
     def _has_rows(self, name: str) -> bool:
         return bool(self.query("SELECT 1 FROM ONLY %s LIMIT 1" % name))
 
+    def _keeps_order(self, name: str) -> bool:
+        return False
+
     def _guard(self, name: str) -> None:
         if self._table(name).calls_functions:
             self.query("SELECT spare_capture.guard_table(%d)" % self._table(name).oid)
@@ -509,7 +516,8 @@ class Session:
         insertion = "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT %s FROM %s" % (name, values, source)
         if not self._table(name).calls_functions:
             return insertion
-        return "SAVEPOINT calls; %s WHERE (SELECT %s) = 'on'%s" % (insertion, _READ_ONLY, _END_OF_CALLS)
+        confine = CONFINE % self._table(name).oid
+        return "SAVEPOINT calls; %s; %s WHERE (SELECT %s) = 'on'%s" % (confine, insertion, _READ_ONLY, _END_OF_CALLS)
 
     def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
         """See `_attempt`. A row that is too large for its table or an index is compressed as the service may have.
@@ -560,7 +568,10 @@ class Session:
         if not table.key:
             return _sort_ties(self._stream(_IN_ORDER_OF_HEADS.format(image=image, name=name, size=_HEAD_SIZE)))
         ties = [] if table.lookup else [_DIGEST % image]
-        order = ",".join(["t." + column for column in table.key] + ties)
+        return self._fetch_in_order(name, ",".join(["t." + column for column in table.key] + ties))
+
+    def _fetch_in_order(self, name: str, order: str) -> Iterator[bytes]:
+        image = self._table(name).image(self._table(name).restored_columns)
         return self._stream("SELECT %s FROM (SELECT * FROM ONLY %s t ORDER BY %s OFFSET 0) t" % (image, name, order))
 
     def _stream(self, select: str) -> Iterator[bytes]:

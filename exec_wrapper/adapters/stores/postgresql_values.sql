@@ -172,7 +172,9 @@ END $$;
 CREATE UNLOGGED TABLE spare_capture.pieces (row_index int, start int, data bytea);
 ALTER TABLE spare_capture.pieces ALTER data SET STORAGE EXTERNAL;
 
-CREATE FUNCTION spare_capture.join_pieces(model anyelement) RETURNS SETOF anyelement LANGUAGE plpgsql STABLE AS $$
+-- The statement that calls this may run as a table's owner; see preload/confinement.c.
+CREATE FUNCTION spare_capture.join_pieces(model anyelement) RETURNS SETOF anyelement LANGUAGE plpgsql STABLE
+SECURITY DEFINER {text_settings} AS $$
 DECLARE places tid[];
 BEGIN
     FOR places IN SELECT array_agg(ctid ORDER BY start) FROM spare_capture.pieces GROUP BY row_index ORDER BY row_index LOOP
@@ -182,3 +184,4 @@ BEGIN
         );
     END LOOP;
 END $$;
+REVOKE ALL ON FUNCTION spare_capture.join_pieces FROM PUBLIC;
