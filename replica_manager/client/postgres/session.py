@@ -218,6 +218,8 @@ class Session:
             if (batch := self._join_batch(step)) is not None and (shared := await batch) is not None:
                 return Reply(), [shared]
             self._begin_step(step.data)
+            if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):
+                return self._fail(step, conflict)
             if (output := self._answer_locally(step)) is not None:
                 return Reply(self.status), output
             if not (step.executed or step.uses_portals or self._transcript.has_begun or self.status == ABORTED):
@@ -475,6 +477,7 @@ class Session:
     # ── results ──
 
     def _record(self, step: Step, reply: Reply, spool: Spool | None) -> Answer:
+        has_error, reply = "failed_at" in reply.facts, _without_failure_of_cursor(reply, spool)
         facts = reply.facts
         savepoints = [one.head for one in step.executed if one.head[0] in SAVEPOINT_COMMANDS]
         self._transaction.has_savepoints |= bool(savepoints)
@@ -495,7 +498,7 @@ class Session:
         if cursors := facts.get("cursors"):
             if spool is None:
                 (spool := Spool()).write(reply.output)
-            self._cursors.add(cursors, spool)
+            self._cursors.add(cursors, spool, may_have_failed=has_error)
             output = spool.pages(0, cursors[0][1])
         return reply, chain(
             output, [SqlError("0A000", facts["warning"]).encode("WARNING")]
@@ -568,3 +571,12 @@ class Session:
         self._restart(b"")
         self.status, self._transaction = IDLE, _Transaction()
         self.timers.limit_transaction(0)
+
+
+def _without_failure_of_cursor(reply: Reply, spool: Spool | None) -> Reply:
+    """The rows of cursors WITH HOLD follow the step's own output. An error there belongs to a later FETCH."""
+    if "failed_at" in reply.facts and (cursors := reply.facts.get("cursors")):
+        end = cursors[0][1]
+        if not local_replies.error_in(spool.pages(0, end) if spool else [reply.output[:end]]):
+            return reply._replace(facts={name: fact for name, fact in reply.facts.items() if name != "failed_at"})
+    return reply

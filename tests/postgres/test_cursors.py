@@ -1,0 +1,29 @@
+"""The front answers for a cursor WITH HOLD with that cursor's rows, or with an error."""
+
+import psycopg
+import pytest
+
+from tests.postgres.conftest import sqlstate, value
+
+pytestmark = pytest.mark.db
+
+
+def test_a_row_that_cannot_be_sent_fails_the_fetch_and_nothing_else(db):
+    db.execute("CREATE TABLE t AS SELECT chr(8364) a; SET client_encoding = LATIN1")
+    db.execute("BEGIN; DECLARE bad CURSOR WITH HOLD FOR TABLE t; DECLARE good CURSOR WITH HOLD FOR SELECT 1")
+    db.execute("COMMIT; INSERT INTO t VALUES ('b')")
+    assert value(db, "SELECT count(*) FROM t") == 2
+    with pytest.raises(psycopg.NotSupportedError, match="has no equivalent"):
+        db.execute("FETCH ALL bad")
+    assert value(db, "FETCH good") == 1
+    db.execute("CLOSE bad")
+
+
+def test_a_name_is_in_use_until_its_cursor_is_closed(db):
+    db.execute("DECLARE c CURSOR WITH HOLD FOR SELECT 1")
+    db.execute("BEGIN")
+    assert sqlstate(db, 'DECLARE "c" CURSOR FOR SELECT 2') == "42P03"
+    assert db.execute("COMMIT").statusmessage == "ROLLBACK"
+    assert value(db, "FETCH c") == 1
+    db.execute("CLOSE ALL; DECLARE c CURSOR WITH HOLD FOR SELECT 3")
+    assert value(db, "FETCH c") == 3
