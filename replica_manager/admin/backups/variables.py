@@ -29,6 +29,7 @@ def read_variables(file: Path, location: str) -> dict[str, str]:
     if _place(variables.get("RESTIC_REPOSITORY", location)) != _place(location):
         message = f"RESTIC_REPOSITORY in {file} names another repository than the cell file, which has {location}"
         raise BackupError(message, "correct one of them; the variable may add only a user and a password to the URL")
+    variables.pop("RESTIC_HOST", None)  # From version 0.17 on, restic would hide the snapshots of all other hosts.
     return variables
 
 

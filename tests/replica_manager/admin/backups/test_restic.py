@@ -74,6 +74,11 @@ def test_a_variable_has_neither_its_quotes_nor_its_comment(tmp_path: Path, text:
     assert read_variables(file, "/vault") == {"A": "b#c"}
 
 
+def test_no_variable_filters_the_snapshots(tmp_path: Path) -> None:
+    (file := tmp_path / "environment").write_text("RESTIC_HOST=vault.test\nRESTIC_COMPRESSION=max")
+    assert read_variables(file, "/vault") == {"RESTIC_COMPRESSION": "max"}
+
+
 @pytest.mark.parametrize(
     "text", [b"secret", b'A="secret', b"A=secret\xff", b"RESTIC_REPOSITORY=rest:http://u:secret@b/"]
 )
