@@ -92,7 +92,8 @@ def test_any_list_under_any_limits(seed: int) -> None:
 )
 def test_a_name_that_lacks_its_quotes(postfix: Postfix, hand_over: object, name: str) -> None:
     author = f"{name} <{SENDER}>"
-    received, refused = deliver(postfix, hand_over(f"From: {author}\nTo: {author.replace(SENDER, READER)}\n\nHello\n"))
+    reader = author.replace(SENDER, READER).replace("a@b.test", READER)  # Another address could be a recipient.
+    received, refused = deliver(postfix, hand_over(f"From: {author}\nTo: {reader}\n\nHello\n"))
     message = email.message_from_bytes(received[READER], policy=email.policy.default)
     assert [(one.display_name, one.addr_spec) for one in message["From"].addresses] == [(name, SENDER)]
     assert (message["Return-Path"], refused) == (f"<{SENDER}>", set())

@@ -18,7 +18,7 @@ from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 _LINE_BYTES_MAX = 4096
 _ARGUMENTS_BYTES_MAX = 1 << 20
 RECIPIENTS_MAX = 1000
-_PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
+_PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<(?:@[^<>:]*:)?([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
 _ADDRESS = re.compile(r'(?=.{1,254}\Z)("[ !#-;=?-~]*"@)?[^\x00-\x20\x7f<>\ufffd]+')
 _PREAMBLE = re.compile(rb"\A(?:\xef\xbb\xbf)?(?:(?:>?From +[^\s:].*\n)+(?=[!-9;-~]+[ \t]*:(?!//)))?")
@@ -26,6 +26,7 @@ _QUOTED = re.compile(r'\\.|"(?:[^"\\]|\\.)*"|\([^()]*\)', re.DOTALL)
 _CLEARLY_QUOTED = re.compile(r'(?<![^\s,:<])"(?:[^"\\]|\\.)*"(?![^\s,;:<@(])|(?<![:;-])\((?:[^()\\]|\\.)*\)')
 """Unlike the text between two stray quotes, or between two smileys."""
 _IN_BRACKETS = re.compile(r"<([^<>@]*@[^<>]*)>")
+_PLAIN_ADDRESS = re.compile(r'[^][@"()\\]+@[^][@"()\\]+')
 _BEFORE_NAME = re.compile(r"(?:[^@]*@[^,;]*[,;])*[\s,;]*")
 _ENCODED_WORD = re.compile(r"(=\?[^\s?]+\?[BbQq]\?[^\s?]*\?=)")
 _SPECIAL = re.compile(r'[][()<>:;@\\,"]')
@@ -33,6 +34,7 @@ _IGNORE_DOTS = re.compile(r"-i|-oi([TtYy].*)?|-O(?i: *IgnoreDots *(= *([ty].*)?)
 _OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
 _EXTENSIONS = "250-localhost\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE %d"
 _DEFAULT_SENDER = "root@localhost"
+_UNREADABLE = "A list of addresses is malformed or too long; put commas between addresses, and quotes around names"
 _LISTS_CHARACTERS_MAX = 256 * RECIPIENTS_MAX
 _OPENINGS_MAX = 200
 """The comments and groups in one list of addresses. The parser recurses at each, and the stack left to it varies."""
@@ -106,7 +108,7 @@ def _smtp_error(verb: str, is_well_formed: bool) -> str:
         return "503 The order is MAIL, RCPT, DATA" if is_well_formed else "501 The address is malformed"
     if verb in ("AUTH", "STARTTLS"):
         return "502 Send without a password and without TLS; the gateway adds both"
-    return "500 Unknown command"
+    return "252 Send the mail to find out" if verb == "VRFY" else "500 Unknown command"
 
 
 def speak_sendmail(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
@@ -128,7 +130,7 @@ def speak_sendmail(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
             try:
                 rejection = _too_large(bytes_max) if data is None else submit(*_envelope(options, addresses, data))
             except _UnreadableAddresses:
-                rejection = Rejection("A list of addresses is malformed or too long", is_temporary=False)
+                rejection = Rejection(_UNREADABLE, is_temporary=False)
             if rejection is not None:
                 status, text = os.EX_TEMPFAIL if rejection.is_temporary else os.EX_DATAERR, rejection.text
     stream.output += bytes([0, status]) + text.encode(errors="backslashreplace")
@@ -161,9 +163,21 @@ def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tup
     head = [whole for name, _, whole in fields if name != b"bcc"]
     if not any(name == b"from" for name, _, _ in fields) and sender.isascii():
         head.append(b"From: %s\r\n" % formataddr((" ".join(options.get("-F", "").split()), sender)).encode())
-    recipients = list(dict.fromkeys(_addresses([*listed, *addresses] if "-t" in options else addresses)))
+    recipients = list(dict.fromkeys(_recipients([*listed, *addresses] if "-t" in options else addresses)))
     sender = "" if options.get("-f") == "<>" else sender
     return sender, recipients, b"".join([*head, b"\r\n", message[end:].removeprefix(b"\r\n")])
+
+
+def _recipients(values: List[str]) -> List[str]:
+    """Every address outside quotes and comments must get the mail. `a@h B <b@h>` may lack a comma, or quotes."""
+    found = _addresses(values)
+    known = {address.lower().strip("'") for address in found}
+    for value in values:
+        text = _CLEARLY_QUOTED.sub(lambda one: " " if one[0][0] == "(" else '"', _ENCODED_WORD.sub('"', value))
+        words = (word.strip("'") for word in re.split(r"[\s,;:<>]", text.lower()))
+        if not known.issuperset(filter(_PLAIN_ADDRESS.fullmatch, words)):
+            raise _UnreadableAddresses
+    return found
 
 
 def _addresses(values: List[str]) -> List[str]:

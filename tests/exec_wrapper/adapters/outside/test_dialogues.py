@@ -98,6 +98,12 @@ def test_smtp_refuses_only_the_recipient_that_is_malformed() -> None:
     assert (codes(output)[3:], mails[0].recipients) == ([250, 501, 354, 250], ["b@home.test"])
 
 
+def test_smtp_knows_vrfy_and_ignores_a_source_route() -> None:
+    commands = b"VRFY c\r\nRCPT TO:<@a.test,@b.test:c@home.test>\r\nDATA"
+    output, mails = hand_over(speak_smtp, ENVELOPE.replace(b"DATA", commands) + b".\r\n")
+    assert (codes(output)[4], mails[0].recipients) == (252, ["b@home.test", "c@home.test"])
+
+
 def test_sendmail_resends_a_mail_only_to_its_new_recipients() -> None:
     _, mails = sendmail(["-t", "-OIgnoreDots=False"], b"Resent-To: c@home.test\nTo: b@home.test\n\none\n.\ntwo\n")
     assert (mails[0].recipients, mails[0].data[-5:]) == (["c@home.test"], b"one\r\n")
@@ -122,6 +128,8 @@ def test_sendmail_loses_no_recipient_in_an_unusual_field(field: bytes) -> None:
     ("first", "address"),
     [
         (b"a@home.test (Doe, J)", "a@home.test"),
+        (b'"e@home.test via Us" <A@home.test>', "A@home.test"),
+        (b"Team:a@home.test(A);", "a@home.test"),
         (b"a@[192.0.2.1]", "a@[192.0.2.1]"),
         (b'"E <e@home.test>, A" <a@home.test>', "a@home.test"),
         (b"A (e@home.test, f@home.test) <a@home.test>", "a@home.test"),
@@ -152,6 +160,9 @@ def test_a_bare_carriage_return_begins_no_field_and_does_not_end_the_mail() -> N
     [
         (["-t"], b"To: a@home.test; b@home.test\nCc: c@home.test\n", os.EX_DATAERR, b"malformed"),
         (["-t"], b"To: a@home.test b@home.test\n", os.EX_DATAERR, b"malformed"),
+        (["-t"], b"To: a@home.test B <b@home.test>\n", os.EX_DATAERR, b"commas"),
+        (["-t"], b'Cc: a@home.test\n "B" <b@home.test>\n', os.EX_DATAERR, b"commas"),
+        (["a@home.test A, b@home.test"], b"", os.EX_DATAERR, b"commas"),
         (["(" * 600 + ")" * 600 + "b@home.test"], b"", os.EX_DATAERR, b"too long"),
         (["b@home.test," * 22_000], b"", os.EX_DATAERR, b"too long"),
         (["-bp"], b"", os.EX_USAGE, b"spare outbox"),
