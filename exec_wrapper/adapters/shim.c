@@ -68,6 +68,7 @@
 #include "preload/sessions.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
+#include "preload/ties.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

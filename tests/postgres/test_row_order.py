@@ -2,6 +2,8 @@
 
 import pytest
 
+from exec_wrapper.adapters.stores.fields import pack_fields
+from exec_wrapper.adapters.stores.postgresql import _row_records
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_loadable import use_copies
 
@@ -160,6 +162,43 @@ def test_replicas_agree_on_the_order_of_a_materialized_view_after_every_change(r
         assert not is_fresh or [pad for _, pad in filled] == [pad for (pad,) in rows(db, "SELECT pad FROM v")]
         use_copies(replicas)
         assert rows(db, "TABLE m") == filled, change
+
+
+TIED_VIEWS = {
+    "SELECT name FROM scores ORDER BY points DESC": "zoe bob eve max ann",
+    "SELECT name || '', '1'::json FROM scores GROUP BY name ORDER BY sum(points) DESC": "zoe bob eve max ann",
+    "SELECT name, rank() OVER (PARTITION BY game ORDER BY game, points) FROM scores": "ann bob eve max zoe",
+    'TABLE "a {view}"': "zoe bob eve max ann",
+    "WITH a AS (SELECT 1 / (game - 1), * FROM scores ORDER BY points) SELECT name FROM a": "ann bob eve max zoe",
+    "SELECT name FROM scores ORDER BY points LIMIT 3": "ann bob eve",
+    "SELECT DISTINCT ON (points) name FROM scores ORDER BY points": "ann bob zoe",
+    "SELECT left(name, 0) FROM (TABLE scores ORDER BY points FETCH FIRST 2 ROWS WITH TIES) s": " " * 3,
+    "SELECT unnest(ARRAY[name, '-']), name FROM scores WHERE points = 7 ORDER BY game": "bob - eve - max -",
+}
+
+
+def test_replicas_whose_files_differ_agree_on_the_ties_of_a_key_that_a_view_does_not_store(replicas, db):
+    db.execute(SCHEMA + "INSERT INTO scores VALUES ('eve', 7), ('bob', 7)")
+    replicas.do(replicas.rotate)
+    for command in ("CREATE MATERIALIZED VIEW m{} AS {};", "REFRESH MATERIALIZED VIEW m{};"):
+        db.execute("".join(command.format(*view) for view in enumerate(TIED_VIEWS)))
+        assert not replicas.differences
+        assert {query: _names(db, f"TABLE m{at}") for at, query in enumerate(TIED_VIEWS)} == TIED_VIEWS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("order", "wanted"), [("name DESC", "d c a"), ("upper(name)", "a c d")])
+def test_concurrent_refreshes_of_release_0_3_0_give_one_order_however_they_are_batched(replicas, db, order, wanted):
+    db.execute(f"CREATE MATERIALIZED VIEW m AS SELECT * FROM unnest('{{b,c}}'::text[]) name ORDER BY {order}")
+
+    def replay(store, is_batched):
+        for kind, row in ((b"rows", b"(d)"), (b"delete", b"(b)"), (b"rows", b"(a)")):
+            (store.defer if is_batched else store.apply)(pack_fields(list(_row_records(kind, "public.m", [row]))))
+        store.apply(b"")
+
+    for at, one in enumerate(replicas.adapters):
+        replicas.do(replay, one._store, at == 0)
+    assert _names(db, "TABLE m") == wanted
 
 
 def test_only_built_in_objects_are_refused_however_they_are_named(db):

@@ -31,6 +31,7 @@ static void observe_client(void);
 static void protect_store(void);
 static void confine_clients(void);
 static void allow_appending(void);
+static void break_ties(void);
 static long on_executor_start(EIGHT_WORDS);
 
 static void refuse_write(const char *what) {
@@ -146,6 +147,7 @@ static void observe_sql_session(void) {
         else allow_appending();
         protect_store();
         confine_clients();
+        break_ties();
     }
     page->temporary_schema = temporary_schema();
     page->isolation = *SERVER(int *, "XactIsoLevel");

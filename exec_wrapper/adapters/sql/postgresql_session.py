@@ -284,6 +284,10 @@ class SqlSession(Session):
         can_sort = self._attempt("SELECT 1 FROM ONLY %s t ORDER BY %s 1 LIMIT 0" % (name, keys))
         return self._fetch_in_order(name, (keys if can_sort else "") + _TIES.format(table.image(table.columns)))
 
+    def fetch_canonical(self, name: str) -> Iterator[bytes]:
+        """Like `fetch_sorted`, in the order of a table's records."""
+        return super()._fetch(name)
+
     def _fetch(self, name: str) -> Iterator[bytes]:
         order = self.view_orders.get(self._table(name).oid)
         return self._fetch_in_order(name, "t.ctid") if order and order.is_recorded else super()._fetch(name)

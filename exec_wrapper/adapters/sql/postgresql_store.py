@@ -147,6 +147,9 @@ class SqlStore(PostgreSqlStore):
                 self._end_hold()
             elif unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
                 self._replace(unpack_fields(update), self._definitions.rows)
+            elif self._session.view_orders and self._changes_sorted_view(update):
+                records = chain(_definition_records(Counter(), Counter(), []), unpack_fields(update))
+                self._replace(records, self._definitions.rows)
             else:
                 super().apply(update)
                 self._load_next_oid()
@@ -587,14 +590,27 @@ class SqlStore(PostgreSqlStore):
             with session.suspended(session.tables):
                 if failed := session.build_indexes(unbuilt, emptied):
                     self._refill(failed, +wanted)
+                written = set()
                 for one in fields:
                     self._write([one])
-                keyed = {oid for oid, order in session.view_orders.items() if not order.is_recorded}
-                views = {name: table.oid for name, table in session.tables.items() if table.oid in keyed}
-                if unsorted := [name for name, oid in views.items() if oid in emptied or name in failed]:
-                    self._sort_views(unsorted, +wanted)
+                    written.add(one[1].decode())
+                self._restore_view_orders(written, set(failed), emptied, +wanted)
                 session.rebuild_indexes(emptied)
         self._start_capture()
+
+    def _changes_sorted_view(self, update: bytes) -> bool:
+        tables = (self._session.tables.get(unpack_fields(record)[1].decode()) for record in unpack_fields(update))
+        return any(table and table.oid in self._session.view_orders for table in tables)
+
+    def _restore_view_orders(self, written: Set[str], refilled: Set[str], emptied: List[int], rows: Rows) -> None:
+        """Only release 0.3.0 has updates with single rows of a sorted view. They must end like its snapshots."""
+        session = self._session
+        for name in sorted((written | refilled) & session.tables.keys()):
+            order = session.view_orders.get(oid := session.tables[name].oid)
+            if order and not order.is_recorded:
+                self._sort_views([name], rows)
+            elif order and name in written and oid not in emptied:
+                self._rewrite([name], session.fetch_canonical, rows)
 
     def _refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:
         """Move the rows of suspended tables to new files with `Session.insert`, which tolerates more than REINDEX.

@@ -3,6 +3,7 @@
 Clients read a sorted view in its stored order, so that must be the same on all replicas. If the view has all of its
 sort keys as columns, its records are in canonical order, and each replica sorts it by the keys and then by the text of
 its rows. Otherwise the stored order is part of the state: the records have it, and the replicas vote on it.
+preload/ties.c makes them agree on its ties.
 """
 
 import re
