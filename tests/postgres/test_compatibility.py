@@ -17,6 +17,15 @@ def test_a_sequence_with_a_cache_skips_no_values_and_repeats_none(replicas, db):
     assert value(db, "SELECT nextval('s')") > 6
 
 
+def test_a_key_whose_type_has_an_implicit_cast_can_be_updated(replicas, db):
+    db.execute("""CREATE TYPE mood AS ENUM ('a', 'b'); CREATE CAST (mood AS text) WITH INOUT AS IMPLICIT;
+        CREATE FUNCTION f(mood) RETURNS mood IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1; END';
+        CREATE TABLE t (m mood PRIMARY KEY); CREATE INDEX ON t (f(m)); INSERT INTO t VALUES ('a')""")
+    db.execute("UPDATE t SET m = 'b'")
+    replicas.do(replicas.rotate)
+    assert rows(db, "TABLE t") == [("b",)]
+
+
 def test_a_prepared_statement_outlives_its_table(db):
     db.execute('CREATE TABLE t (a int); PREPARE "a b" (int) AS SELECT a + $1 FROM t')
     db.execute("DROP TABLE t")

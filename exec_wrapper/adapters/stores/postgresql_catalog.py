@@ -102,6 +102,11 @@ _PRINTERS = """
         WHERE attrelid >= 16384 AND relkind IN ('r', 'm') AND attnum > 0 AND NOT attisdropped OFFSET 0
     ) columns WHERE printer IS NOT NULL
 """
+CONVERTED_TYPES = """
+    SELECT castsource FROM pg_cast WHERE castcontext = 'i' AND castsource >= 16384 AND castsource <> opcintype
+"""
+"""The types for which a query cannot name the operator of a class. With an implicit cast to text, `=` on an enum is
+ambiguous."""
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
 # so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
 _LOOKUPS = """
@@ -123,6 +128,7 @@ _LOOKUPS = """
         AND indexrelid <> ALL ({ambiguous})
     GROUP BY indrelid, indexrelid, indisprimary
     HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position] AND opcname <> 'tsquery_ops')
+        AND NOT bool_or(coalesce(base, atttypid) IN ({converted}))
     ORDER BY indrelid, indisprimary DESC, indexrelid
 """
 # Each row has a table (or NULL for a domain), a statement that suspends something, and one that restores it. An update
@@ -239,7 +245,7 @@ def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
 
 def _read_tables(query: Query) -> Dict[int, Table]:
     ambiguous = "ARRAY%s::oid[]" % [oid for (oid,) in query(_AMBIGUOUS_INDEXES)]
-    lookups = {row[0]: row[1] for row in query(_LOOKUPS.format(ambiguous=ambiguous))}
+    lookups = {row[0]: row[1] for row in query(_LOOKUPS.format(ambiguous=ambiguous, converted=CONVERTED_TYPES))}
     suspensions: Dict[Optional[int], Dict[str, str]] = {None: {}}
     expressions = query(_EXPRESSIONS)
     for oid, suspend, restore in query(_SUSPENSIONS.format(ambiguous=ambiguous)) + expressions:

@@ -14,6 +14,7 @@ from typing import Collection, List, Optional
 
 import psycopg2
 
+from exec_wrapper.adapters.stores.postgresql_catalog import CONVERTED_TYPES
 from exec_wrapper.adapters.stores.postgresql_session import CONFINE, Session, _is_operating_error
 from exec_wrapper.adapters.stores.sql_records import batches
 from exec_wrapper.adapters.stores.store import UnsupportedChange
@@ -33,11 +34,12 @@ _KEYS = """
                 JOIN pg_operator o ON o.oid = amopopr JOIN pg_type t ON t.oid = atttypid
                 WHERE c.oid = indclass[attnum - 1] AND amname = 'btree' AND indisvalid AND typtype IN ('b', 'e', 'r')
                 AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)
+                AND t.oid NOT IN ({})
             )] FROM pg_attribute WHERE attrelid = indexrelid AND attnum BETWEEN 1 AND indnkeyatts ORDER BY attnum
         )
     FROM pg_index WHERE indexrelid = ANY (%s::oid[]) AND num_nonnulls(indexprs, indpred) > 0
     AND (indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes)) ORDER BY 1
-"""
+""".format(CONVERTED_TYPES)
 _REMEDY = "let its functions depend only on their arguments and be usable by the table's owner, then REINDEX it"
 
 
