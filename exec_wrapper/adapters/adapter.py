@@ -45,6 +45,7 @@ from exec_wrapper.adapters.outside.messages import MESSAGE_START
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.adapters.service import Service, own_request
 from exec_wrapper.adapters.shim import LANES_MAX
+from exec_wrapper.adapters.stores.files import FileStore
 from exec_wrapper.adapters.stores.redis import RedisStore
 from exec_wrapper.adapters.stores.redis.protocol import CommandFailed
 from exec_wrapper.adapters.stores.redis.server import NAME as REDIS
@@ -357,9 +358,13 @@ class GenericAdapter:
         elif self._are_caches_stale and self._service.deleted_files().keys() - self._undone_files.keys():
             self._service.kill_application()  # An update or an undo has replaced a file that it has open.
             self._start_application()
-        elif self._are_caches_stale and self._service.drop_caches():
+        elif self._are_caches_stale and self._service.drop_caches(stale_files=self._take_undone_databases()):
             self._undo_start()
         self._are_caches_stale = self._is_restart_due = False
+
+    def _take_undone_databases(self) -> List[str]:
+        stores = (store for store in self._state.stores.values() if isinstance(store, FileStore))
+        return [path for store in stores for path in store.take_undone_databases()]
 
     def _start_application(self) -> None:
         if self._service.start_application():

@@ -178,15 +178,19 @@ class Service:
         for process in self._databases:
             process.kill()
 
-    def drop_caches(self, everywhere: bool = False) -> bool:
-        """Restart the processes that cache state according to the description; with `everywhere`, the whole
-        application. Return whether there were any.
+    def drop_caches(self, everywhere: bool = False, stale_files: Collection[str] = ()) -> bool:
+        """Restart the processes that cache state according to the description, or have one of `stale_files` open; with
+        `everywhere`, the whole application. Return whether there were any.
         """
         for process in self._application:
             is_restarted = process.spec.restart_on_rewind or (everywhere and process.spec.preloads_application)
             if process.spec.replace_workers and not is_restarted:
                 process.kill_workers()
-            elif process.spec.restart_on_rewind or everywhere:
+            elif (
+                process.spec.restart_on_rewind
+                or everywhere
+                or (stale_files and any(path in stale_files for path in process.open_paths().values()))
+            ):
                 process.kill()
         has_started = _start_missing(self._application) or any(one.spec.replace_workers for one in self._application)
         if has_started:

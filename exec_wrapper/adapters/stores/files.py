@@ -33,7 +33,14 @@ from exec_wrapper.adapters.stores.file_shadow import Shadow
 from exec_wrapper.adapters.stores.file_tree import INDEX_SUFFIX, WAL_SUFFIX, Exclusions, FileTree, content_edits
 from exec_wrapper.adapters.stores.file_watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.adapters.stores.journal import sync_directory
-from exec_wrapper.adapters.stores.sqlite_logs import expire_caches, is_database, merge_log
+from exec_wrapper.adapters.stores.sqlite_logs import (
+    HEADER_BYTES,
+    PAGE_BYTES_MIN,
+    expire_caches,
+    is_database,
+    is_set_back,
+    merge_log,
+)
 from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 from exec_wrapper.scrub.steps import Check, until_replaced
 
@@ -80,6 +87,7 @@ class FileStore:
         """Events that were read during `apply` but not caused by it."""
         self._unsynced: Set[bytes] = set()
         """The paths that may have changed since the last `flush`."""
+        self._set_back: Set[bytes] = set()
 
     def open(self) -> None:
         """Copy the current content to the shadow, and start watching for changes."""
@@ -137,6 +145,7 @@ class FileStore:
         earlier = self._take_doubts()
         self._unsynced.update(edit.path for edit in edits)
         with self._reporting():
+            headers = {path: self._captured_header(path) for path in {edit.path for edit in edits}}
             for edit in edits:
                 if edit.source:
                     self._restore(edit.path, edit.entry, edit.source)
@@ -146,10 +155,18 @@ class FileStore:
                     expire_caches(self._tree, edit.path)
                 self._watch_path(edit.path, edit.entry)
             self._shadow.apply(edits)
+            for path, header in headers.items():
+                if self._shadow.entry(path).kind == FILE and is_set_back(header, self._captured_header(path)):
+                    self._set_back.add(path)
         self._doubts = self._watch.read()
         for edit in edits:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
+
+    def take_undone_databases(self) -> Set[str]:
+        """Return the SQLite databases whose open connections may have cached an undone write, once, as real paths."""
+        paths, self._set_back = self._set_back, set()
+        return {os.fsdecode(os.path.realpath(self._tree.absolute(path))) for path in paths}
 
     def flush(self) -> None:
         """Make everything that was captured, applied or loaded survive a power cut."""
@@ -360,6 +377,13 @@ class FileStore:
     def _shadow(self) -> Shadow:
         assert self._opened is not None, "the store is not open"
         return self._opened[1]
+
+    def _captured_header(self, path: bytes) -> bytes:
+        entry = self._shadow.entry(path)
+        if entry.kind != FILE or not entry.size or entry.size % PAGE_BYTES_MIN:  # This spares most other files.
+            return b""
+        with open(self._shadow.open_file(path), "rb", buffering=0) as file:
+            return file.read(HEADER_BYTES)
 
     def _watch_path(self, path: bytes, entry: Entry) -> None:
         if entry.kind in (FILE, SYMLINK):

@@ -3,7 +3,7 @@
 A log and its index depend on the history of the open connections, so they cannot be replicated. After each request, the
 log is therefore merged into its database, and only the database file is state.
 
-Source: SQLite, "Database File Format", 4.1, and "WAL-mode File Format", 2.1.
+Source: SQLite, "Database File Format", 1.3 and 4.1, and "WAL-mode File Format", 2.1.
 """
 
 import logging
@@ -17,6 +17,9 @@ from exec_wrapper.adapters.stores.file_tree import INDEX_SUFFIX, WAL_SUFFIX, Fil
 _logger = logging.getLogger(__name__)
 
 _MAGIC = b"SQLite format 3\0"
+HEADER_BYTES, PAGE_BYTES_MIN = 100, 512
+_READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 28), slice(40, 44)
+"""The version is 2 in WAL mode. The counters are big-endian."""
 _INDEX_HEADER = struct.Struct("=10I")
 """Without its checksum. The index starts with two copies."""
 _CHANGE_COUNT, _PAGE_COUNT = 2, 5
@@ -26,6 +29,16 @@ _WORD = 0xFFFFFFFF
 def is_database(tree: FileTree, path: bytes) -> bool:
     """Return whether a path is an SQLite database."""
     return tree.entry(path).kind == FILE and tree.head(path, len(_MAGIC)) == _MAGIC
+
+
+def is_set_back(before: bytes, after: bytes) -> bool:
+    """Return whether a counter in a database's header has fallen, given the first `HEADER_BYTES` of any two files.
+
+    A connection keeps its cached schema, and without a log its cached pages, while it finds these counters unchanged.
+    After an undo, another write can bring them to the same values again.
+    """
+    counters = (_SCHEMA_COOKIE,) if before[_READ_VERSION] == b"\2" else (_SCHEMA_COOKIE, _FILE_CHANGE_COUNTER)
+    return before.startswith(_MAGIC) and any(after[counter] < before[counter] for counter in counters)
 
 
 def merge_log(tree: FileTree, path: bytes) -> bool:
