@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from agreement.changes import Change, Entry
 from agreement.paxos.node import Node
-from replica_manager.core.cell.entries import Progress, Suspected, decode_entry
+from replica_manager.core.cell.entries import Progress, Stopped, Suspected, decode_entry
 from replica_manager.core.execution.feed import Feed
 from replica_manager.core.execution.power import Power
 from replica_manager.core.faults.role_plan import plan_roles
@@ -124,13 +124,17 @@ def check_rest(servers: "Sequence[SimulatedServer]", lost: Container[int], optio
             require(set(server.core.cell.live_servers) == expected, "rest", f"live: {server.core.cell.live_servers}")
 
 
-def check_quiet(sent: int, ordered: Sequence[Entry | Change], faulty: Container[str]) -> None:
-    """A cell in which nothing happens sends nothing but what agreement needs to know who lives, and orders nothing.
+def notices_a_fault(ordered: Sequence[Entry | Change], faulty: Container[str]) -> bool:
+    """Whether a faulty domain was reported. Its fault may show only at the periodic sync after the last request."""
+    return any(isinstance(entry, Suspected | Stopped) and entry.domain in faulty for entry in _acts(ordered))
 
-    How far servers are may be reported a last time, and a domain that is faulty may be noticed just then.
-    """
+
+def check_quiet(sent: int, ordered: Sequence[Entry | Change]) -> None:
+    """An idle cell sends only agreement's heartbeats, and orders nothing but a last report of progress."""
     require(sent == 0, "quiet", f"{sent} messages between managers with nothing to do")
+    require(not _acts(ordered), "quiet", f"ordered with nothing to do: {_acts(ordered)[:3]}")
+
+
+def _acts(ordered: Sequence[Entry | Change]) -> list[object]:
     entries = [decode_entry(entry.payload) if isinstance(entry, Entry) else entry for entry in ordered]
-    acts = [entry for entry in entries if not isinstance(entry, Progress)]
-    is_noticed = any(isinstance(entry, Suspected) and entry.domain in faulty for entry in acts)
-    require(is_noticed or not acts, "quiet", f"ordered with nothing to do: {acts[:3]}")
+    return [entry for entry in entries if not isinstance(entry, Progress)]

@@ -138,11 +138,19 @@ class Run:
         if self.options.reads is not None:
             self._read_again(self.options.reads)
         self.check()
-        sent, ordered = self.history.manager_messages, len(self.history.longest_order)
-        self.world.run_until(self.world.now_us + QUIET_US, lambda: False)
-        rest.check_quiet(
-            self.history.manager_messages - sent, self.history.longest_order[ordered:], self.history.faulty
-        )
+        self._check_quiet()
+
+    def _check_quiet(self) -> None:
+        """A cell that notices a faulty domain only now must repair it, pass all checks again, and then be quiet."""
+        history = self.history
+        for repairs_left in range(self.options.f, -1, -1):
+            sent, ordered = history.manager_messages, len(history.longest_order)
+            self.world.run_until(self.world.now_us + QUIET_US, lambda: False)
+            if not repairs_left or not rest.notices_a_fault(history.longest_order[ordered:], history.faulty):
+                break
+            self._come_to_rest()
+            self.check()
+        rest.check_quiet(history.manager_messages - sent, history.longest_order[ordered:])
 
     def _finish_roll_out(self) -> None:
         """Send the requests that a domain needs to prove a new image."""
