@@ -101,7 +101,7 @@ def main() -> int:
     parser.add_argument("--directory", type=Path, default=Path("var/bench/scrub"))
     parser.add_argument("--size-mib", type=int, default=2048, help="size of the rows")
     parser.add_argument("--baseline-s", type=float, default=15, help="length of each measurement without a scrub")
-    parser.add_argument("--scrub-s-max", type=float, default=3600, help="measure only this much of the scrub")
+    parser.add_argument("--scrub-s-max", type=float, default=4 * 3600, help="measure only this much of the scrub")
     options = parser.parse_args()
     if min(options.size_mib, options.baseline_s, options.scrub_s_max) <= 0:
         parser.error("the size and the times must be above 0")
