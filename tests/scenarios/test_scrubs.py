@@ -9,7 +9,7 @@ from exec_wrapper.adapters.sql.requests import READ_PREFIX
 from replica_manager.core.cell.copies import copies, has_enough_copies
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
-from replica_manager.core.recovery.scrub import ACTIVE_LEFT_OUT
+from replica_manager.core.recovery.scrub import ACTIVE_LEFT_OUT, SQL_LEFT_OUT
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.scrubs import Comparison, Ending
@@ -93,7 +93,7 @@ def test_d4_a_scrub_blocks_the_active_replicas_only_briefly_or_to_end_a_tie() ->
 def test_d4_a_scrub_blocks_the_active_replicas_of_an_sql_database_only_to_end_a_tie() -> None:
     cell = new_cell(is_blocking=True)
     cell.cores[0].feeds[ACTIVE_0].read_prefixes = (READ_PREFIX,)
-    assert scrub(cell, pause_ms=250) == Comparison(Ending.COMPARED, ACTIVE_LEFT_OUT)
+    assert scrub(cell, pause_ms=250) == Comparison(Ending.COMPARED, SQL_LEFT_OUT)
     assert donors(cell) == {PASSIVE_0, PASSIVE_1}
     cell.domains[PASSIVE_0].rows[KEY] = b"rotten"
     scrub(cell)

@@ -33,6 +33,7 @@ ORDER_AGAIN_MS = 2_000
 LIMIT_MS = 12 * 3_600_000
 """A faulty donor could otherwise prolong a comparison for ever, by sending a part now and then."""
 ACTIVE_LEFT_OUT = "the active replicas were not compared, because clients would wait longer than scrub_pause_ms"
+SQL_LEFT_OUT = "the active replicas were not compared, because a snapshot could interrupt a large SQL commit"
 _SQL_READS = b"POST /sql/read "
 """Marks a database for SQL clients. However small it is, a snapshot during a large commit repeats that transaction."""
 
@@ -111,17 +112,17 @@ class Scrub:
             self._end(Ending.INTERRUPTED, "the comparison gave way to fault handling, or to waiting updates")
         elif effect.is_of_all:
             self._end(Ending.COMPARED)
-        elif not effect.is_equal or self.split or self._is_brief():
+        elif not effect.is_equal or self.split or not self._objection():
             self._order(is_of_all=True)
         else:
-            self._end(Ending.COMPARED, ACTIVE_LEFT_OUT)
+            self._end(Ending.COMPARED, self._objection())
 
-    def _is_brief(self) -> bool:
-        """Whether snapshots of the active replicas would keep clients waiting for no longer than is allowed."""
+    def _objection(self) -> str:
+        """Return why the active replicas should take no snapshot, or an empty string."""
         if any(_SQL_READS in feed.read_prefixes for feed in self._feeds.values()):
-            return False
+            return SQL_LEFT_OUT
         is_blocking = any(feed.is_blocking for feed in self._feeds.values())
-        return not is_blocking or self._now_ms - self._ordered_ms < self._pause_ms
+        return ACTIVE_LEFT_OUT if is_blocking and self._now_ms - self._ordered_ms >= self._pause_ms else ""
 
     def _judge(self, effect: StateCompared) -> None:
         """Count the digests, unless an unsuspected replica has given none: it might have made the vote a tie."""
