@@ -12,6 +12,7 @@ from replica_manager.lab.cell import kill_and_wait
 from replica_manager.records.processes import ProcessRecords
 from tests.operations.live_cell import LiveCell, Writers
 from tests.operations.test_byzantine_operations import run
+from tests.operations.test_scrubs import ROTTING, disk_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 MakeCell = Callable[..., LiveCell]
@@ -110,6 +111,24 @@ def test_logs_that_may_be_incomplete_need_the_operators_consent(make_cell: MakeC
     assert "add --accept-loss" in refusal(cell, "--halted")
     assert back_up(cell, "--accept-loss") == ([3], 0)
     check_restore(cell, writers)
+
+
+@pytest.mark.long
+@both_modes
+def test_only_the_operator_chooses_between_split_states(make_cell: MakeCell, mode: str) -> None:
+    started(cell := make_cell(mode=mode, service=ROTTING))
+    for domain in ("s0.g1", "s1.g1"):
+        (disk_of(cell, domain) / "rot").touch()
+    kill(cell)
+    assert "none has won the vote: s0 = s1, s2 = s3" in refusal(cell, "--halted", "--accept-loss")
+    right = run(cell, "checkpoint", code=1)["digests"]["s3.g1"]
+    cell.wait("the condition", lambda: "replicas_split" in str(cell.ask(3)))
+    for server, groups in enumerate(("s1, s2 = s3", "s2 = s3")):
+        kill(cell, server)
+        assert f"which is right: {groups}" in refusal(cell, "--halted")
+    cell.wait("the halt", lambda: cell.ask(3)["state"] == "not_serving")
+    assert "which is right" in refusal(cell, "--halted")
+    assert run(cell, "backup", str(cell.directory / "saved"), "--halted", "--accept-loss")["digest"] == right
 
 
 def test_options_that_do_not_fit(make_cell: MakeCell) -> None:

@@ -1,6 +1,7 @@
 """Backs up a cell that has no quorum. `byzantine.halting` has the argument for what such a backup contains."""
 
 import time
+from collections import Counter
 from collections.abc import Generator, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,10 +12,13 @@ from replica_manager.admin.backups.writing import Outcome, verify_backup
 from replica_manager.admin.byzantine.orders import POLL_S, ask_servers, current_membership, needed_count
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked
+from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.export import snapshot_limit_s, write_state
 from replica_manager.byzantine.halting import Standing, common_slot, has_converged, liars_needed, vouchers
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.health import Kind
+from replica_manager.protocol.scrubs import groups_text
 from replica_manager.records.processes import Reporter
 from replica_manager.system.durable_files import sync_directory
 
@@ -30,7 +34,7 @@ def take_halted_backup(
     `Outcome.exported` also has `slot`, `vouching_servers` and `liars_needed`.
 
     Raises:
-        ControlError: no `f + 1` servers have the same state, or it may lack writes and `accepts_loss` is not set.
+        ControlError: no state wins the vote, or it may be wrong or lack writes and `accepts_loss` is not set.
         StateFileError, OSError: the file cannot be written, or does not read back intact.
     """
     cell = config.cell.name
@@ -65,9 +69,29 @@ class _HaltedCell:
                 "start every server that still has its disks, and try again; otherwise restore an earlier backup",
             )
         self._completeness(standings, slot)
+        self._require_no_split(slot, report)
         snapshot = Snapshot(self._config, snapshot_limit_s(self._config), keeps_parts=True, halted_slot=slot)
         for item in snapshot.items(report, None):
             yield {"done": item["done"] | self._completeness(self._ask(standings), slot)} if "done" in item else item
+
+    def _require_no_split(self, slot: int, report: Reporter) -> None:
+        """Compare all states, because the export takes that of the first `f + 1` servers that agree."""
+        report("comparing the servers' states")
+        offers = Snapshot.compared(self._config, snapshot_limit_s(self._config), slot).offers
+        groups = groups_text({f"s{server}": one.digest.encode() for server, one in offers.items()})
+        largest = max(Counter(one.digest for one in offers.values()).values())
+        if largest < self._needed or len(offers) - largest >= self._needed:
+            raise BackupError(
+                f"the servers' states differ, and none has won the vote: {groups}",
+                f"to back up the state of {self._needed} equal servers, stop the others, and add --accept-loss",
+            )
+        kinds = {one["kind"] for row in look_at_servers(self._config).answers.values() for one in row["conditions"]}
+        has_differed = largest < len(offers) or Kind.REPLICAS_SPLIT in kinds
+        if has_differed and len(self._servers) - largest >= self._needed:
+            doubt = f"the servers' states have differed, and too few are left to show which is right: {groups}"
+            if not self._accepts_loss:
+                raise BackupError(doubt, "start more servers; to back up the largest group's state, add --accept-loss")
+            report(f"warning: {doubt}")
 
     def _converge(self) -> dict[int, Standing]:
         """Wait while the servers make progress. A faulty one can claim that, so there is a limit."""

@@ -89,15 +89,17 @@ class Snapshot:
             )
 
     @classmethod
-    def compared(cls, config: Config, limit_s: float) -> "Snapshot":
+    def compared(cls, config: Config, limit_s: float, halted_slot: int | None = None) -> "Snapshot":
         """Return a snapshot without parts. During a roll-out, it is in the older format, so that digests can be equal.
 
         That format needs `f + 1` servers: one that a service does not support would stop its domain.
         """
-        first = cls(config, limit_s, keeps_parts=False)
+        first = cls(config, limit_s, keeps_parts=False, halted_slot=halted_slot)
         formats = [one.state_format for one in first.offers.values()]
         older = [one for one in formats if one < max(formats) and formats.count(one) >= first._needed]
-        return cls(config, limit_s, keeps_parts=False, state_format=min(older)) if older else first
+        if not older:
+            return first
+        return cls(config, limit_s, keeps_parts=False, state_format=min(older), halted_slot=halted_slot)
 
     @property
     def agreed(self) -> str | None:
