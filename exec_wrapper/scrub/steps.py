@@ -7,7 +7,7 @@ holds no descriptor, lock or transaction there, because the manager may never as
 import errno
 import logging
 import time
-from typing import Callable, Dict, Iterator, NamedTuple, Optional, Union
+from typing import Callable, Dict, Generator, Iterator, NamedTuple, Optional, Union
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED, SCRUB_RUNNING, ScrubReport
@@ -42,6 +42,8 @@ class Uncovered(NamedTuple):
     """Tells the operator what the check has left out."""
 
     text: str
+    is_failure: bool = False
+    """The operator must act. The check goes on, because it may still find damage, but does not end as clean."""
 
 
 class Query(NamedTuple):
@@ -65,6 +67,7 @@ class Scrubber:
         self._clock = clock
         self._query: Optional[Query] = None
         self._uncovered: Dict[str, None] = {}
+        self._failure = ""
         self._checked_bytes = 0
         self._resume_s = self._idle_s = clock()
         self.report = ScrubReport(SCRUB_RUNNING, pause_ms=PAUSE_MS_MIN)
@@ -78,7 +81,7 @@ class Scrubber:
             while self._advance(is_idle) and self._clock() - start_s < STEP_S:
                 pass
         except StopIteration:
-            self._end(SCRUB_CLEAN, "; ".join(self._uncovered))
+            self._end(SCRUB_FAILED if self._failure else SCRUB_CLEAN, self._failure or "; ".join(self._uncovered))
         except Damage as damage:
             _logger.error("the disk is damaged: %s", damage)
             self._end(SCRUB_DAMAGED, str(damage))
@@ -106,6 +109,8 @@ class Scrubber:
             step = step.run() if is_idle else BUSY
         if isinstance(step, Wait):
             self._resume_s = self._clock() + step.seconds
+        elif isinstance(step, Uncovered) and step.is_failure:
+            self._failure = self._failure or step.text
         elif isinstance(step, Uncovered):
             self._uncovered[step.text] = None
         elif step is not None:
@@ -117,18 +122,24 @@ class Scrubber:
 
 
 def confirm(find_fault: Callable[[], object], message: str) -> Check:
-    """Raise `Damage` if `find_fault` keeps returning the same evidence, and not None.
+    """Raise `Damage` if the evidence of `find_fault` lasts."""
+    if (yield from lasting(find_fault)) is not None:
+        raise Damage(message)
+
+
+def lasting(find_fault: Callable[[], object]) -> Generator[Step, None, object]:
+    """Return the evidence that `find_fault` keeps returning, or else None.
 
     Another process may be writing what a check reads. Half of a write looks like damage, but does not last.
     """
     evidence = find_fault()
     if evidence is None:
-        return
+        return None
     for _ in range(_REPEATS):
         yield Wait(_REPEAT_S)
         if find_fault() != evidence:
-            return
-    raise Damage(message)
+            return None
+    return evidence
 
 
 def until_replaced(version: Callable[[], object], check: Check) -> Check:

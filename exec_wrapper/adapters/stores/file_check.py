@@ -13,9 +13,12 @@ from typing import Callable
 
 from exec_wrapper.adapters.stores.file_edits import FILE, display
 from exec_wrapper.adapters.stores.file_shadow import Shadow
-from exec_wrapper.adapters.stores.file_tree import FileTree
+from exec_wrapper.adapters.stores.file_tree import INDEX_SUFFIX, FileTree
+from exec_wrapper.adapters.stores.sqlite_logs import is_database
 from exec_wrapper.scrub.disk import CHUNK_BYTES, read_disk
-from exec_wrapper.scrub.steps import Check, confirm
+from exec_wrapper.scrub.steps import Check, Damage, Uncovered, lasting
+
+_MAPPED = "writes to %s are not replicated, because the service keeps the file mapped; make it unmap the file"
 
 
 def check_files(tree: FileTree, shadow: Shadow, is_uncaptured: Callable[[bytes], bool]) -> Check:
@@ -25,16 +28,25 @@ def check_files(tree: FileTree, shadow: Shadow, is_uncaptured: Callable[[bytes],
         if shadow.entry(path).kind != FILE:
             return None
         live, copy = (read_disk(file, offset, CHUNK_BYTES) for file in (tree.absolute(path), shadow.copy_of(path)))
-        return None if live == copy or is_uncaptured(path) or _is_mapped(tree.absolute(path)) else (live, copy)
+        if live == copy or is_uncaptured(path):
+            return None
+        if not _is_mapped(tree.absolute(path)):
+            return live, copy
+        # SQLite rebuilds the index of its log, so no write to that can be lost.
+        return None if path.endswith(INDEX_SUFFIX) and is_database(tree, path[: -len(INDEX_SUFFIX)]) else _MAPPED
 
     paths = [b""]
     while paths:
         path = paths.pop()
         paths += shadow.children(path)
-        size = shadow.entry(path).size
+        size, name = shadow.entry(path).size, display(tree.absolute(path))
         for offset in range(0, size + 1, CHUNK_BYTES):
-            message = "%s differs from its shadow copy after byte %d" % (display(tree.absolute(path)), offset)
-            yield from confirm(partial(find_fault, path, offset), message)
+            fault = yield from lasting(partial(find_fault, path, offset))
+            if fault is _MAPPED:  # This is no damage: a repair would delete a copy of these writes.
+                yield Uncovered(_MAPPED % name, is_failure=True)
+                break
+            if fault is not None:
+                raise Damage("%s differs from its shadow copy after byte %d" % (name, offset))
             yield 2 * min(CHUNK_BYTES, size - offset)
 
 

@@ -2,8 +2,10 @@
 
 import mmap
 import subprocess
+import sys
 import time
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -12,9 +14,10 @@ import pytest
 from exec_wrapper.adapters.stores.files import FileStore
 from exec_wrapper.adapters.stores.redis.recorder import REWRITE_BYTES_MIN
 from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED, SCRUB_RUNNING
 from exec_wrapper.scrub.innodb_pages import check_innodb_pages
 from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
-from exec_wrapper.scrub.steps import Query, Uncovered
+from exec_wrapper.scrub.steps import Query, Scrubber, Uncovered
 from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
 from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US
 from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
@@ -38,10 +41,56 @@ def test_writes_that_are_not_captured_yet_are_no_damage_and_are_not_lost(tmp_pat
         (top / "moved").rename(top / "elsewhere")
         with (top / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
             mapped[:] = b"new"
-            assert not damage_in(store.check_disk(top))
         assert not damage_in(store.check_disk(top))
         changes = dict(store.describe_update(store.capture().update))
         assert changes["file written"] == changes["file mapped"] == b"new"
+
+
+def report_of(store: FileStore, top: Path, between_steps=lambda: None):
+    scrubber = Scrubber(lambda: store.check_disk(top), count().__next__)
+    while scrubber.report.state == SCRUB_RUNNING:
+        between_steps()
+        scrubber.step(True)
+    return scrubber.report
+
+
+@pytest.mark.parametrize("name", ["mapped", "mapped-shm"])
+def test_writes_through_a_lasting_mapping_fail_the_check_and_hide_no_damage(tmp_path: Path, name: str):
+    (top := tmp_path / "live").mkdir()
+    for one in ("a", name, "z"):
+        (top / one).write_text(one.ljust(999))
+    with closing(FileStore("files", top, tmp_path / "shadow")) as store, (top / name).open("r+b") as file:
+        store.open()
+        with mmap.mmap(file.fileno(), 0) as mapped:
+            assert report_of(store, top).state == SCRUB_CLEAN
+            report = report_of(store, top, lambda: mapped.write(b"!"))
+            assert (report.state, f"{name} are not replicated" in report.text) == (SCRUB_FAILED, True), report
+            for one in "az":
+                files = filter(Path.is_file, (tmp_path / "shadow").rglob("*"))
+                copy = next(path for path in files if path.read_text().strip() == one)
+                copy.write_text("damage")
+                assert report_of(store, top).state == SCRUB_DAMAGED
+                copy.write_text(one.ljust(999))
+
+
+@pytest.mark.parametrize("exclude", [(), ("*-wal",)])
+def test_the_index_that_sqlite_maps_is_not_reported(tmp_path: Path, exclude):
+    program = """if True:
+        import sqlite3, sys
+        database = sqlite3.connect(sys.argv[1], isolation_level=None)
+        for line in sys.stdin:
+            print(database.execute(line).fetchall(), flush=True)
+    """
+    command, pipe = [sys.executable, "-c", program, (top := tmp_path / "live") / "db"], subprocess.PIPE
+    with closing(FileStore("files", top, tmp_path / "shadow", exclude)) as store:
+        store.open()
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as service:
+            for line in ("PRAGMA journal_mode=WAL", "CREATE TABLE t (a)", "INSERT INTO t SELECT 1", "SELECT * FROM t"):
+                print(line, file=service.stdin, flush=True)
+                assert service.stdout.readline()
+                store.capture()
+                assert not damage_in(store.check_disk(top))
+            assert (top / "db-shm").exists()
 
 
 @pytest.mark.db
