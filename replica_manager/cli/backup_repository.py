@@ -295,7 +295,8 @@ def archive_before_upgrade(config: Config, report: Callable[[str], None]) -> Non
             _push(config, open_repository(config), report)
     except ControlError as error:
         message = f"the cell was not upgraded, because its newest writes cannot be archived: {error}"
-        hint = "correct that, and run `spare backup`; to do without the archive, set archive_interval_s = 0 in [backup]"
+        # Switching only the archive off is not enough on hosts, where a deployment checks that the repository opens.
+        hint = "correct that, and run `spare backup`; or remove `repository` from [backup] until after the upgrade"
         raise BackupError(message, hint) from error
 
 
