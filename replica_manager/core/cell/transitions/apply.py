@@ -92,7 +92,13 @@ from replica_manager.core.cell.transitions.recovery import (
     apply_switch,
     follow,
 )
-from replica_manager.core.cell.transitions.restart import apply_reboot, apply_restart, conclude_restart, release_ended
+from replica_manager.core.cell.transitions.restart import (
+    apply_reboot,
+    apply_restart,
+    conclude_restart,
+    drop_outdated_restart,
+    release_ended,
+)
 from replica_manager.core.cell.transitions.rollout import (
     apply_halt,
     apply_proof,
@@ -365,5 +371,6 @@ def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
     if cell.version < FIRST_VERSION_OF_REVIVAL <= entry.version:
         cell.revival.doubtful_through = cell.sequence  # older versions do not track it
     cell.version = entry.version
+    drop_outdated_restart(cell)
     # Consent to a skip has another form at the new version, so pending skips are cancelled.
     return (VersionRaisedTo(entry.version), *abort_skips(cell))

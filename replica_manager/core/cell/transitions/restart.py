@@ -52,6 +52,8 @@ FIRST_VERSION_IN_DOUBT = 2
 
 Releases of version 1 accept both, so a cell at that version must too, or its servers' states would diverge.
 """
+FIRST_VERSION_WITHOUT_OUTDATED = 5
+"""The first protocol version that also ends an outdated restart that the cell has accepted at version 1."""
 
 
 def apply_restart(cell: CellState, sequence: int, entry: RestartBegun | Restarted) -> tuple[Effect, ...]:
@@ -105,6 +107,14 @@ def _begin_restart(cell: CellState, sequence: int, token: int) -> tuple[Effect, 
     present = cell.domains_in(Role.ACTIVE) + cell.domains_in(Role.PASSIVE)
     cell.restarting = Restarting(token, (record.domain for record in present))
     return (*effects, RestartWanted(token))
+
+
+def drop_outdated_restart(cell: CellState) -> None:
+    """End a restart that no server answers. It would prevent all recoveries and scrubs."""
+    current = cell.restarting
+    is_outdated = current is not None and current.token <= cell.restarted_at and not current.cursors
+    if is_outdated and cell.version >= FIRST_VERSION_WITHOUT_OUTDATED:
+        cell.restarting = None
 
 
 def _active_after_restart(cell: CellState, back: Sequence[DomainRecord]) -> Sequence[DomainRecord]:

@@ -28,6 +28,7 @@ from replica_manager.core.cell.entries import (
     Restarted,
     Stalled,
     Stopped,
+    VersionRaised,
 )
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
@@ -267,3 +268,15 @@ def test_a_restart_proposed_during_another_one_is_ignored_once_that_is_complete(
     assert cell.state.restarting is None
     assert bool(cell.begin(late)) is begins
     assert bool(cell.begin(cell.state.sequence + 1)), "a new one"
+
+
+@pytest.mark.parametrize(("token", "version", "is_ended"), [(12, 5, True), (12, 4, False), (16, 5, False)])
+def test_version_5_ends_an_outdated_restart_of_version_1(token: int, version: int, is_ended: bool) -> None:
+    cell = Cell(served=10)
+    cell.begin(11)
+    for domain in (A0, P0, A1, P1):
+        cell.back(domain, token=11)
+    assert (cell.state.version, cell.state.restarted_at) == (1, 15)
+    assert cell.begin(token) == (RestartWanted(token),)
+    cell.order(VersionRaised(version, cell.state.sequence))
+    assert (cell.state.restarting is None) == is_ended
