@@ -175,7 +175,7 @@ def _recipients(values: List[str]) -> List[str]:
     for value in values:
         text = _CLEARLY_QUOTED.sub(lambda one: " " if one[0][0] == "(" else '"', _ENCODED_WORD.sub('"', value))
         words = (word.strip("'") for word in re.split(r"[\s,;:<>]", text.lower()))
-        if not known.issuperset(filter(_PLAIN_ADDRESS.fullmatch, words)):
+        if not known.issuperset(word for word in words if _PLAIN_ADDRESS.fullmatch(word)):
             raise _UnreadableAddresses
     return found
 
