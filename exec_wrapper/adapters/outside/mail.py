@@ -171,7 +171,8 @@ def _envelope(options: Dict[str, str], addresses: List[str], data: bytes) -> Tup
 def _recipients(values: List[str]) -> List[str]:
     """Every address outside quotes and comments must get the mail. `a@h B <b@h>` may lack a comma, or quotes."""
     found = _addresses(values)
-    known = {address.lower().strip("'") for address in found}
+    # An address with a space fails visibly in the outbox, and must not hold back the other recipients.
+    known = {word.strip("'") for address in found for word in address.lower().split()}
     for value in values:
         text = _CLEARLY_QUOTED.sub(lambda one: " " if one[0][0] == "(" else '"', _ENCODED_WORD.sub('"', value))
         words = (word.strip("'") for word in re.split(r"[\s,;:<>]", text.lower()))
