@@ -26,6 +26,11 @@ def require_harmless_polls(cell: ShopCell) -> None:
         kept = [[status.get(key) for key in ("clients", "requests", "buffer")] for status in cell.statuses()]
         return [kept, {name: row["role"] for name, row in LocalCell.rows(cell).items()}]
 
+    def logged_states() -> dict[int, str]:
+        return {event["server"]: event["data"]["state"] for event in LocalCell.events(cell, "state_changed")}
+
+    # The status shows a new state at once, but the event follows at the server's next check.
+    until(lambda: logged_states() == dict.fromkeys(cell.servers, "serving"), "every server has logged its start")
     until(lambda: "accepts this gateway's messages" in cell.paths.log("proxy", 0).read_text(), "the first poll")
     events, before, start = cell.newest_events(), figures(), cell.status(0)["stable"]
     until(lambda: cell.status(0)["stable"] >= start + 12, "several polls")
