@@ -21,7 +21,7 @@ from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_director
 from replica_manager.admin.backups.scratch import scratch_directory
 from replica_manager.admin.backups.targets import exact_plan
 from replica_manager.admin.backups.writing import tell_servers
-from replica_manager.admin.services.loading import NoInstance, Trial
+from replica_manager.admin.services.loading import NoInstance, Trial, image_ids
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
 from replica_manager.cli.output import bytes_text, console, inert, paragraph, print_json, progress, table
@@ -373,6 +373,7 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
     catalog, plan = _plan(config, repository, target, timeline_text)
     if images:
         config = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(images.absolute())))
+    _warn_of_other_image(config, plan.base)
     with scratch_directory() as scratch:
         while True:
             try:
@@ -397,3 +398,15 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
         lines.append(f"no write after {moment_text(end_us)} is restored")
         click.echo(inert("\n".join([*lines, f"digest {found.digest}"]), multiline=True), err=True)
         yield found.path
+
+
+def _warn_of_other_image(config: Config, base: Base) -> None:
+    """Do not refuse: an image that was patched, or rebuilt after the loss of a site, differs too."""
+    wanted = image_ids(config, {config.service.image, *(server.image for server in config.server)})
+    if base.images and wanted and wanted.isdisjoint(former := base.images.split("/")):
+        message = (
+            f"warning: backup {base.number} was taken with the image {', '.join(former)}, but the cell file selects "
+            f"{', '.join(sorted(wanted))}. A restore runs no migration. If the service was upgraded since then, set "
+            "`image` to the former one, restore, and run `spare service upgrade` again"
+        )
+        click.echo(inert(message), err=True)

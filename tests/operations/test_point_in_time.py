@@ -190,6 +190,25 @@ def test_the_archive_has_no_gap_after_crashes_restarts_and_a_recovery(
 
 
 @pytest.mark.long
+def test_a_restore_with_another_image_names_that_of_the_backup(
+    make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    cell = make_cell(service_lines=test_image_roll.SERVICE, rest=test_image_roll.REST + BACKUP, crash_ms=30_000)
+    test_image_roll.put_version(cell, "first")
+    cell.up()
+    (running,) = {row["image"] for row in cell.status(0)["domains"]}
+    cell.ok("backup", "--init")
+    cell.ok("backup", "--no-load")
+    code, _, text = cell.spare("restore", "--fresh", "--dry-run")
+    assert (code, "migration" in text) == (0, False), text
+    test_image_roll.put_version(cell, "patched")
+    cell.ok("backup", "--no-load")  # The cell still runs the first image.
+    code, _, text = cell.spare("restore", "--fresh", "--dry-run")
+    assert (code, f"backup 2 was taken with the image {running}," in text) == (0, True), text
+
+
+@pytest.mark.long
 def test_the_archive_continues_through_a_roll_out(make_cell: MakeCell, tmp_path: Path) -> None:
     cell = make_cell(service_lines=test_image_roll.SERVICE, rest=test_image_roll.REST + BACKUP, crash_ms=30_000)
     test_image_roll.put_version(cell, "first")

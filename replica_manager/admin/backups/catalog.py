@@ -46,6 +46,8 @@ class Base(msgspec.Struct, frozen=True, tag="base", tag_field="kind"):
     mask: Mask = 0
     unreadable: str = ""
     """The snapshots that could not be read when it was taken, joined by `+`."""
+    images: str = ""
+    """The images that the cell ran, joined by `/`; empty if that is not known."""
 
     @property
     def end(self) -> Link:

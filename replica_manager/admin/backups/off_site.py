@@ -20,7 +20,7 @@ from replica_manager.admin.backups.scratch import Content, remove_abandoned, sub
 from replica_manager.admin.backups.writing import RETRY_DELAYS_S, export_with_retries, tell_servers
 from replica_manager.admin.cell_view import look_at_servers, servers_here
 from replica_manager.admin.services.errors import InstanceFailed
-from replica_manager.admin.services.loading import NoInstance, Trial, try_loading
+from replica_manager.admin.services.loading import NoInstance, Trial, image_ids, running_images, try_loading
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.health import takes_commands
@@ -136,6 +136,7 @@ class OffSite:
             path, taken_s = directory / "backup" / STATE_FILE, int(time.time())
             path.parent.mkdir()
             self._repository.note(directory, Content(timeline, 0, number))
+            images = self._images()
             export_with_retries(self._config, path, self._report, RETRY_DELAYS_S)
             with OpenStateFile(path) as file:
                 head, digest = read_summary(file, file.name)
@@ -157,6 +158,7 @@ class OffSite:
                 newest=catalog.newest,
                 mask=mask,
                 unreadable="+".join(catalog.unreadable),
+                images="/".join(sorted(images)),
             )
             self._report(f"storing backup {number} in {self._rules.repository}, and reading it back")
             base = self._repository.store(path.parent, base)
@@ -166,6 +168,14 @@ class OffSite:
                 "`spare backup --verify` shows which older backups are affected"
             )
         return base, trial
+
+    def _images(self) -> set[str]:
+        """They only serve a warning in a restore, so a backup goes on without them."""
+        try:
+            return image_ids(self._config, running_images(self._config)) if self._config.server[0].image else set()
+        except ControlError as error:
+            self._report(f"warning: the backup does not record the cell's image: {error}")
+            return set()
 
     def test_base(self, base: Base) -> Trial:
         """Read a backup from the repository, and load it."""

@@ -8,7 +8,7 @@ import contextlib
 import os
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -19,7 +19,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.services.errors import InstanceFailed, ServiceError
 from replica_manager.admin.services.wrapper_client import WrapperClient
 from replica_manager.config.schema import Config
-from replica_manager.hypervisor.boot_image import boot_image, program_image, runs_command
+from replica_manager.hypervisor.boot_image import boot_image, image_name, program_image, runs_command
 from replica_manager.hypervisor.command import with_program, wrapper_environment
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
@@ -93,11 +93,7 @@ def fresh_instance(config: Config, state: StateFile, image: str | None = None) -
     Raises:
         NoInstance: it does not start on this machine.
     """
-    from msgspec.structs import replace
-
-    from replica_manager.admin.local_catalog import local_catalog
-
-    here = replace(config, hypervisor=replace(config.hypervisor, image_dir=str(local_catalog(config).directory)))
+    here = _with_local_catalog(config)
     fresh = _fresh_command if runs_command(config) else _fresh_image
     with contextlib.ExitStack() as stack:
         try:
@@ -141,6 +137,23 @@ def running_images(config: Config) -> list[str]:
         return [config.service.image]
     domains = [one for one in order(config, "status").get("domains", ()) if one["role"] != "retired"]
     return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
+
+
+def image_ids(config: Config, names: Iterable[str]) -> set[str]:
+    """Return the `NAME-DIGEST` of each of these images that this machine's catalog can name."""
+    found = set()
+    for name in filter(None, names):
+        with contextlib.suppress(ImageError, OSError):
+            found.add(image_name(_with_local_catalog(config), config.server[0].id, name))
+    return found
+
+
+def _with_local_catalog(config: Config) -> Config:
+    from msgspec.structs import replace
+
+    from replica_manager.admin.local_catalog import local_catalog
+
+    return replace(config, hypervisor=replace(config.hypervisor, image_dir=str(local_catalog(config).directory)))
 
 
 def _image_name(config: Config) -> str:
