@@ -1,6 +1,6 @@
 """What a cell with several images adds to the transitions: diverse donors, and the rejection of an image.
 
-Source: docs/protocol.md, S11 and S12.
+Source: docs/protocol.md, S11 to S13.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from replica_manager.core.cell.entries.images import IMAGE_REJECTED, RejectImage
 from replica_manager.core.cell.state import CellState, release_point
 from replica_manager.core.cell.transitions.absence import revoke_for_accusation
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.image_sets import DIVERSITY_SINCE, name_of, origins_of
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE, images_in, name_of, origins_of
 from replica_manager.protocol.reasons import SERVER_LEFT
 from replica_manager.protocol.roles import DomainRecord, Role
 
@@ -38,6 +38,15 @@ def with_second_image(cell: CellState, donors: Sequence[DomainId]) -> tuple[Doma
     covered = {origins.get(donor) for donor in donors}
     others = [record.domain for record in known if origins[record.domain] not in covered and not record.suspicion]
     return tuple(sorted([*donors, *others[:1]] if len(covered) == 1 else donors))
+
+
+def is_last_on_its_image(cell: CellState, record: DomainRecord) -> bool:
+    """Whether a server with two images has no unsuspected domain on one of them but this one."""
+    images = images_in(cell.roll_outs.settled.get(record.server, ""))
+    if len(images) < 2 or record.image not in images:
+        return False
+    sound = [one for one in copies(cell) if one.server == record.server and not one.suspicion]
+    return [one.domain for one in sound if one.image == record.image] == [record.domain]
 
 
 def domains_to_reject(cell: CellState, image: str) -> list[DomainRecord]:

@@ -23,7 +23,7 @@ from replica_manager.core.cell.rollouts import RollStep
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.state_points import RECOVERY, StatePoint
 from replica_manager.core.cell.transitions.absence import revoke_all
-from replica_manager.core.cell.transitions.images import with_second_image
+from replica_manager.core.cell.transitions.images import is_last_on_its_image, with_second_image
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.image_sets import images_in
@@ -140,6 +140,9 @@ def apply_switch(cell: CellState, sequence: int, entry: Switch) -> tuple[Effect,
     renewal.switched_at = sequence
     reason = SWITCHED.format(number=current.number)
     effects: list[Effect] = [cell.table.change(record, Role.PASSIVE, reason, sequence)]
+    if active and is_last_on_its_image(cell, active[0]):
+        # The roles have changed since the next generation booted. It replaces a domain on its own image instead (S13).
+        active = [*active[1:], active[0]] if len(active) > 1 else []
     if passive and active:
         effects.append(cell.table.change(passive[0], Role.ACTIVE, reason, sequence))
         renewal.old, renewal.successor = active[0].domain, passive[0].domain

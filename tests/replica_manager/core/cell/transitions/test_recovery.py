@@ -28,6 +28,7 @@ from replica_manager.core.cell.entries import (
     RecoveryPoint,
     RepairPoint,
     RestartBegun,
+    SettleImage,
     Stopped,
     Suspected,
     Switch,
@@ -35,6 +36,7 @@ from replica_manager.core.cell.entries import (
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
 from replica_manager.core.cell.state_points import RECOVERY
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.cell.ordered_cell import OrderedCell
 
@@ -359,3 +361,22 @@ def test_an_entry_without_effect_makes_no_other_entry_stale() -> None:
     assert cell.state.roles_changed_at == 2
     cell.order(Suspected(P0, "late again", 0))
     assert (cell.state.roles_changed_at, cell.state.domains[P0].suspicion) == (2, "late")
+
+
+@pytest.mark.parametrize("is_passive_activated", [False, True])
+@pytest.mark.parametrize(("image", "staying"), [("a-1", P0), ("b-1", A0)])
+def test_a_switch_keeps_both_images_of_a_server(image: str, staying: DomainId, is_passive_activated: bool) -> None:
+    cell = Cell()
+    cell.state.version = DIVERSITY_SINCE
+    cell.order(SettleImage(0, "a-1,b-1", 1))
+    current = cell.begin()
+    cell.order(NextBooted(FRESH_0, 1, image, 1))
+    cell.order(NextBooted(FRESH_1, 1))
+    cell.point()
+    cell.fill()
+    if is_passive_activated:
+        cell.state.table.change(cell.state.domains[P0], Role.ACTIVE, "offered", cell.state.sequence)
+    cell.switch(FRESH_0)
+    remaining = [one for one in cell.state.domains_of(0) if one.role is not Role.RETIRED]
+    roles = {one.domain: one.role for one in remaining if one.domain not in current.leaving}
+    assert roles == {staying: Role.ACTIVE, FRESH_0: Role.PASSIVE}
