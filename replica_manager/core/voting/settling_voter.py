@@ -255,15 +255,18 @@ class SettlingVoter(Voter):
         """See `Voter`."""
         if record.stable_digest is not None:
             return Stable(record.stable_digest, ())
-        outcome = self._count_domains(record)
+        return self._count_all(record, may_write=bool(self._writers(record)) and not self._is_closed(record))
+
+    def _count_all(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
+        outcome = self._count_domains(record, may_write=may_write)
         if isinstance(outcome, Stable) and outcome.digest != VOID and self._may_involve_images(record):
-            return self._count_images(record) if ImageVote(self._cell, record.votes).is_mixed else outcome
+            is_mixed = ImageVote(self._cell, record.votes).is_mixed
+            return self._count_images(record, may_write=may_write) if is_mixed else outcome
         return outcome
 
-    def _count_images(self, record: RequestRecord) -> VoteOutcome:
+    def _count_images(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         """Accept a whole result, or else an update, only if it is not the word of one image against another (S11)."""
         counted = self.counted_votes(record)
-        may_write = bool(self._writers(record)) and not self._is_closed(record)
         usable = [domain for domain, vote in counted.items() if may_write or not is_write(vote)]
         updates = {domain: DISPUTED_REPLY + update_of(vote) for domain, vote in record.votes.items()}
         for votes in (record.votes, updates):
@@ -281,10 +284,9 @@ class SettlingVoter(Voter):
                 return waits[0]
         return Stable(VOID, ())
 
-    def _count_domains(self, record: RequestRecord) -> VoteOutcome:
+    def _count_domains(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         counted, cell = self.counted_votes(record), self._cell
         silent = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
-        may_write = bool(self._writers(record)) and not self._is_closed(record)
         return judge_split_votes(
             counted.values(), cell.threshold, cell.f_prime, *silent, may_write=may_write, is_late=self._is_late(record)
         )
@@ -295,9 +297,7 @@ class SettlingVoter(Voter):
             state.enough_votes_ms = self.now_ms
         outcome = self.outcome_of(record)
         if isinstance(outcome, Stable):
-            result, cause = outcome.digest, "timeout" if self._is_late(record) else "disagreement"
-            if cause == "disagreement" and self._may_involve_images(record) and outcome != self._count_domains(record):
-                cause = "images" if result == VOID or is_disputed(outcome.digest) else cause
+            result, cause = outcome.digest, self._cause_of(record, outcome)
         elif record.is_held:
             result, cause = VOID, "crashes"
         else:
@@ -307,6 +307,19 @@ class SettlingVoter(Voter):
             self._finish_read(record, result, cause, output)
         elif result is not None and is_serving and not state.has_proposed:
             self._maybe_propose(record, result, cause, output)
+
+    def _cause_of(self, record: RequestRecord, outcome: Stable) -> str:
+        """Return why a request is void or disputed; empty if it is neither, or if only a peer knows the cause."""
+        if outcome.digest != VOID and not is_disputed(outcome.digest):
+            return ""
+        if self._is_late(record):
+            return "timeout"
+        # A peer's decision may have closed the request. That rules out every update, but does not say why.
+        may_write = bool(self._writers(record))
+        if self._is_closed(record) and outcome != self._count_all(record, may_write=may_write):
+            return ""
+        has_objected = self._may_involve_images(record) and outcome != self._count_domains(record, may_write=may_write)
+        return "images" if has_objected else "disagreement"
 
     def _note_unfinished(self, record: RequestRecord, outcome: VoteOutcome) -> None:
         if isinstance(outcome, Diverged):

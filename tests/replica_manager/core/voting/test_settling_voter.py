@@ -7,9 +7,10 @@ import pytest
 
 from agreement.changes import ServerLeft
 from exec_wrapper.protocol.wire import Executed
-from replica_manager.core.cell.entries import CellEntry, Fragment, Settle, Void, decode_entry
+from replica_manager.core.cell.entries import CellEntry, Fragment, Settle, SettleImage, Void, decode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
+from replica_manager.core.cell.transitions.rollout import apply_settled
 from replica_manager.core.execution.feed import Feed, FeedSettings
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.tentative_feed import Tentative, TentativeFeed
@@ -26,6 +27,7 @@ from replica_manager.core.voting.split_votes import DISPUTED_REPLY, NO_UPDATE, V
 from replica_manager.core.voting.vote_count import Stable
 from replica_manager.core.voting.voter import Contradiction, Verdict
 from replica_manager.protocol.identifiers import ClientId, DomainId
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.peer_messages import FetchResult, Result, Votes
 from replica_manager.protocol.requests import Outcome
@@ -445,3 +447,17 @@ def test_a_read_is_answered_with_the_local_result_if_the_value_of_the_announced_
     bench.answer(A0, READ)
     bench.answer(P0, READ)
     assert (bench.advance().sends, bench.record.stable_digest) == ([], split_digest(*READ))
+
+
+@pytest.mark.parametrize(
+    ("image", "updates", "cause"), [("b-1", "xxyy", "images"), ("a-1", "wxyz", "disagreement"), ("a-1", "xxxy", "")]
+)
+def test_a_request_that_a_peer_has_voided_gets_only_a_cause_that_its_votes_show(image, updates, cause) -> None:
+    bench = Bench()
+    bench.cell.version = DIVERSITY_SINCE
+    for server, name in enumerate(("a-1", image)):
+        apply_settled(bench.cell, SettleImage(server, name, 1))
+    for domain, update in zip((A0, P0, A1, P1), updates, strict=True):
+        bench.hear((b"ok", update.encode()), domain)
+    bench.voter.record_notice(1, VOID)
+    assert bench.reported() == [("void", cause)]
