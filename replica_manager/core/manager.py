@@ -37,6 +37,7 @@ from replica_manager.core.health.slow_requests import Running
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.settings import CoreHooks, CoreSettings
 from replica_manager.core.transfer.filling import Filling
+from replica_manager.core.transfer.image_wait import ImageWait
 from replica_manager.core.voting.voter import Contradiction, Verdict
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.large_values import NewBuffer
@@ -128,6 +129,7 @@ class ManagerCore:
         self.entry_handler = EntryHandler(parts, self.domain_handler)
         self.peer_handler = PeerHandler(parts, self.domain_handler)
         self.command_handler = CommandHandler(parts)
+        self._image_wait = ImageWait(parts.cell)
         self._timer_ms = now_ms
         self._awaited: set[object] = set()
         self._progress_at_ms = now_ms + settings.progress_ms
@@ -434,6 +436,8 @@ class ManagerCore:
         parts.output = CoreOutput()
         if parts.reboot.paused_ms is not None:
             output.replies.clear()
+        if self.settings.has_several_images:
+            output.proposals = self._image_wait.pass_on(output.proposals)
         version = self.cell.version
         # This runs several times per request, so the conditions below avoid calls that would do nothing.
         newest_tag = NEWEST_TAG_OF_VERSION[version]

@@ -77,8 +77,8 @@ class ImageVote:
         return self._tie() if is_contradicted else None
 
     def spans_images(self, domains: Collection[DomainId]) -> bool:
-        """Whether these domains run at least two images."""
-        return len({self._origins.get(domain) for domain in domains}) > 1
+        """Whether these domains are known to run at least two images."""
+        return len({self._origins[domain] for domain in domains if domain in self._origins}) > 1
 
     def may_blame(self, dissenter: DomainId, digest: bytes) -> bool:
         """Whether the votes for the accepted `digest` prove that `dissenter` is faulty."""

@@ -5,7 +5,9 @@ from dataclasses import replace
 import pytest
 
 from replica_manager.core.recovery.fresh_domain import FreshNeed
+from replica_manager.core.transfer.image_wait import ImageWait
 from replica_manager.core.voting.image_rule import ImageVote
+from replica_manager.protocol.image_sets import DIVERSITY_SINCE
 from tests.simulation.cell.canary import in_part
 from tests.simulation.cell.diversity import run_diverse, with_layout
 from tests.simulation.cell.images import DEFECTIVE_IMAGE, DEFECTS, check_images
@@ -70,6 +72,19 @@ def test_a_cell_in_which_one_image_decides_is_found(defect: str, monkeypatch: py
     monkeypatch.setattr(ImageVote, "spans_images", lambda *_: True)
     with pytest.raises(RuleBroken, match=r"^(linearizable|only what is right|no conviction|state|export)"):
         run_options(1, busy("xx bb", defect))
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_the_first_checkpoint_waits_until_the_images_are_known(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not waits:
+        monkeypatch.setattr(ImageWait, "pass_on", lambda _, proposals: proposals)
+    run = Run(1, with_layout(replace(quiet(1), power_us_max=2000), "xx xb", "snapshot"))
+    server, events = run.servers[0], run.history.events
+    assert run.world.run_until(1_000_000, lambda: server.core.cell.version >= DIVERSITY_SINCE)
+    server.core.order_checkpoint(1)
+    server.touch()
+    assert run.world.run_until(3_000_000, lambda: bool(events["replicas_split"] or events["replica_damaged"]))
+    assert (bool(events["replicas_split"]), bool(events["replica_damaged"])) == (waits, not waits)
 
 
 class BootsTheFirstImage(FreshNeed):

@@ -98,3 +98,7 @@ def test_a_server_gets_one_new_image_at_a_time() -> None:
     assert image_set_objection(cell, {0: "a-2,b-1"}) == ""
     cell.version -= 1
     assert "protocol version" in image_set_objection(cell, {1: "a-1,b-1"})
+
+
+def test_an_unknown_image_is_not_a_second_one() -> None:
+    assert outvoted(cell_of("a-1,b-1"), votes_of("xyxx")) is None
