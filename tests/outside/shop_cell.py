@@ -164,7 +164,6 @@ def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
         stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
         request_timeout_ms=1000 * timeout_s,
         scratch_directories=[],
-        disk_mib=0,
         state_directory="@DISK@/state",
         run_directory="@DISK@/run",
         shim_path=shim,
