@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from replica_manager.core.cell.transitions import recovery
 from replica_manager.core.recovery.fresh_domain import FreshNeed
 from replica_manager.core.transfer.image_wait import ImageWait
 from replica_manager.core.voting.image_rule import ImageVote
@@ -95,7 +96,18 @@ class BootsTheFirstImage(FreshNeed):
         return "".join(self._images[:1])
 
 
-def test_a_recovery_that_loses_an_image_is_found() -> None:
+@pytest.mark.parametrize("is_planted", [False, True])
+def test_two_recoveries_renew_the_domains_on_both_images(is_planted: bool) -> None:
+    plant = in_part("need", BootsTheFirstImage) if is_planted else None
+    run = Run(1, replace(busy("xb cx"), recovery_updates=10), plant)
+    cell = run.servers[0].core.cell
+    assert run.world.run_until(20_000_000, lambda: cell.recoveries.begun_count > 2)
+    check_images(run.live, run.history)
+    assert any(map(cell.is_present, ("s0.g1", "s0.g2", "s1.g1", "s1.g2"))) == is_planted
+
+
+def test_a_recovery_that_loses_an_image_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "is_last_on_its_image", lambda *_: False)
     run = Run(1, replace(busy("xb cx"), recovery_updates=10), in_part("need", BootsTheFirstImage))
     assert run.world.run_until(20_000_000, lambda: run.servers[0].core.cell.recoveries.begun_count > 2)
     with pytest.raises(RuleBroken, match=r"^diversity is kept"):
