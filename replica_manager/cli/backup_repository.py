@@ -99,7 +99,8 @@ def _show_stored(rules: BackupSection, output: str, indent: int | None, stored: 
             click.echo(f"deleted backup {one.number}")
     if problem:
         click.echo(inert(f"error: what has expired cannot be deleted: {problem}"), err=True)
-        click.echo("hint: after damage, `spare backup --verify` names the snapshots that are in the way", err=True)
+        hint = "after damage, `spare backup --verify` names the snapshots that are in the way"
+        click.echo(f"hint: the next backup tries again; {hint}", err=True)
     if stored.has_failed:
         click.echo(f"error: the test restore has failed; backup {base.number} was kept, and none was deleted", err=True)
         click.echo("hint: see backup_overdue in the runbook", err=True)

@@ -28,6 +28,9 @@ KEYS_DIRECTORY = "backup-keys"
 PASSWORD, ENVIRONMENT, SSH_KEY, KNOWN_HOSTS = KEY_FILES = ("password", "environment", "ssh-key", "known-hosts")
 LOCK_DELAYS_S = (1.0, 3.0, 10.0)
 """Pauses while another process has locked the repository."""
+BUSY_DELAYS_S = (10.0,) * 11
+"""Further pauses while that process is probably at work. restic retries one failed request for about a minute."""
+_UNDER_TWO_MINUTES = re.compile(r"\((1m)?[0-9.]+m?s ago\)")
 STALL_VARIABLE, STALL_S = "SPARE_RESTIC_STALL_S", 120
 """How long restic may transfer nothing. Before version 0.17, it waits for ever for the answer to a request."""
 QUERY_S, TRANSFER_S = 1800, 86_400
@@ -184,9 +187,11 @@ class Restic:
             raise BackupError(f"{STALL_VARIABLE} is invalid", f"set it to a number of seconds, such as {STALL_S}")
         limits_s = int(stall), max(int(stall), TRANSFER_S if words[0] in _TRANSFERS else QUERY_S)
         locks = locks_around(directory) if directory else ()  # restic goes on if this process is killed
-        for delay_s in (*LOCK_DELAYS_S, None):
+        for attempt, delay_s in enumerate((*LOCK_DELAYS_S, *BUSY_DELAYS_S, None)):
             done = run_limited([*command, *words], *limits_s, output, env=environment, cwd=directory, pass_fds=locks)
             if not done.code or delay_s is None or "already locked" not in done.errors:
+                break
+            if attempt >= len(LOCK_DELAYS_S) and not _is_worth_waiting(done.errors):
                 break
             time.sleep(delay_s)
             # This removes the locks of this host's ended processes, and any that was not renewed for 30 minutes.
@@ -234,6 +239,12 @@ class Restic:
             "check the repository, and the files in {}",
         )
         return ResticFailed(message, hint.format(self.keys))
+
+
+def _is_worth_waiting(errors: str) -> bool:
+    """Whether a lock is recent. Another host's exclusive lock stops all uploads, so operators must hear of it soon."""
+    is_local = f" on {os.uname().nodename} by " in errors
+    return bool(_UNDER_TWO_MINUTES.search(errors)) and (is_local or "locked exclusively" not in errors)
 
 
 def _plain(line: str) -> str:

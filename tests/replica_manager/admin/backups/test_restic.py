@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.admin.backups import restic as restic_module
 from replica_manager.admin.backups.catalog import Volume
 from replica_manager.admin.backups.directory import BackupError
 from replica_manager.admin.backups.repository import Repository, segment_name
@@ -42,6 +43,31 @@ def test_a_failure_has_its_cause_once_and_a_next_step(
     with pytest.raises(ResticFailed) as caught:
         Restic("/vault", tmp_path).snapshots([])
     assert (str(caught.value), step in caught.value.hint) == (f"restic snapshots has failed on /vault: {cause}", True)
+
+
+@pytest.mark.parametrize(
+    ("lock", "age", "attempts"),
+    [
+        ("by PID 7 on other-host", "21.916682752s", 4),
+        ("by PID 7 on other-host", "2m1.5s", 2),
+        ("exclusively by PID 7 on {here}", "1m3.2s", 4),
+        ("exclusively by PID 7 on other-host", "15.1s", 2),
+    ],
+)
+def test_a_command_waits_longer_for_a_lock_whose_holder_is_probably_at_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lock: str, age: str, attempts: int
+) -> None:
+    (tmp_path / "password").touch()
+    (tmp_path / "restic").write_text('#!/bin/sh\necho "$2" >> "$0.calls"; echo "$OUTPUT" >&2; exit 1\n')
+    (tmp_path / "restic").chmod(0o700)
+    holder = f"{lock.format(here=os.uname().nodename)} by root (UID 0, GID 0)"
+    monkeypatch.setenv("OUTPUT", f"repository is already locked {holder}\nlock was created at 17:15:57 ({age} ago)")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(restic_module, "LOCK_DELAYS_S", (0,))
+    monkeypatch.setattr(restic_module, "BUSY_DELAYS_S", (0, 0))
+    with pytest.raises(ResticFailed, match="already locked"):
+        Restic("/vault", tmp_path).forget(["aaaaaaaa"])
+    assert (tmp_path / "restic.calls").read_text().split().count("forget") == attempts
 
 
 def test_the_exit_code_0_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
