@@ -80,7 +80,11 @@ def test_replicas_agree_on_the_tables_that_analyze_skips(replicas, db):
     db.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
     db.execute("ANALYZE")
     db.execute("ANALYZE u, t")
-    assert [text.split('"')[1] for text in warnings[:2] + warnings[-2:]] == ["pg_authid", "pg_database", "u", "t"]
+    names = [text.split('"')[1] for text in warnings]
+    assert {"pg_authid", "pg_database", "t", "u"} <= set(names[:-2])
+    # Sorted as protocol messages, which begin with their length. The wording depends on the server's version.
+    assert warnings[:-2] == sorted(warnings[:-2], key=lambda text: (len(text), text))
+    assert names[-2:] == ["u", "t"]
 
 
 @pytest.mark.long
