@@ -12,6 +12,8 @@ from hypothesis import settings
 
 from tests.long_tests import mark_long
 
+pytest_plugins = ["pytester", "tests.needs", "tests.tiers"]
+
 settings.register_profile("default", deadline=None, print_blob=True)
 settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
@@ -32,8 +34,6 @@ for _name in [name for name in os.environ if name.startswith("PG")]:
 
 LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
 """What `make check` leaves out."""
-LONG_TIMEOUT_S = 1800
-"""For a long test without a timeout of its own. Some compute for minutes, and share two processors with others."""
 LONGEST = "test_cell_simulation.py"
 """Minutes of one processor without any waiting: best beside the tests that wait most, and never last."""
 
@@ -43,9 +43,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Mark the listed long tests.  Put files with slow tests first, so that no worker is idle at the end."""
     slow_items = [item for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)]
     mark_long(config, slow_items)
-    for item in items:
-        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
     long_files = {item.path for item in slow_items}
     items.sort(key=lambda item: (item.path.name != LONGEST, item.path not in long_files))
 
