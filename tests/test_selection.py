@@ -67,7 +67,7 @@ def test_a_run_ends_with_what_it_left_out_and_why(pytester, monkeypatch):
     result = run_with_needs(pytester)
     result.assert_outcomes(passed=1, skipped=3)
     assert result.ret == 0
-    assert result.outlines[-3:-1] == [
+    assert list(filter(None, result.outlines))[-3:-1] == [
         "needs the Python module absent: 1 whole file in test_b.py",
         "needs the program no-such-server: 2 tests in test_a.py",
     ]

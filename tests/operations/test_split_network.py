@@ -18,7 +18,7 @@ from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import COMMAND, SERVICE
 from tests.vm.framed_users import Answer, framed_users
 from tests.vm.vm_cell import OperatedCell, running
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 

@@ -28,7 +28,7 @@ from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, 
 from replica_manager.lab.loopback_ports import free_port
 from tests.outside.servers import MailServer, PaymentServer
 from tests.vm.probe_cell import NO_REPLY, ProbeCell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 REQUEST_TIMEOUT_S, CALL_TIMEOUT_S = 4, 3
 DEADLINE_S = REQUEST_TIMEOUT_S + CALL_TIMEOUT_S + STALL_US // 1_000_000

@@ -16,7 +16,7 @@ from tests.outside.shop_cell import ShopCell, shop_cell
 from tests.replica_manager.client.test_front_door_cell import connect
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.probe_cell import NO_REPLY
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 

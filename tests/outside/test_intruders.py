@@ -12,7 +12,7 @@ from benchmarks.sites.client import send_to
 from exec_wrapper.adapters.outside import messages
 from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.shop_cell import ShopCell, shop_cell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 

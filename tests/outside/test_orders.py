@@ -13,7 +13,7 @@ from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a 
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, require_secrets_only_in_the_gateway, shop_cell
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import NO_REPLY, repeating
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -14,7 +14,7 @@ from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a 
 from tests.outside.servers import Answer
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, shop_cell
 from tests.vm.probe_cell import repeating
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -10,7 +10,7 @@ from replica_manager.lab.network import namespaces
 from replica_manager.protocol.addresses import parse_address
 from rubis_adapter.auction.addresses import SERVLETS
 from tests.vm.vm_cell import VmCell
-from tests.vm.waiting import TIMEOUT_S
+from tests.waiting import TIMEOUT_S
 
 
 class AuctionUser:

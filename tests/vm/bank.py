@@ -9,7 +9,7 @@ from pathlib import Path
 import psycopg
 
 from benchmarks.sql.client import OWNER, Endpoint
-from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
 CLIENTS = 8
 SCRIPT = r"""

@@ -2,7 +2,7 @@
 
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from tests.vm.vm_cell import OperatedCell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 Traces = dict[str, list[str]]
 

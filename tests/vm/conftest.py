@@ -12,7 +12,7 @@ import pytest
 from images.build import build
 from images.catalog import Catalog, Image
 from images.overlay import PROJECT_ROOT
-from tests.vm.waiting import until
+from tests.waiting import until
 
 LOCK = PROJECT_ROOT / "var" / "vm-tests.lock"
 LOCK_TIMEOUT_S = 1800.0

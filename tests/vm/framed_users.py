@@ -14,7 +14,7 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 from tests.vm.vm_cell import OperatedCell
-from tests.vm.waiting import TIMEOUT_S
+from tests.waiting import TIMEOUT_S
 
 Result = TypeVar("Result")
 Answer = tuple[Outcome, bytes]

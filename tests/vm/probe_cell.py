@@ -18,7 +18,7 @@ from replica_manager.lab.cell import ignore, loopback_members, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import Reporter
 from tests.power_loss.cell import BOOT_S, PowerCell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 PROBE_SITE = Path(__file__).parent / "probe_site"
 STORES = ("files", "sqlite", "mariadb", "postgresql")

@@ -19,7 +19,7 @@ from replica_manager.lab.cell import (
     write_config,
 )
 from replica_manager.lab.loopback_ports import free_port
-from tests.vm.waiting import BOOT_TIMEOUT_S
+from tests.waiting import BOOT_TIMEOUT_S
 
 CELL = """\
 [cell]

@@ -14,7 +14,7 @@ from replica_manager.byzantine.recovery import OUTVOTED
 from replica_manager.lab.cell import LocalCell, kill_and_wait
 from tests.vm.probe_cell import PROBE_SITE, ProbeCell, Writers, repeating
 from tests.vm.site_cell import site_cell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -16,7 +16,7 @@ from images.catalog import Catalog, Image
 from rubis_adapter.client_emulator.interactions import Interaction
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.vm_cell import OperatedCell, press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

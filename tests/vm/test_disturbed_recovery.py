@@ -19,7 +19,7 @@ from replica_manager.system.processes import send
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -23,7 +23,7 @@ from replica_manager.lab.cell import LocalCell, spare_command
 from replica_manager.protocol.addresses import parse_address
 from tests.outside.servers import Answer, Call, MailServer, OAuthProvider
 from tests.vm.site_cell import require_undisturbed, site_cell, spare
-from tests.vm.waiting import TIMEOUT_S, until
+from tests.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 

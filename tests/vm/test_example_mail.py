@@ -21,7 +21,7 @@ from tests.outside.servers import Mail, MailServer
 from tests.vm.site_cell import require_undisturbed, site_cell
 from tests.vm.test_redmine_in_browser import create_project
 from tests.vm.test_wordpress_in_browser import browser, log_in
-from tests.vm.waiting import TIMEOUT_S, until
+from tests.waiting import TIMEOUT_S, until
 
 __all__ = ["browser"]
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]

@@ -25,7 +25,7 @@ from tests.upgrade.recordings import RECORDED, unpack_program
 from tests.vm.probe_cell import repeating
 from tests.vm.site_cell import spare
 from tests.vm.test_moving import CELL
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -20,7 +20,7 @@ from replica_manager.client.framed_client import ConnectionLost
 from replica_manager.lab.cell import spare_command
 from tests.vm.framed_users import User, framed_users
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(5400)]
 

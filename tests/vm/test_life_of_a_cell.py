@@ -17,7 +17,7 @@ from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.framed_users import FramedUsers, framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.vm_cell import VmCell, press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

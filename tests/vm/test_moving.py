@@ -20,7 +20,7 @@ from replica_manager.admin.services.site import open_site
 from replica_manager.config.loader import load
 from replica_manager.lab.cell import spare_command
 from tests.exec_wrapper.database_servers import database_server
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(3600)]
 

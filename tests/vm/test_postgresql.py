@@ -22,7 +22,7 @@ from replica_manager.lab.loopback_ports import free_port
 from tests.postgres.list_append import Appenders
 from tests.power_loss.cell import PowerCell
 from tests.vm.bank import Bank, connect
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -16,7 +16,7 @@ from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
 from tests.vm.site_cell import address_of, site_cell, spare
 from tests.vm.test_wordpress_in_browser import browser
-from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S
+from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S
 
 __all__ = ["browser"]
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]

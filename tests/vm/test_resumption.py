@@ -15,7 +15,7 @@ from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.site_cell import address_of, site_cell
 from tests.vm.vm_cell import OperatedCell, VmCell, running
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -19,7 +19,7 @@ from images.catalog import Catalog, Image
 from rubis_adapter.schema import bids, items
 from tests.vm.auction_users import AuctionUser, auction_user
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -15,7 +15,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import spare_command
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
-from tests.vm.waiting import BOOT_TIMEOUT_S
+from tests.waiting import BOOT_TIMEOUT_S
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 

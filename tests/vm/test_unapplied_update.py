@@ -10,7 +10,7 @@ from replica_manager.lab.cell import spare_command
 from replica_manager.rescue.disks import local_disks
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import ProbeCell, probe_cell
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -12,7 +12,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from tests.vm.probe_cell import ProbeCell, repeating
 from tests.vm.site_cell import require_undisturbed, site_cell, spare
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(7200)]
 

@@ -12,7 +12,7 @@ from images.catalog import Catalog
 from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -21,7 +21,7 @@ from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
 from tests.vm.vm_cell import OperatedCell, VmCell, running
-from tests.vm.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -11,7 +11,7 @@ from replica_manager.protocol.reasons import DISSENT
 from tests.power_loss.cell import BOOT_S
 from tests.simulation.cell.registers import RegisterModel
 from tests.vm.probe_cell import STORES, ProbeCell, RegisterClients, Writers, probe_cell, repeating
-from tests.vm.waiting import until
+from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(3600)]
 

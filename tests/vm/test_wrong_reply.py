@@ -19,7 +19,7 @@ from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.protocol.requests import Outcome
 from tests.vm.framed_users import Answer, FramedUsers, User, framed_users
 from tests.vm.vm_cell import VmCell, running
-from tests.vm.waiting import TIMEOUT_S, until
+from tests.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

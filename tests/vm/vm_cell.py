@@ -16,7 +16,7 @@ from replica_manager.lab.cleanup import find_domains, find_marked
 from replica_manager.lab.up import stored_config
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity
-from tests.vm.waiting import BOOT_TIMEOUT_S
+from tests.waiting import BOOT_TIMEOUT_S
 
 CellT = TypeVar("CellT", bound="OperatedCell")
 

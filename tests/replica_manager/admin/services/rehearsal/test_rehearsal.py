@@ -28,7 +28,7 @@ from replica_manager.records.recording.format import RecordedRequest, RecordingH
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
 from tests.vm.vm_cell import press_ctrl_c, start_spare
-from tests.vm.waiting import BOOT_TIMEOUT_S, until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
 
