@@ -1,4 +1,4 @@
-"""Finds the mirrors and keys that this machine's apt uses, so that images are built from the same ones.
+"""Finds the Debian mirrors and keys for images: those of this machine's apt, or else Debian's public ones.
 
 It queries apt instead of parsing its configuration, so every syntax for sources, proxies and mirror lists works.
 """
@@ -17,6 +17,8 @@ _FIELDS: Final = "$(REPO_URI)|$(RELEASE)|$(COMPONENT)|$(ORIGIN)|$(SOURCESENTRY)"
 _COMPONENT: Final = "main"
 DEBIAN_RELEASES: Final = ("bullseye", "bookworm", "trixie")
 """The releases that are supported, both in images and on the build machine."""
+DEBIAN_KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+_PUBLIC_MIRROR: Final = "http://deb.debian.org/debian"
 _SIGNED_BY: Final = re.compile(r"signed-by\s*[:=]\s*(/[^\s\],]+)", re.IGNORECASE)
 
 
@@ -39,25 +41,38 @@ class AptSource:
 def sources_for(release: str) -> tuple[AptSource, ...]:
     """Return the sources of a Debian release, including its updates and security updates.
 
-    If apt is not configured for that release, the mirrors of the configured release are used.
+    If apt is not configured for that release, the mirrors of the configured release are used. If it has no Debian
+    source at all, as on Ubuntu, Debian's public mirror is used.
 
     Args:
         release: code name, such as `bookworm`.
 
     Raises:
-        BuildToolMissing: apt is not installed.
-        BuildFailed: apt has no source for any supported Debian release.
+        BuildToolMissing: apt is not installed, or Debian's keys are needed and not installed.
+        BuildFailed: apt cannot read its configuration.
     """
-    configured = tuple(
-        parse_index_targets(_ask("apt-get", "indextargets", "--format", _FIELDS, "Identifier: Packages"))
-    )
-    found = select_sources(configured, release)
-    if not found:
-        raise BuildFailed(
-            f"apt on this machine has no source for Debian {release}.",
-            "Add one to /etc/apt/sources.list.d and run apt-get update.",
+    query = ("apt-get", "indextargets", "--format", _FIELDS, "Identifier: Packages")
+    # The first form knows the vendor of each source, but lists nothing before the first `apt-get update`.
+    targets = _ask(*query) or _ask(*query, "--no-release-info")
+    return select_sources(parse_index_targets(targets), release) or public_sources(release, DEBIAN_KEYRING)
+
+
+def public_sources(release: str, keyring: Path) -> tuple[AptSource, ...]:
+    """Return the sources of `release` on Debian's public mirror, to be verified with `keyring`.
+
+    Raises:
+        BuildToolMissing: `keyring` does not exist.
+    """
+    if not keyring.is_file():
+        raise BuildToolMissing(
+            f"Debian's packages cannot be verified, because {keyring} is missing.",
+            "Run: apt-get install debian-archive-keyring",
         )
-    return found
+    return (
+        AptSource(_PUBLIC_MIRROR, release, _COMPONENT, keyring),
+        AptSource(_PUBLIC_MIRROR, f"{release}-updates", _COMPONENT, keyring),
+        AptSource(f"{_PUBLIC_MIRROR}-security", f"{release}-security", _COMPONENT, keyring),
+    )
 
 
 def select_sources(configured: Iterable[AptSource], release: str) -> tuple[AptSource, ...]:
@@ -113,7 +128,7 @@ def _ask(*command: str) -> str:
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment, timeout=60)
     except FileNotFoundError as error:
-        raise BuildToolMissing(f"{command[0]} is missing.", "Build images on a Debian machine.") from error
+        raise BuildToolMissing(f"{command[0]} is missing.", "Build images on Debian or Ubuntu.") from error
     except subprocess.CalledProcessError as error:
         raise BuildFailed(f"{command[0]} failed: {error.stderr.strip()}", "Check /etc/apt.") from error
     return result.stdout

@@ -1,10 +1,20 @@
 """Images come from the mirrors that the machine's own apt uses."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 
-from images.apt_sources import AptSource, parse_index_targets, select_sources
+from images.apt_sources import (
+    DEBIAN_KEYRING,
+    AptSource,
+    parse_index_targets,
+    proxy_options,
+    public_sources,
+    select_sources,
+    sources_for,
+)
+from images.errors import BuildToolMissing
 
 MAIN = AptSource("http://mirror.example/debian/", "bookworm", "main", None)
 UPDATES = AptSource("http://mirror.example/debian/", "bookworm-updates", "main", None)
@@ -67,8 +77,35 @@ def test_another_release_is_looked_up_on_the_same_mirrors() -> None:
     assert [source.uri for source in found] == [MAIN.uri, SECURITY.uri]
 
 
-def test_a_machine_without_debian_sources_has_none_to_offer() -> None:
-    """The caller turns that into an error with a hint."""
-    vendor = AptSource("http://vendor.example/", "stable", "main", None)
+@pytest.fixture
+def sources_list(tmp_path, monkeypatch):
+    """The sources of an apt that has a proxy, trusts no key and has fetched nothing."""
+    if not (shutil.which("apt-get") and DEBIAN_KEYRING.exists()):
+        pytest.skip("needs apt and the package debian-archive-keyring")
+    (tmp_path / "etc/apt").mkdir(parents=True)
+    (tmp_path / "apt.conf").write_text(f'Dir "{tmp_path}"; Acquire::http::Proxy "http://proxy.example:3142";')
+    monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
+    return tmp_path / "etc/apt/sources.list"
 
-    assert select_sources((vendor,), "bookworm") == ()
+
+def test_ubuntu_gets_the_mirror_and_the_keys_of_debian_through_its_own_proxy(sources_list):
+    sources_list.write_text("deb http://mirror.example/ubuntu noble main universe\n")
+
+    found = sources_for("bookworm")
+
+    assert [source.suite for source in found] == ["bookworm", "bookworm-updates", "bookworm-security"]
+    assert all("debian.org" in source.uri and source.keyring == DEBIAN_KEYRING for source in found)
+    assert proxy_options() == ('Acquire::http::Proxy "http://proxy.example:3142";',)
+
+
+def test_a_configured_mirror_is_used_even_before_apt_has_fetched_from_it(sources_list):
+    sources_list.write_text(f"deb http://mirror.example/ubuntu noble main\n{MAIN.as_line()}\n")
+
+    assert sources_for("bookworm") == (MAIN,)
+
+
+def test_missing_keys_are_an_error_that_names_their_package(tmp_path):
+    with pytest.raises(BuildToolMissing) as raised:
+        public_sources("bookworm", tmp_path / "keys.gpg")
+
+    assert "apt-get install debian-archive-keyring" in raised.value.hint
