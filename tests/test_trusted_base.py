@@ -1,6 +1,6 @@
 """The trusted base: which modules and libraries a server and a witness load, and how many code lines they have.
 
-`python -m tests.test_trusted_base` prints the table of docs/threat-model.md. With `-v`, it lists every module instead.
+`python -m tests.test_trusted_base` prints the table of docs/internals/trusted-base.md. `-v` lists every module.
 
 The witness and the server with child processes run as real processes. For the other two drivers, which need an image
 and a hypervisor, a process runs the same entry points up to the point where it would connect to libvirt.
@@ -256,9 +256,9 @@ def test_no_source_file_has_a_former_path() -> None:
 
 
 @pytest.mark.parametrize("member", MEMBERS)
-def test_the_threat_model_has_the_current_figures(member: str) -> None:
-    """If this fails, copy the output of `python -m tests.test_trusted_base` to docs/threat-model.md."""
-    page = (ROOT / "docs/threat-model.md").read_text()
+def test_the_manual_has_the_current_figures(member: str) -> None:
+    """If this fails, copy the output of `python -m tests.test_trusted_base` to docs/internals/trusted-base.md."""
+    page = (ROOT / "docs/internals/trusted-base.md").read_text()
     (row,) = re.findall(rf"(?m)^\| {TITLES[member]} \|(.*)\|$", page)
     *counts, listed = row.replace(",", "").split("|")
     ours, libraries = figures(member)
@@ -268,7 +268,7 @@ def test_the_threat_model_has_the_current_figures(member: str) -> None:
 
 
 def main() -> None:
-    """Print the table of the threat model, or with `-v` the code lines of every module."""
+    """Print the table for the manual, or with `-v` the code lines of every module."""
     if "-v" in sys.argv:
         for member, title in TITLES.items():
             sys.stdout.write(f"{title}:\n")
