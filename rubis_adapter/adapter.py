@@ -21,8 +21,6 @@ from typing import Final
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
-from exec_wrapper.scrub.innodb_pages import check_innodb_pages
-from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
 from rubis_adapter.auction.addresses import SERVLETS
@@ -35,6 +33,7 @@ from rubis_adapter.auction.agreed_context import (
 )
 from rubis_adapter.canonical_reply import WebReply, canonical_reply, plain_reply
 from rubis_adapter.databases import commit_durably
+from rubis_adapter.disk_check import check_database
 from rubis_adapter.errors import FeedMisuse, ServiceFailed
 from rubis_adapter.request_gate import READ_PREFIXES, Rejection, examine, service_request_bytes
 from rubis_adapter.state_parts import StateParts
@@ -78,6 +77,7 @@ class RubisAdapter:
         web_account: Account,
         request_timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
         lanes: int = 1,
+        lane_sockets: Sequence[Path] = (),
     ) -> None:
         """Start listening for updates, and read the cursor from the database.
 
@@ -88,6 +88,7 @@ class RubisAdapter:
           web_account: the account that runs the application.
           request_timeout_seconds: the timeout for one request.
           lanes: the number of workers that the application server runs.
+          lane_sockets: the socket for each lane's requests; by default, `web_socket` for all.
         """
         self._engine = engine
         self._is_closed = False
@@ -96,7 +97,10 @@ class RubisAdapter:
         self._selectors = first, *others = [selectors.DefaultSelector() for _ in range(lanes)]
         self._receiver = UpdateReceiver(update_socket, first, web_account.user_id, web_account.group_id)
         self._web = WebClient(web_socket, first, self._receiver, request_timeout_seconds)
-        self._lane_clients = [self._web, *(WebClient(web_socket, own, None, request_timeout_seconds) for own in others)]
+        self._lane_clients = [self._web] + [
+            WebClient(lane_sockets[lane] if lane_sockets else web_socket, selector, None, request_timeout_seconds)
+            for lane, selector in enumerate(others, 1)
+        ]
         with engine.connect() as connection:
             self._cursor = read_cursor(connection)
 
@@ -113,12 +117,8 @@ class RubisAdapter:
         self._engine.dispose()
 
     def check_disk(self) -> Check:
-        """Verify the checksums of the database's pages; see `ServiceAdapter`."""
-        is_postgresql = self._engine.dialect.name == "postgresql"
-        with self._engine.connect() as connection:
-            found = connection.exec_driver_sql("SHOW data_directory" if is_postgresql else "SELECT @@datadir")
-            directory = Path(found.scalar_one())
-        return check_postgresql_pages(directory) if is_postgresql else check_innodb_pages(directory)
+        """Look for damage in the database's files; see `ServiceAdapter`."""
+        return check_database(self._engine)
 
     def warm_up(self, requests: Sequence[bytes]) -> None:
         """Execute read-only requests outside the agreed log, in every worker, and discard the replies.

@@ -5,6 +5,7 @@
 
 import argparse
 import logging
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -53,7 +54,14 @@ class ReplicaOfRubis:
         account = self.processes.web_account
         account.own_directory(self._update_socket.parent)
         engine = open_engine(self.processes.database.administrator_url())
-        self._adapter = RubisAdapter(engine, self.processes.web.socket, self._update_socket, account, lanes=self._lanes)
+        self._adapter = RubisAdapter(
+            engine,
+            self.processes.web.socket,
+            self._update_socket,
+            account,
+            lanes=self._lanes,
+            lane_sockets=self.processes.lane_sockets,
+        )
         return self._adapter
 
     def close_adapter(self) -> None:
@@ -77,6 +85,8 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
     """Run until the service fails or the domain is destroyed, and return the exit code."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(name)s: %(message)s")
     options = _parser().parse_args(arguments)
+    if options.initial_data and not options.data_dir.exists():
+        _copy_whole(options.initial_data, options.data_dir)
     configuration = ServiceConfiguration(
         options.database,
         options.data_dir,
@@ -92,13 +102,20 @@ def main(arguments: Sequence[str] | None = None, serve: Serve = run) -> int:
         replica.start()
         replica.adapter.warm_up(WARM_UP_REQUESTS)
         # An emulator does not save its translated code. One page with a query brings back most of it.
-        after_restore(lambda: replica.adapter.warm_up([one for one in WARM_UP_REQUESTS if b"ViewItem" in one]))
+        after_restore(lambda: replica.adapter.warm_up([page for page in WARM_UP_REQUESTS if b"ViewItem" in page]))
         return serve(replica.adapter, options.link, options.image)
     except RubisError as error:
         logging.getLogger("rubis_adapter").error("%s", error)
         return FAILURE_EXIT_CODE
     finally:
         replica.stop()
+
+
+def _copy_whole(source: Path, target: Path) -> None:
+    """Copy a directory under a temporary name, so that a killed process leaves no partial `target`."""
+    unfinished = target.with_name(f"{target.name}.new")
+    shutil.copytree(source, unfinished, dirs_exist_ok=True)
+    unfinished.rename(target)
 
 
 def _end(_signal: int, _frame: object) -> None:
@@ -112,6 +129,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--image", default="", help="name of the image that this domain was booted from")
     parser.add_argument("--database", type=DatabaseKind, choices=list(DatabaseKind), default=DatabaseKind.MARIADB)
     parser.add_argument("--data-dir", type=Path, required=True, help="the database's data directory from the image")
+    parser.add_argument("--initial-data", type=Path, help="a data directory to copy if --data-dir does not exist")
     parser.add_argument("--run-dir", type=Path, required=True, help="a short path for sockets and logs")
     parser.add_argument("--cache-mib", type=int, default=32, help="size of the database's page cache, in MiB")
     parser.add_argument(

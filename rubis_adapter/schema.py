@@ -1,4 +1,4 @@
-"""The auction site's tables, defined once for both MariaDB and PostgreSQL.
+"""The auction site's tables, defined once for MariaDB, PostgreSQL and SQLite.
 
 The schema leaves no choice to the database. The application allocates ids (`ids`). Prices are exact decimals with two
 fractional digits, and times are whole seconds. Strings are compared byte by byte without padding. There are no column
@@ -15,7 +15,7 @@ from sqlalchemy import BigInteger, Column, DateTime, Index, Integer, MetaData, N
 from sqlalchemy.dialects import postgresql
 
 ID_MAX: Final = 2**31 - 1
-"""The largest id, quantity, count or rating that both databases can store in an `Integer`."""
+"""The largest id, quantity, count or rating that all databases can store in an `Integer`."""
 PRICE_DIGITS: Final = 12
 """The total digits of a price, including two after the decimal point."""
 
@@ -27,7 +27,7 @@ metadata: Final = MetaData(naming_convention=NAMING)
 
 
 def _text(characters: int) -> String:
-    """A string type of at most `characters` code points, which both databases compare by code point."""
+    """A string type of at most `characters` code points, which all databases compare by code point."""
     return String(characters).with_variant(String(characters, collation="C"), "postgresql")
 
 

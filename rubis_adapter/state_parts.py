@@ -1,4 +1,4 @@
-"""Produces a snapshot: all rows ordered by table and id, with identical bytes from MariaDB and PostgreSQL.
+"""Produces a snapshot: all rows ordered by table and id, with identical bytes from every database.
 
 The rows come from one transaction, whose view is fixed by its first read. They are read in small batches by ascending
 key, which bounds memory use and does not delay concurrent requests.
@@ -9,13 +9,13 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine, bindparam, select
 
+from rubis_adapter.databases import begin_snapshot
 from rubis_adapter.schema import SERVICE_TABLES
 from rubis_adapter.update_application import read_cursor
 from rubis_adapter.update_manager.row_images import encode_row, split_parts
 
 ROWS_PER_READ: Final = 256
 """A batch takes up to 8 MiB of memory, with descriptions of 32 KiB."""
-SNAPSHOT_ISOLATION: Final = "REPEATABLE READ"
 
 _PIECES: Final = [
     select(table).where(table.c.id > bindparam("after")).order_by(table.c.id).limit(ROWS_PER_READ)
@@ -28,7 +28,8 @@ class StateParts:
 
     def __init__(self, engine: Engine, part_bytes_max: int) -> None:
         """Begin the transaction, which fixes the snapshot."""
-        self._connection: Connection | None = engine.connect().execution_options(isolation_level=SNAPSHOT_ISOLATION)
+        self._connection: Connection | None = engine.connect()
+        begin_snapshot(self._connection)
         self.cursor = read_cursor(self._connection)
         """The cursor as of the snapshot."""
         self._parts = split_parts(_images(self._connection), part_bytes_max)

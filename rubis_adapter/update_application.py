@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from rubis_adapter.databases import delete_sql, insert_sql, is_postgres, quoted
+from rubis_adapter.databases import delete_sql, insert_rows, truncate
 from rubis_adapter.errors import MalformedUpdate
 from rubis_adapter.schema import SERVICE_TABLES, SPARE_STATE_ROW, spare_state
 from rubis_adapter.update_manager.row_images import FORMAT, RowImage, Value, decode_images, encode_row
@@ -74,9 +74,7 @@ def insert_images(connection: Connection, images: Iterable[RowImage]) -> None:
 
 def empty_tables(connection: Connection) -> None:
     """Delete all of the service's rows. On MariaDB, this commits the transaction."""
-    names = [quoted(connection, table.name) for table in SERVICE_TABLES]
-    for statement in [", ".join(names)] if is_postgres(connection) else names:
-        connection.exec_driver_sql(f"TRUNCATE TABLE {statement}")
+    truncate(connection, SERVICE_TABLES)
 
 
 def write_cursor(connection: Connection, cursor: int) -> None:
@@ -94,8 +92,7 @@ def read_cursor(connection: Connection) -> int:
 
 def _write(connection: Connection, table: int, rows: Sequence[tuple[Value, ...]], is_upsert: bool) -> None:
     for chunk in _chunks(rows):
-        values = tuple(value for row in chunk for value in row)
-        connection.exec_driver_sql(insert_sql(connection, SERVICE_TABLES[table], len(chunk), is_upsert), values)
+        insert_rows(connection, SERVICE_TABLES[table], chunk, is_upsert)
 
 
 def _chunks(rows: Sequence[Anything]) -> Iterable[Sequence[Anything]]:

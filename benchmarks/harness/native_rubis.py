@@ -14,11 +14,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from rubis_adapter.databases import open_engine
 from rubis_adapter.population.data_sets import data_set
-from rubis_adapter.population.load import load
+from rubis_adapter.population.load import create_data_directory
 from rubis_adapter.population.rows import Population
-from rubis_adapter.tiers.database_server import DatabaseServer
+from rubis_adapter.tiers.database_server import DatabaseTier
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, database_server
 
 DATA_SET = "tiny"
@@ -60,15 +59,7 @@ class NativeRubis:
         server = database_server(
             ServiceConfiguration(self.kind, self.data_set, self.directory / "filling", self.cache_mib)
         )
-        server.initialise()
-        server.start()
-        try:
-            server.create_tables()
-            engine = open_engine(server.administrator_url())
-            load(engine, Population(data_set(self.size), SEED, START_TIME_US))
-            engine.dispose()
-        finally:
-            server.stop()
+        create_data_directory(server, Population(data_set(self.size), SEED, START_TIME_US))
 
     def command(self, cell: str = "") -> list[str]:
         """Return the wrapper command for `[service] command`. `cell` distinguishes the domains of several cells."""
@@ -79,7 +70,7 @@ class NativeRubis:
         """Return a domain's directory, which contains `data` and `run`."""
         return self.directory / f"{self.kind}-{domain}"
 
-    def database_of(self, domain: str) -> DatabaseServer:
+    def database_of(self, domain: str) -> DatabaseTier:
         """Return a handle for inspecting the database server that a domain runs."""
         place = self.place_of(domain)
         return database_server(ServiceConfiguration(self.kind, place / "data", place / "run"))

@@ -16,6 +16,8 @@ STATIC_ADDRESSES: Final = frozenset(
     + [f"/{path.relative_to(STATIC_ROOT)}" for path in STATIC_ROOT.rglob("*") if path.is_file()]
 )
 """All valid paths other than servlets."""
+CACHE_CONTROL: Final = "public, max-age=3600"
+"""The `Cache-Control` header of static pages. It is part of the reply that is voted on."""
 READ_ONLY_SERVLETS: Final = ("View", "Search", "Browse", "Put", "BuyNow", "AboutMe", "SellItemForm")
 """The servlets that never write have names that start with one of these."""
 

@@ -14,7 +14,15 @@ from jinja2 import Environment
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError, InterfaceError, InternalError, OperationalError
 
-from rubis_adapter.auction.addresses import BODY_BYTES_MAX, FORM_TYPE, SERVLETS
+from rubis_adapter.auction.addresses import (
+    BODY_BYTES_MAX,
+    CACHE_CONTROL,
+    FORM_TYPE,
+    SERVLETS,
+    STATIC,
+    STATIC_ADDRESSES,
+    STATIC_ROOT,
+)
 from rubis_adapter.auction.agreed_context import (
     LANE_HEADER,
     OUTCOME_DECLINED,
@@ -68,6 +76,7 @@ class Unreported:
 # -- the application -------------------------------------------------------------------------------------------
 
 _Rendered = tuple[HTTPStatus, str]
+_MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".jpg": "image/jpeg"}
 _log = logging.getLogger(__name__)
 
 
@@ -78,7 +87,18 @@ def create_application(engine: Engine, reporter: UpdateReporter) -> Flask:
     site = AuctionSite(engine, reporter, page_environment())
     application.add_url_rule(f"{SERVLETS}<name>", "page", site.serve, methods=["GET", "POST"])
     application.add_url_rule("/<path:name>", "unknown", site.serve, methods=["GET", "POST"])
+    application.before_request(_static_page)
     return application
+
+
+def _static_page() -> Response | None:
+    """Answer a request for a static address as the web servers do, for a replica that has none."""
+    if request.path not in STATIC_ADDRESSES:
+        return None
+    if not request.path.startswith(STATIC):
+        return Response(status=HTTPStatus.FOUND, headers={"Location": STATIC})
+    file = STATIC_ROOT / (f"{STATIC}index.html" if request.path == STATIC else request.path).lstrip("/")
+    return Response(file.read_bytes(), headers={"Cache-Control": CACHE_CONTROL}, mimetype=_MEDIA_TYPES[file.suffix])
 
 
 class AuctionSite:

@@ -1,4 +1,4 @@
-"""The base class of the database tier: a private MariaDB or PostgreSQL server on a Unix socket.
+"""The database tier, and the base class of a private MariaDB or PostgreSQL server on a Unix socket.
 
 The server does not sync its log on every commit. The cell requests durability when it needs it (see
 `rubis_adapter.databases`). Commits that a power failure loses are replayed, because the cursor is committed together
@@ -25,11 +25,35 @@ START_TIMEOUT_SECONDS: Final = 180.0
 """Log recovery can take more than a minute on an emulated CPU and a busy host."""
 
 
-class DatabaseServer(TierServer, ABC):
-    """A database server with a persistent data directory, and a run directory (mode 0700) for its socket and log.
+class DatabaseTier(TierServer, ABC):
+    """A database with a persistent data directory.
 
     Call `initialise` and `create_tables` once per data directory, and `start` and `stop` any number of times.
     """
+
+    @abstractmethod
+    def initialise(self) -> None:
+        """Create an empty data directory."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Return once the database accepts connections."""
+
+    @abstractmethod
+    def create_tables(self) -> None:
+        """Create the empty tables in a started database."""
+
+    @abstractmethod
+    def administrator_url(self) -> URL:
+        """Return the database URL for the adapter and for loading data."""
+
+    @abstractmethod
+    def application_url(self) -> URL:
+        """Return the database URL for the auction site."""
+
+
+class DatabaseServer(DatabaseTier, ABC):
+    """A database server, with a run directory (mode 0700) for its socket and log."""
 
     def __init__(self, data_dir: Path, run_dir: Path, account: Account, cache_mib: int = 32, lanes: int = 1) -> None:
         """`account` owns the processes and files. `cache_mib` is the size of the server's page cache."""
@@ -60,14 +84,6 @@ class DatabaseServer(TierServer, ABC):
             for statement in self._grants():
                 connection.execute(text(statement))
         engine.dispose()
-
-    @abstractmethod
-    def administrator_url(self) -> URL:
-        """Return the database URL for the adapter and for loading data."""
-
-    @abstractmethod
-    def application_url(self) -> URL:
-        """Return the database URL for the auction site."""
 
     @abstractmethod
     def _initialise_command(self) -> Sequence[str]: ...

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from rubis_adapter.auction.addresses import SERVLETS, STATIC
+from rubis_adapter.auction.addresses import CACHE_CONTROL, SERVLETS, STATIC
 from rubis_adapter.auction.agreed_context import LANE_HEADER
 from rubis_adapter.tiers.tier_process import find_program
-from rubis_adapter.tiers.web_server import CACHE_CONTROL, WebServer
+from rubis_adapter.tiers.web_server import WebServer
 
 PACKAGE: Final = "lighttpd"
 

@@ -1,16 +1,17 @@
-"""Manages the three tiers of one replica. They start from the database upwards and stop in reverse order."""
+"""Manages the tiers of one replica. They start from the database upwards and stop in reverse order."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, assert_never
+from typing import Final, Literal, assert_never
 
-from rubis_adapter.tiers.application_server import ApplicationServer
-from rubis_adapter.tiers.database_server import DatabaseServer
+from rubis_adapter.tiers.application_server import ApplicationServer, lane_sockets
+from rubis_adapter.tiers.database_server import DatabaseServer, DatabaseTier
 from rubis_adapter.tiers.gunicorn import Gunicorn
 from rubis_adapter.tiers.lighttpd import Lighttpd
 from rubis_adapter.tiers.nginx import Nginx
+from rubis_adapter.tiers.sqlite import SqliteFile
 from rubis_adapter.tiers.tier_process import Account
 from rubis_adapter.tiers.waitress import Waitress
 from rubis_adapter.tiers.web_server import WebServer
@@ -21,6 +22,8 @@ class DatabaseKind(StrEnum):
 
     MARIADB = "mariadb"
     POSTGRESQL = "postgresql"
+    SQLITE = "sqlite"
+    """Needs only Python packages. There is no web server, so the application also serves the static pages."""
 
 
 DATABASE_ACCOUNTS: Final[Mapping[DatabaseKind, str]] = {
@@ -35,8 +38,9 @@ _WEB_SERVERS: Final[Mapping[DatabaseKind, type[WebServer]]] = {
 _APPLICATION_SERVERS: Final[Mapping[DatabaseKind, type[ApplicationServer]]] = {
     DatabaseKind.MARIADB: Gunicorn,
     DatabaseKind.POSTGRESQL: Waitress,
+    DatabaseKind.SQLITE: Waitress,
 }
-"""The two kinds of replica share no server program, so a defect in one program affects only one kind."""
+"""Replicas on MariaDB and PostgreSQL share no server program, so a defect in one program affects only one kind."""
 
 
 @dataclass(frozen=True)
@@ -58,15 +62,17 @@ class ServiceConfiguration:
     """How many reads can execute at the same time. Each lane is a worker process with a database connection."""
 
 
-def database_server(configuration: ServiceConfiguration) -> DatabaseServer:
+def database_server(configuration: ServiceConfiguration) -> DatabaseTier:
     """Return the database tier alone, for creating and loading a data directory. Raises `MissingProgram`."""
+    if configuration.database is DatabaseKind.SQLITE:
+        return SqliteFile(configuration.data_dir, _account(configuration, configuration.web_account))
     account = _account(configuration, DATABASE_ACCOUNTS[configuration.database])
     make = _database_class(configuration.database)
     run_dir = configuration.run_dir / "database"
     return make(configuration.data_dir, run_dir, account, configuration.cache_mib, configuration.lanes)
 
 
-def _database_class(kind: DatabaseKind) -> type[DatabaseServer]:
+def _database_class(kind: Literal[DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL]) -> type[DatabaseServer]:
     """Return the server class for `kind`. It is imported lazily, because an image has only its own database driver."""
     match kind:
         case DatabaseKind.MARIADB:
@@ -102,9 +108,15 @@ class ServiceProcesses:
         url = self.database.application_url()
         application_server = _APPLICATION_SERVERS[configuration.database]
         self.application = application_server(run_dir, self.web_account, url, update_socket, configuration.lanes)
-        self.web = _WEB_SERVERS[configuration.database](
-            run_dir, self.web_account, self.application.socket, configuration.lanes
-        )
+        self.web: WebServer | ApplicationServer = self.application
+        """The tier that accepts HTTP requests."""
+        self.lane_sockets: Sequence[Path] = lane_sockets(self.application.socket, configuration.lanes)
+        """Where it accepts the requests of each lane."""
+        self._tiers: list[DatabaseTier | ApplicationServer | WebServer] = [self.database, self.application]
+        if web_server := _WEB_SERVERS.get(configuration.database):
+            self.web = web_server(run_dir, self.web_account, self.application.socket, configuration.lanes)
+            self.lane_sockets = [self.web.socket] * configuration.lanes
+            self._tiers.append(self.web)
 
     def start(self) -> None:
         """Start all tiers on an existing data directory, and wait until requests can be served.
@@ -117,7 +129,7 @@ class ServiceProcesses:
         self._run_dir.mkdir(parents=True, exist_ok=True)
         self._run_dir.chmod(0o711)
         try:
-            for tier in (self.database, self.application, self.web):
+            for tier in self._tiers:
                 tier.start()
         except BaseException:
             self.stop()
@@ -125,14 +137,14 @@ class ServiceProcesses:
 
     def stop(self) -> None:
         """Shut down all running tiers cleanly."""
-        for tier in (self.web, self.application, self.database):
+        for tier in reversed(self._tiers):
             tier.stop()
 
     def kill(self) -> None:
         """Kill all tiers, as in a power failure."""
-        for tier in (self.web, self.application, self.database):
+        for tier in reversed(self._tiers):
             tier.kill()
 
     def is_running(self) -> bool:
         """Return whether all tiers are running."""
-        return all(tier.is_running() for tier in (self.database, self.application, self.web))
+        return all(tier.is_running() for tier in self._tiers)

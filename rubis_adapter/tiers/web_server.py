@@ -15,8 +15,6 @@ from rubis_adapter.tiers.application_server import lane_sockets
 from rubis_adapter.tiers.tier_process import Account, TierProcess, TierServer, accepts_connections
 
 START_TIMEOUT_SECONDS: Final = 60.0
-CACHE_CONTROL: Final = "public, max-age=3600"
-"""The `Cache-Control` header of static pages. It is part of the reply that is voted on."""
 
 
 class WebServer(TierServer, ABC):

@@ -2,6 +2,7 @@
 
 A page typically reads a row with `SELECT … WHERE id = … FOR UPDATE`, and then updates it by the same id. The values are
 taken from the database's answer to that SELECT. The lock keeps them current until this transaction changes the table.
+SQLite's driver reports no row count for a SELECT, so nothing is remembered there.
 """
 
 from collections.abc import Mapping, Sequence

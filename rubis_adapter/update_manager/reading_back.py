@@ -3,7 +3,8 @@
 Rows are read once per transaction rather than once per statement, to save round trips. A typical request changes one
 row in each of two or three tables, and a single SELECT reads them all. That SELECT returns all numbers and times
 in one column, because PyMySQL's work per result column dominates the cost. If they do not have exactly the expected
-form, as in a column with a wrong type, the rows are read again column by column.
+form, as in a column with a wrong type, the rows are read again column by column. SQLite has no round trips to
+save, so its rows are always read in that way.
 """
 
 import re
@@ -15,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Select, Table, bindparam, func, literal_column, select
 
+from rubis_adapter.databases import is_sqlite
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import SERVICE_TABLES
 from rubis_adapter.update_manager.row_images import encode_values
@@ -50,7 +52,7 @@ def read_back(connection: Connection, touched: Mapping[Key, bool]) -> dict[Key, 
     for table, row_id in sorted(touched):
         by_table.setdefault(table, []).append(row_id)
     alone = [(table, ids[0]) for table, ids in by_table.items() if len(ids) == 1 and touched[table, ids[0]]]
-    found: dict[Key, Values] = dict(_read_together(connection, alone)) if alone else {}
+    found: dict[Key, Values] = dict(_read_together(connection, alone)) if alone and not is_sqlite(connection) else {}
     for table in by_table.keys() - {table for table, _ in found}:
         for row in _rows(connection, table, by_table[table]):
             found[table, row[0]] = encode_values(table, row)

@@ -34,7 +34,7 @@ def running_postgres() -> Iterator[RunningReplica]:
     yield from running(DatabaseKind.POSTGRESQL)
 
 
-@pytest.fixture(params=list(DatabaseKind))
+@pytest.fixture(params=[DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
 def site(request: pytest.FixtureRequest) -> RunningReplica:
     """A replica on each of the databases in turn, with the data set as it was made."""
     name = "running_mariadb" if request.param == DatabaseKind.MARIADB else "running_postgres"

@@ -8,7 +8,7 @@ from tests.rubis_adapter.conftest import DatabaseKind, running
 pytestmark = [pytest.mark.db, pytest.mark.long]
 
 
-@pytest.fixture(params=list(DatabaseKind))
+@pytest.fixture(params=[DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
 def own_site(request):
     yield from running(request.param)
 

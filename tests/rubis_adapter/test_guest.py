@@ -93,7 +93,7 @@ def group_members(group: int) -> set[int]:
     return found
 
 
-@pytest.mark.parametrize("kind", list(DatabaseKind))
+@pytest.mark.parametrize("kind", [DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_a_guest_serves_and_ends_with_all_its_tiers(directory: Path, kind: DatabaseKind, number: int) -> None:
     link = directory / "link.sock"

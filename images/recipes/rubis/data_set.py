@@ -16,9 +16,9 @@ from sqlalchemy import Engine, text
 from rubis_adapter.databases import open_engine
 from rubis_adapter.population.bulk_files import digest
 from rubis_adapter.population.data_sets import data_set
-from rubis_adapter.population.load import load
+from rubis_adapter.population.load import create_data_directory
 from rubis_adapter.population.rows import Population
-from rubis_adapter.tiers.database_server import DatabaseServer
+from rubis_adapter.tiers.database_server import DatabaseTier
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, database_server
 
 DATA_DIR = Path("/var/lib/rubis")
@@ -38,25 +38,19 @@ def main() -> None:
         with_running(server, lambda engine: execute_all(engine, statements))
 
 
-def fill(server: DatabaseServer, name: str, start_time_us: int, description: Path) -> None:
+def fill(server: DatabaseTier, name: str, start_time_us: int, description: Path) -> None:
     """Create the data directory, load the data set `name`, and write its description."""
     population = Population(data_set(name), SEED, start_time_us)
 
     def show(table_name: str, rows: int) -> None:
         print(f"{table_name}: {rows} rows", flush=True)  # noqa: T201 - the builder shows it
 
-    server.initialise()
-    server.start()
-    server.create_tables()
-    engine = open_engine(server.administrator_url())
-    load(engine, population, show)
-    engine.dispose()
-    server.stop()
+    create_data_directory(server, population, show)
     facts = {"name": name, "seed": SEED, "start_time_us": start_time_us, "content_sha256": digest(population)}
     description.write_text(json.dumps(facts) + "\n", encoding="utf-8")
 
 
-def with_running(server: DatabaseServer, action: Callable[[Engine], None]) -> None:
+def with_running(server: DatabaseTier, action: Callable[[Engine], None]) -> None:
     """Start the database, run `action` on it, and stop it."""
     server.start()
     engine = open_engine(server.administrator_url())

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.db
 EXPECTED_OFTEN = 10
 
 
-@pytest.mark.parametrize("database", list(DatabaseKind))
+@pytest.mark.parametrize("database", [DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
 def test_twenty_users_shop_and_bid_without_a_failed_request(database: DatabaseKind) -> None:
     """Whatever a page links to can be followed, and whatever a form holds can be sent."""
 
