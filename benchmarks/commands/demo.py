@@ -1,5 +1,6 @@
 """`spare demo`: a complete cell on this machine, under load."""
 
+import os
 import shutil
 import sys
 import textwrap
@@ -7,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from benchmarks.commands.options import directory_option, images_option
-from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
+from replica_manager.cli.options import choice_option, number_option, output_option
 from replica_manager.cli.output import print_json, progress
+from replica_manager.system.directories import DATA_VARIABLE
 
 
 @click.command()
@@ -45,7 +46,12 @@ from replica_manager.cli.output import print_json, progress
     show_default=True,
     help="Two demos can run at once with different names and directories.",
 )
-@driver_option("libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.")
+@click.option(
+    "--driver",
+    type=click.Choice(["libvirt", "lxc", "subprocess"]),
+    show_default="the first that works here",
+    help="libvirt: virtual machines; lxc: containers, less isolated; subprocess: not isolated.",
+)
 @click.option("--publish", default="", metavar="ADDRESS:PORT", help="Serve the site here.  [default: a free port]")
 @click.option("--dashboard", default="127.0.0.1:0", metavar="ADDRESS:PORT", help="Serve the dashboard here.")
 @click.option("--stay/--no-stay", default=None, help="Keep serving until Ctrl-C.  [default: on a terminal]")
@@ -54,22 +60,29 @@ def demo(
 ) -> None:
     """Serve a sample site from a cell, under load.
 
-    Builds the image if needed, and starts a cell of four domains and its dashboard on this machine. Under emulated
-    users, a replica lies and is replaced, a recovery runs, and a session is measured. Then all states are compared
-    and report.json is written. With rebft and pbft, a frozen server replaces the lie and the recovery. Needs root.
+    Starts a cell of four domains and its dashboard on this machine. Under emulated users, a replica lies and is
+    replaced, a recovery runs, and a session is measured. Then all states are compared and report.json is written. With
+    rebft and pbft, a frozen server replaces the lie and the recovery.
+
+    In child processes, rubis runs on SQLite and needs no privileges. Every other demo builds an image, and needs root
+    with CAP_SYS_ADMIN and CAP_NET_ADMIN.
 
     With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. This
-    demo runs in containers by default, and not in virtual machines.
+    demo does not run in virtual machines.
     """
+    from benchmarks.demo.drivers import choose_driver
     from benchmarks.demo.postgresql import run_postgresql_demo
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.demo.settings import POSTGRESQL
     from benchmarks.sites import demo_site
 
     if service == POSTGRESQL and choices["driver"] == "libvirt":
-        if click.get_current_context().get_parameter_source("driver") != ParameterSource.DEFAULT:
-            raise click.UsageError("the demo cannot enter a virtual machine to falsify a row; use --driver lxc")
-        choices["driver"] = "lxc"
+        raise click.UsageError("the demo cannot enter a virtual machine to falsify a row; use --driver lxc")
+    _require_writable(directory.absolute())
+    report = progress(_write_wrapped)
+    choices["driver"], lines = choose_driver(service, choices["driver"])
+    for line in lines:
+        report(line)
     settings = DemoSettings(
         directory.absolute(),
         images.absolute(),
@@ -81,12 +94,20 @@ def demo(
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
         **choices,
     )
-    document = (run_postgresql_demo if service == POSTGRESQL else run_demo)(settings, progress(_write_wrapped))
+    document = (run_postgresql_demo if service == POSTGRESQL else run_demo)(settings, report)
     if output == "json":
         print_json(document)
     else:
         click.echo(document["summary"], nl=False)
         click.echo(f"report: {directory / 'report.json'}")
+
+
+def _require_writable(directory: Path) -> None:
+    existing = next(path for path in (directory, *directory.parents) if os.path.exists(path))
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        raise click.ClickException(
+            f"{existing} is not a writable directory; choose another place with --directory or {DATA_VARIABLE}"
+        )
 
 
 def _write_wrapped(line: str) -> None:

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from agreement.pbft.voting import OPEN_SLOTS_MAX
+from benchmarks.demo.cell_file import cell_document
 from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Milestones, Scenario, sentence_of
 from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.demo.waiting import cell_progress, waiting_for
-from benchmarks.harness.cell import DATA_SET_START_US, hypervisor_section
 from benchmarks.harness.report import Report
 from benchmarks.sites.client import send_to
 from replica_manager.byzantine.client_messages import READ_BYTES_MAX
@@ -45,11 +45,7 @@ UNPLANNED = (
 def cell_text(settings: DemoSettings, image: str) -> str:
     """Return the configuration of four servers, with the proxy at `settings.publish`."""
     is_rubis, has_passive = settings.service == RUBIS, settings.mode == "rebft"
-    document = {
-        "cell": {"name": settings.cell_name, "mode": settings.mode, "f": 1, "state_dir": "cell"},
-        "service": {"listen": "http", "image": image, "clock_start_us": DATA_SET_START_US if is_rubis else None},
-        "hypervisor": hypervisor_section(settings.driver, settings.images) | {"image_dir": settings.images},
-        "updates": {"refresh_updates_max": settings.refresh_updates_max},
+    document = cell_document(settings, image, servers=4, witnesses=0) | {
         "limits": {"request_bytes_max": None if is_rubis else 7_000_000},
         "timeouts": TIMEOUTS,
         "byzantine": {

@@ -7,15 +7,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from benchmarks.demo.cell_file import cell_document
 from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.demo.waiting import cell_progress, waiting_for
-from benchmarks.harness.cell import DATA_SET_START_US
 from benchmarks.harness.report import Report
 from benchmarks.sites import demo_site
 from replica_manager.admin.disputes import Dispute, list_disputes, read_dispute
 from replica_manager.admin.drills import plan_drill, run_drill, summary_lines
 from replica_manager.admin.operations import recover_and_wait
-from replica_manager.lab.cell import LocalCell
+from replica_manager.lab.cell import LocalCell, config_text
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.events.alarms import alarm_of
 from replica_manager.records.events.wording import event_text
@@ -28,35 +28,6 @@ REQUEST_WAIT_S = 600.0
 """A wrapped site on an emulated machine can take minutes for its first request."""
 BEFORE_CHARACTERS, AFTER_CHARACTERS, LINE_CHARACTERS = 24, 20, 54
 """How much of a reply is shown around the difference, and of the request line, so that a line fits 80 columns."""
-
-IMAGE = "rubis-mariadb"
-_CELL_FILE = """[cell]
-name = "%(name)s"
-f = 1
-state_dir = "cell"
-
-[service]
-listen = "http"
-%(service)s
-[hypervisor]
-driver = "%(driver)s"
-image_dir = "%(images)s"
-
-[updates]
-refresh_updates_max = %(refresh_updates_max)d
-
-[drills]
-enabled = true
-%(drills)s
-[[server]]
-id = 0
-%(publish)s
-[[server]]
-id = 1
-"""
-_RUBIS_SERVICE = f'image = "{IMAGE}"\nclock_start_us = {DATA_SET_START_US}\n'
-_RUBIS_DRILLS = f'probe_path = "{SERVLETS}ViewItem?itemId=1"  # a page with a price to lie about\n'
-CELL_FILE = _CELL_FILE.replace("%(service)s", _RUBIS_SERVICE).replace("%(drills)s", _RUBIS_DRILLS)
 
 Document = dict[str, Any]
 """The figures of a demo, as they are written to `report.json`."""
@@ -98,20 +69,15 @@ class Scenario(NamedTuple):
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:
-    values = {
-        "name": settings.cell_name,
-        "images": settings.images,
-        "driver": settings.driver,
-        "refresh_updates_max": settings.refresh_updates_max,
-        "publish": f'publish = "{settings.publish}"\n',
-    }
-    hypervisor = 'isolation = "none"\n' if settings.driver == "subprocess" else ""
+    document = cell_document(settings, image, servers=2, witnesses=1)
+    document["server"][0]["publish"] = settings.publish
+    document["drills"] = {"enabled": True}
     if settings.service == RUBIS:
-        text = CELL_FILE % values
+        document["drills"]["probe_path"] = f"{SERVLETS}ViewItem?itemId=1"  # a page with a price to lie about
     else:
-        text = _CELL_FILE % {**values, "service": f'image = "{image}"\n', "drills": ""} + demo_site.CELL_SECTIONS
-        hypervisor += demo_site.HYPERVISOR_KEYS
-    return text.replace("[hypervisor]\n", f"[hypervisor]\n{hypervisor}")
+        for section, keys in demo_site.CELL_SECTIONS.items():
+            document.setdefault(section, {}).update(keys)
+    return config_text(document)
 
 
 def _show_faults(cell: LocalCell, milestones: Milestones, report: Report) -> Document:

@@ -106,6 +106,7 @@ def _show(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> 
     return {
         "service": POSTGRESQL,
         "mode": settings.mode,
+        "driver": settings.driver,
         "lie": lie,
         "acknowledged_transfers": acknowledged,
         "recorded_transfers": int(sql("SELECT count(*) FROM transfers")),

@@ -1,6 +1,6 @@
 """`spare demo`: serves a site from a one-machine cell to emulated users, and shows a fault being masked.
 
-The demo builds the image if needed, and starts the dashboard and a cell with f = 1: two servers, a witness and four
+The demo prepares the service, and starts the dashboard and a cell with f = 1: two servers, a witness and four
 domains. With `sizes_load`, it measures how many users this machine can serve quickly. Then, each under load:
 
 1. A replica lies, and is outvoted and replaced. This comes first, since it is what a visitor has come to see.
@@ -26,17 +26,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.demo.faults import CELL_FILE, IMAGE, Milestones
+from benchmarks.demo.cell_file import prepare_service
+from benchmarks.demo.faults import Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures, sized_clients
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
 from benchmarks.demo.waiting import cell_progress, waiting_for
-from benchmarks.harness.cell import build_image
 from benchmarks.harness.environment import environment, now_us
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
 from benchmarks.harness.run_directory import alone_in, replace_cell
-from benchmarks.sites import demo_site
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.api.process import running_dashboard
@@ -44,9 +43,7 @@ from replica_manager.cli.streams import silence
 from replica_manager.lab.cell import LocalCell, ignore, own_domains
 from replica_manager.lab.loopback_ports import free_port
 
-__all__ = [
-    "CELL_FILE", "POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo",
-]  # fmt: skip
+__all__ = ["POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo"]
 
 CHECKPOINT_TIMEOUT_S = 600.0
 OPEN_ENDED_S = 86_400.0
@@ -75,10 +72,7 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
     milestones = Milestones()
     settings = replace(settings, publish=settings.publish or f"127.0.0.1:{free_port()}")
     with alone_in(settings.directory):
-        if settings.service == RUBIS:
-            image = build_image(IMAGE, settings.images, report)
-        else:
-            image = demo_site.build_example(settings.service, settings.images, report)
+        image = prepare_service(settings, report)
         milestones.note("image_ready")
         return conclude(settings, _run(settings, image, milestones, report))
 
@@ -86,7 +80,10 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
 def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Report) -> dict[str, Any]:
     text = _HEADER + scenario_of(settings.mode).cell_text(settings, image)
     cell = LocalCell(replace_cell(settings.directory, text, report))
-    traces = machine_traces(str(settings.directory), settings.cell_name)
+    traces = partial(
+        machine_traces, str(settings.directory), settings.cell_name, is_on_loopback=settings.is_on_loopback
+    )
+    traces_before = traces()
     try:
         # The dashboard starts first, so that a visitor can open it while the domains boot.
         with dashboard_of(cell, settings) as (dashboard_url, how_to_open):
@@ -104,7 +101,7 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
         "site_url": site_url,
         "dashboard_url": dashboard_url,
         "times_s": milestones.times_s,
-        "left_behind": left_behind(traces, machine_traces(str(settings.directory), settings.cell_name)),
+        "left_behind": left_behind(traces_before, traces()),
     }
 
 
@@ -146,6 +143,7 @@ def _serve(
         **session,
         "service": settings.service,
         "mode": settings.mode,
+        "driver": settings.driver,
         **unplanned,
         "replica_state_digests": dict(last.digests),
         "replica_state_digests_at_start": dict(first.digests),

@@ -43,6 +43,11 @@ class DemoSettings:
     """Measure how fast the cell is, and run only as many RUBiS users as keep it fast, but at most `clients`."""
 
     @property
+    def is_on_loopback(self) -> bool:
+        """Whether RUBiS runs on SQLite, with all members on 127.0.0.1. That needs no image and no privileges."""
+        return self.service == RUBIS and self.driver == "subprocess"
+
+    @property
     def is_byzantine(self) -> bool:
         """Whether the cell has four servers, and the users reach it through a proxy at `publish`."""
         return self.mode != "spare"

@@ -10,14 +10,17 @@ PLACE_OF_CELL = re.compile(r"spare-(.+)-(?:switch|clients|[sw][0-9]+)$")
 """Matches the names of a cell's network namespaces and of their mounts."""
 
 
-def machine_traces(mark: str, cell: str) -> dict[str, list[str]]:
+def machine_traces(mark: str, cell: str, *, is_on_loopback: bool = False) -> dict[str, list[str]]:
     """Return the current resources by kind, omitting those that are known to belong to other cells or programs.
 
     Args:
         mark: the cell's directory. It selects processes that have it in their command line, and mounts and loop devices
             of files below it.
         cell: the cell's name. It also selects mounts whose path contains a directory of that name.
+        is_on_loopback: the cell consists only of processes. The programs that list the other kinds are not needed.
     """
+    if is_on_loopback:
+        return {kind: _processes(mark) if kind == "processes" else [] for kind in TRACES}
 
     def is_own(path: str) -> bool:
         place = PLACE_OF_CELL.search(path)

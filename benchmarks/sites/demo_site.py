@@ -1,6 +1,6 @@
 """The part of `spare demo --service NAME` that differs from the RUBiS demo: the cell, the checks, the summary."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,20 +13,17 @@ CLIENTS: Final = 4
 """Few clients suffice: one worker executes all requests, each in about 0.1 s, or in seconds on an emulated machine."""
 PASSWORD_SECRET: Final = "admin_password"  # noqa: S105 - the name of the file
 
-HYPERVISOR_KEYS: Final = (
-    "cpu_weight_background = 1.0  # otherwise a booting domain waits for all other work on this machine\n"
-)
-CELL_SECTIONS: Final = """
-[limits]
-request_bytes_max = 16_777_216
-
-# Four domains share this machine's processors, which may be emulated.
-[timeouts]
-boot_ms = 1_200_000
-stall_start_ms = 30_000
-stall_max_ms = 120_000
-unanswered_ms = 120_000  # a replica's first page is slow, and a server that is not serving cancels the drill
-"""
+CELL_SECTIONS: Final[Mapping[str, Mapping[str, float]]] = {
+    "hypervisor": {"cpu_weight_background": 1.0},  # otherwise a booting domain waits for all other work on this machine
+    "limits": {"request_bytes_max": 16_777_216},
+    # Four domains share this machine's processors, which may be emulated.
+    "timeouts": {
+        "boot_ms": 1_200_000,
+        "stall_start_ms": 30_000,
+        "stall_max_ms": 120_000,
+        "unanswered_ms": 120_000,  # a replica's first page is slow, and a server that is not serving cancels the drill
+    },
+}
 
 
 def build_example(service: str, images: Path, report: Callable[[str], None]) -> str:
