@@ -30,8 +30,9 @@ from typing import Final
 
 import msgspec
 
-from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import whole_source
+from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
@@ -65,7 +66,7 @@ FREE_MIB_MIN: Final = 1024
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
-_ADAPTERS: Final = f"{GUEST_ROOT}/exec_wrapper/adapters"
+_SHIM: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim"
 
 
 def build(
@@ -182,7 +183,7 @@ def _run_steps(
         (result / KERNEL_FILE).write_bytes(kernel.image)
     with progress.step("Debian packages"):
         base = layers.base(recipe, workshop)
-        shim = _shim_files(definition, inputs, layers, workshop)
+        adapter = _adapter_files(definition, inputs, layers, workshop)
     npm_lock = definition.service.npm_lock if definition.service else ""
     with progress.step("libraries" if npm_lock else "Python libraries"):
         wheels = _fetch_wheels(definition, inputs, workshop)
@@ -192,7 +193,7 @@ def _run_steps(
         if definition.service is not None:
             workshop.directory.chmod(0o700)  # From here on the directory contains secrets.
         overlay = workshop.directory / "overlay.tar"
-        write_overlay(overlay, (*wheels.files, *modules, *inputs.files, *shim), recipe.source_date_epoch)
+        write_overlay(overlay, (*wheels.files, *modules, *inputs.files, *adapter), recipe.source_date_epoch)
         with _named_step_errors() if definition.service else nullcontext():
             assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
     with progress.step("initial file system"):
@@ -206,15 +207,15 @@ def _run_steps(
     return image
 
 
-def _shim_files(
+def _adapter_files(
     definition: ImageDefinition, inputs: BuildInputs, layers: LayerStore, workshop: Workshop
 ) -> tuple[OverlayFile, ...]:
     if definition.service is None:
         return ()
     contents = {file.path: file.content for file in inputs.files}
-    source = whole_source(lambda path: contents[f"{_ADAPTERS}/{path}"])
+    source = whole_source(lambda path: contents[f"{_SHIM}/{path}"])
     shim = layers.shim(definition.recipe.release, source, workshop)
-    return (OverlayFile(Description.shim_path, shim.read_bytes()),)
+    return (OverlayFile(Description.shim_path, shim.read_bytes()), *(OverlayFile(mark, b"") for mark in MARKS))
 
 
 def _fetch_wheels(definition: ImageDefinition, inputs: BuildInputs, workshop: Workshop) -> Wheels:

@@ -3,8 +3,10 @@
 The packages are layers; each imports only from the lines below it (docs/architecture.md):
 
     cli                                 the `spare` command
-    api, hosts, lab, rescue             dashboard; deployment to hosts; a cell on one machine; reading a dead cell
-    admin, server, client               operator library; the server process; client library and proxy
+    api, hosts, lab                     dashboard; deployment to hosts; a cell on one machine
+    state                               export, backups, import and rescue of a service's state
+    proxy, services                     the proxy for HTTP and PostgreSQL, and the gateway; tools for wrapped services
+    admin, server, client               operator library; the server process; client libraries
     byzantine                           replication logic of the modes `pbft` and `rebft`, without I/O
     core, hypervisor, intake, records   replication logic without I/O; drivers; listeners; file formats
     config                              the configuration file

@@ -17,10 +17,6 @@ The adapter answers everything on which web servers differ. A replica warms up b
 slow first request does not get it suspected.
 """
 
-from contextlib import suppress
+from exec_wrapper.import_aliases import install_on_demand
 
-# A guest has no `agreement` package. It needs no aliases, because its programs come from the same release.
-with suppress(ModuleNotFoundError):
-    from agreement.import_aliases import install_on_demand
-
-    install_on_demand(__name__)
+install_on_demand(__name__)

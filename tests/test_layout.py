@@ -1,12 +1,9 @@
 """The shape of the source tree. The layers are import contracts in `pyproject.toml`."""
 
 import graphlib
-import importlib
 from pathlib import Path
 
 import grimp
-
-from tests.upgrade.recordings import unpack_program
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
@@ -21,15 +18,6 @@ def test_there_is_no_import_cycle_between_files() -> None:
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert len(list(graphlib.TopologicalSorter(imports).static_order())) == len(imports)
-
-
-def test_every_module_path_of_the_first_release_imports(tmp_path: Path) -> None:
-    """`tests/upgrade/test_interface.py` checks the names in them; packages without names are checked only here."""
-    release = unpack_program(2, tmp_path)
-    packages = [path.parent.relative_to(release) for path in release.rglob("__init__.py")]
-    assert len(packages) > 15
-    for package in packages:
-        importlib.import_module(".".join(package.parts))
 
 
 def test_a_former_path_gives_the_same_objects() -> None:

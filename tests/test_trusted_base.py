@@ -82,8 +82,9 @@ _EVERY_MEMBER = (
 )
 _SERVER = (
     *_EVERY_MEMBER,
-    *(f"exec_wrapper.{name}" for name in ("errors", "protocol")),
-    *(f"exec_wrapper.adapters.{name}" for name in ("description", "http_messages", "operator_requests")),
+    *(f"exec_wrapper.{name}" for name in ("errors", "import_aliases")),
+    *(f"exec_wrapper.protocol.{name}" for name in ("framing", "identity", "wire")),
+    *(f"exec_wrapper.protocol.{name}" for name in ("description", "http_messages", "operator_requests")),
     *(f"images.{name}" for name in ("catalog", "container_root")),
     *_of_manager("core", "hypervisor", "intake", "records", "server"),
 )
@@ -228,7 +229,7 @@ def test_a_member_loads_only_its_trusted_base(member: str) -> None:
         pytest.param(("sqlalchemy",), id="SQLAlchemy"),
         pytest.param(tuple(f"{package}.moved_names" for package in PACKAGES), id="alias tables"),
         pytest.param(_of_manager("config.hints", "config.syntax"), id="configuration hints"),
-        pytest.param((*_of_manager("admin.evidence", "admin.masking"), "exec_wrapper.adapters.stores"), id="masking"),
+        pytest.param((*_of_manager("admin.disputes", "admin.masking"), "exec_wrapper.stores"), id="masking"),
     ],
 )
 def test_a_member_does_not_load(member: str, unwanted: tuple[str, ...]) -> None:

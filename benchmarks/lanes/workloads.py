@@ -13,7 +13,7 @@ from benchmarks.sites.client import Client, Send
 from benchmarks.sites.flows import Article, visit
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
+from replica_manager.services.site import open_site
 
 RUBIS_REQUESTS = 500
 RUBIS_VISITORS = 10

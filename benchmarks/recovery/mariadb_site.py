@@ -22,12 +22,12 @@ from pathlib import Path
 import pymysql
 
 from exec_wrapper.adapters.__main__ import main as run_adapter
-from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import Description, Directory, Process
-from exec_wrapper.adapters.service import Service
+from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.shim import compile_command
-from exec_wrapper.adapters.stores.mariadb_connection import Connection
-from exec_wrapper.adapters.stores.sql_servers import mariadb_server
+from exec_wrapper.adapters.state import make_state
+from exec_wrapper.protocol.description import Description, Directory, Process
+from exec_wrapper.stores.mariadb.connection import Connection
+from exec_wrapper.stores.sql_servers import mariadb_server
 
 MODULE = "benchmarks.recovery.mariadb_site"
 ROWS_PER_MIB = 512

@@ -12,9 +12,9 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import Description, Process, StoreSpec, read_description
-from exec_wrapper.adapters.service import Service
+from exec_wrapper.adapters.http.service import Service
+from exec_wrapper.adapters.state import make_state
+from exec_wrapper.protocol.description import Description, Process, StoreSpec, read_description
 
 READY = "the service runs alone"
 PHP_FPM_FILE = Path("/etc/spare/php-fpm.conf")

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
 from replica_manager.cli.image import ProgressLine
+from replica_manager.services.site import open_site
 
 TITLES: Final = {"wordpress": "WordPress", "mediawiki": "MediaWiki", "dokuwiki": "DokuWiki", "django": "Django"}
 CLIENTS: Final = 4

@@ -22,9 +22,9 @@ from images.services.compiler import source_files
 from images.services.gateway import GATEWAY_DIRECTORY_NAME
 from images.services.schema import DESCRIPTION_FILE
 from images.services.secrets import SECRETS_DIRECTORY_NAME, create_once
-from replica_manager.admin.services.description_check import load_description
-from replica_manager.admin.services.site import Site
 from replica_manager.lab.network.namespaces import call_in
+from replica_manager.services.description_check import load_description
+from replica_manager.services.site import Site
 
 SHOP: Final = Path(__file__).parent / "shop"
 SENDER: Final = "shop@example.test"

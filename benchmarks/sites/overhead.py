@@ -23,16 +23,16 @@ from benchmarks.harness.report import write_report
 from benchmarks.sites import alone
 from benchmarks.sites.client import FlowFailed
 from benchmarks.sites.flows import UPLOAD_BYTES, run_flow
-from exec_wrapper.adapters.description import Description, Request
-from exec_wrapper.adapters.http_exchange import await_close, exchange
-from exec_wrapper.adapters.http_messages import canonical_reply, parse_request
-from exec_wrapper.adapters.service import own_request
+from exec_wrapper.adapters.http.exchange import await_close, exchange
+from exec_wrapper.adapters.http.service import own_request
+from exec_wrapper.protocol.description import Description, Request
+from exec_wrapper.protocol.http_messages import canonical_reply, parse_request
 from images.catalog import Catalog, Image
 from images.services.compiler import compile_description
-from replica_manager.admin.services.errors import InstanceFailed
-from replica_manager.admin.services.instance import TIMEOUT_S, Instance
-from replica_manager.admin.services.site import Site, open_site
-from replica_manager.admin.services.wrapper_client import WrapperClient
+from replica_manager.services.errors import InstanceFailed
+from replica_manager.services.instance import TIMEOUT_S, Instance
+from replica_manager.services.site import Site, open_site
+from replica_manager.services.wrapper_client import WrapperClient
 
 RATIO_MAX: Final = 1.15
 WARM_UP_ROUNDS: Final = 1

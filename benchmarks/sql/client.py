@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from benchmarks.harness.load.results import LoadFailed
-from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from replica_manager.protocol.addresses import Address
 
 OWNER: Final = "app"

@@ -28,8 +28,8 @@ from benchmarks.sql.client import SEARCH_PATH, Endpoint
 from benchmarks.sql.standby import has_replayed, primary_and_standby
 from images.catalog import Catalog
 from images.services.web_presets import setting_text
-from replica_manager.admin.services.site import Site, open_site
 from replica_manager.lab.cell import config_text, wait_until
+from replica_manager.services.site import Site, open_site
 
 GOALS: Final = {"select-only": at_least(0.25), "tpcb-like": at_least(0.15)}
 """The targets of the mode `spare` for the ratio of throughputs, by built-in script of pgbench."""

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Optional, Sequence
 
 from exec_wrapper.adapters import offline
-from exec_wrapper.adapters.adapter import start_adapter
-from exec_wrapper.adapters.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.adapters.factory import start_adapter
 from exec_wrapper.errors import UpdateNotApplied, UsageError, WrapperError
 from exec_wrapper.host_link import HostLink, report_failed_start
 from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE
+from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:

@@ -12,30 +12,30 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Iterator, Mapping, Sequence, Tuple
 
-from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, live_directories
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http.processes import spawn
+from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
-from exec_wrapper.adapters.outside.messages import ITEM_BYTES_MAX
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
 from exec_wrapper.adapters.outside.terminator import Terminator
-from exec_wrapper.adapters.processes import spawn
-from exec_wrapper.adapters.service import Service
-from exec_wrapper.adapters.stores.fields import pack_fields
-from exec_wrapper.adapters.stores.live_copies import LATEST_MARK_FILE
-from exec_wrapper.adapters.stores.service_encoding import state_fields
-from exec_wrapper.adapters.stores.service_state import JOURNAL, ServiceState
-from exec_wrapper.adapters.stores.sql_records import OutdatedDatabase
-from exec_wrapper.adapters.stores.sql_servers import replace_template
-from exec_wrapper.adapters.stores.store import DatabaseStore, ResumableStore
+from exec_wrapper.adapters.state import make_state
 from exec_wrapper.errors import UsageError
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, live_directories
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
+from exec_wrapper.protocol.outside_messages import ITEM_BYTES_MAX
+from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.live_copies import LATEST_MARK_FILE
+from exec_wrapper.stores.service_encoding import state_fields
+from exec_wrapper.stores.service_state import JOURNAL, ServiceState
+from exec_wrapper.stores.sql_records import OutdatedDatabase
+from exec_wrapper.stores.sql_servers import replace_template
+from exec_wrapper.stores.store import DatabaseStore, ResumableStore
 
 STORES = "stores"
 _PART_BYTES = 1 << 20
 _logger = logging.getLogger(__name__)
-_notes = logging.getLogger(__package__ + ".dumps")
-"""The host shows these lines to the operator."""
+_notes = logging.getLogger(NOTES_LOGGER)
 
 
 def set_up(description: Description) -> None:

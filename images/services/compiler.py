@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from exec_wrapper.adapters import description as guest
-from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY
-from exec_wrapper.adapters.stores.redis import server as redis
-from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.protocol import description as guest
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from exec_wrapper.stores.redis import server as redis
+from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside

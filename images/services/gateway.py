@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from exec_wrapper.adapters.description import OutsideRule
+from exec_wrapper.protocol.description import OutsideRule
 from images.errors import RecipeInvalid
 from images.services.schema import CallKind, Mail, Outside, ServiceDescription
 from images.services.secrets import create_secret, read_secret

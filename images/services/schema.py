@@ -1,7 +1,7 @@
 """The format of `service.toml`. docs/reference/service-description.md documents every key.
 
 Field names are the keys of the file. Rules that involve several keys are in
-`replica_manager.admin.services.description_check`.
+`replica_manager.services.description_check`.
 """
 
 from pathlib import Path

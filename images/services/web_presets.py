@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from exec_wrapper.adapters.description import Barrier, Directory, Process
+from exec_wrapper.protocol.description import Barrier, Directory, Process
 from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,

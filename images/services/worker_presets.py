@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from exec_wrapper.adapters import description as guest
+from exec_wrapper.protocol import description as guest
 from images.services.schema import ServiceDescription
 
 RUNNERS: Final = Path(__file__).with_name("job_runners")

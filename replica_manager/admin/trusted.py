@@ -12,8 +12,8 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import CellView, connect_to_servers, look_at_servers
 from replica_manager.admin.commands import REQUEST_LIMIT_S, TIMEOUT_S, Checkpoint, Confirm, order, send_command
 from replica_manager.admin.connections import connect
-from replica_manager.admin.disputes import list_disputes
-from replica_manager.admin.event_reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
+from replica_manager.admin.disputes.collection import list_disputes
+from replica_manager.admin.events.reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.image_sets import images_in, next_image_set

@@ -22,7 +22,7 @@ from starlette.responses import JSONResponse
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from replica_manager.admin.disputes import DisputeSummary
+from replica_manager.admin.disputes.collection import DisputeSummary
 from replica_manager.api import operations
 from replica_manager.api.models import (
     Cell,

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from difflib import SequenceMatcher
 from itertools import islice, zip_longest
 
-from replica_manager.admin.differences import Excerpt
-from replica_manager.admin.disputes import Dispute
-from replica_manager.admin.evidence import BLOCK_BYTES
+from replica_manager.admin.disputes.collection import Dispute
+from replica_manager.admin.disputes.differences import Excerpt
+from replica_manager.admin.disputes.evidence import BLOCK_BYTES
 from replica_manager.api.models import Diff, DisputedVote, Line, Row
 
 CONTEXT_LINES = 2

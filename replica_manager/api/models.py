@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from replica_manager.admin.disputes import Dispute
+from replica_manager.admin.disputes.collection import Dispute
 from replica_manager.api.tokens import Role
 
 Level = Literal["ok", "warning", "critical", "unknown"]

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
@@ -33,6 +32,7 @@ from replica_manager.protocol.health import SERVES, Effect, Kind
 from replica_manager.protocol.identifiers import generation_of, server_of
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
 from replica_manager.records.events.wording import renewal_text, step_text
+from replica_manager.state.backups.ages import backup_ages
 
 _ABOUT_OTHERS = (Kind.SERVER_MISSING, Kind.WITNESS_MISSING, Kind.MAINTENANCE, Kind.REQUEST_UNDECIDED)
 _ABOUT_THE_NAMED = (Kind.LINK_MISSING, Kind.REPLICA_MISSING)

@@ -15,13 +15,13 @@ from typing import Any, Self
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import ask_status, view_of
 from replica_manager.admin.connections import connect, members_of, own_role
-from replica_manager.admin.disputes import list_disputes, read_dispute
-from replica_manager.admin.event_reader import EventQuery, in_order_of_time, newest_of, read_events, valid_events
+from replica_manager.admin.disputes.collection import list_disputes, read_dispute
+from replica_manager.admin.events.reader import EventQuery, in_order_of_time, newest_of, read_events, valid_events
+from replica_manager.admin.events.timeline import Entry, condense, member_of, timeline_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.members import in_parallel
 from replica_manager.admin.pki.errors import KeysError
-from replica_manager.admin.timeline import Entry, condense, member_of, timeline_of
 from replica_manager.api.diffs import with_diffs
 from replica_manager.api.measurements import Meter, Reading
 from replica_manager.api.models import Cell, DisputedVote, Event, Sample

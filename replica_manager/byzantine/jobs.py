@@ -21,7 +21,7 @@ from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, OPERATIONS_MAX, Request, Summary
 from agreement.pbft.state import Delivery
 from agreement.storage import Put
-from exec_wrapper.adapters.operator_requests import (
+from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
     JOB,
     SCHEDULE,

@@ -7,7 +7,7 @@ import msgspec
 from agreement.pbft.context import Settings as AgreementSettings
 from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR, Membership, Value
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.intake.http_head import HeadLimits
 from replica_manager.intake.http_payloads import is_one_request
 from replica_manager.protocol.control_errors import ControlError

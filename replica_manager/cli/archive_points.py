@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 if TYPE_CHECKING:
-    from replica_manager.admin.backups.catalog import Target
+    from replica_manager.state.backups.catalog import Target
 
 _TIME = re.compile(
     r"(\d{4}-\d\d-\d\d|\d{8}(?=T))"
@@ -27,7 +27,7 @@ class Point(click.ParamType):  # type: ignore[type-arg]
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> "Target":
         """See `click.ParamType`."""
-        from replica_manager.admin.backups.catalog import Target
+        from replica_manager.state.backups.catalog import Target
 
         text = str(value).strip()
         if text.isascii() and text.isdigit() and len(text) < 19 and int(text):

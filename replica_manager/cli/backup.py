@@ -14,11 +14,11 @@ from replica_manager.cli.output import bytes_text, console, inert, print_json, p
 from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
-    from replica_manager.admin.backups.catalog import Target
-    from replica_manager.admin.backups.directory import Backup
-    from replica_manager.admin.backups.writing import Outcome
-    from replica_manager.admin.services.loading import Trial
     from replica_manager.config.schema import BackupSection, Config
+    from replica_manager.state.backups.catalog import Target
+    from replica_manager.state.backups.directory import Backup
+    from replica_manager.state.backups.writing import Outcome
+    from replica_manager.state.loading import Trial
 
 CHECK_S = 60.0
 """With --schedule, the longest pause between two looks at the clock."""
@@ -145,8 +145,8 @@ def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool)
 
 
 def _run_once(config: "Config", rules: "BackupSection", output: str, *, if_due: bool, may_load: bool) -> int:
-    from replica_manager.admin.backups.directory import BackupRunning
-    from replica_manager.admin.backups.writing import take_backup
+    from replica_manager.state.backups.directory import BackupRunning
+    from replica_manager.state.backups.writing import take_backup
 
     try:
         outcome = take_backup(config, rules, progress(), only_if_due=if_due, may_load=may_load)
@@ -166,8 +166,8 @@ def _halted_directory(directory: str | None, *, halted: bool, has_others: bool) 
 
 
 def _run_halted(config: "Config", directory: Path, output: str, *, accept_loss: bool, may_load: bool) -> int:
-    from replica_manager.admin.byzantine.halted_backup import take_halted_backup
     from replica_manager.admin.fault_model import fault_model
+    from replica_manager.state.backups.halted_backup import take_halted_backup
 
     if not fault_model(config.cell).has_membership:
         raise click.UsageError("--halted is for the modes pbft and rebft; for this cell, see Recovery in the runbook")
@@ -186,10 +186,10 @@ def _run_halted(config: "Config", directory: Path, output: str, *, accept_loss: 
 
 def _run_schedule(config: "Config", rules: "BackupSection", output: str, *, may_load: bool) -> int:
     """Write backups until the process is interrupted. A failed backup is reported and tried again."""
-    from replica_manager.admin.backups.writing import take_backup
     from replica_manager.cli.failures import failure_of
     from replica_manager.protocol.control_errors import ControlError
     from replica_manager.records.state_files.errors import StateFileError
+    from replica_manager.state.backups.writing import take_backup
 
     stop_heartbeat()
     click.echo(f"writing a backup to {rules.directory} every {rules.interval_s} s; Ctrl-C stops", err=True)
@@ -235,7 +235,7 @@ def _show_outcome(outcome: "Outcome", output: str, *, indent: int | None) -> int
 
 
 def _list(config: "Config", rules: "BackupSection", output: str, *, verify: bool, may_load: bool) -> int:
-    from replica_manager.admin.backups.directory import list_backups, reasons_to_keep
+    from replica_manager.state.backups.directory import list_backups, reasons_to_keep
 
     directory, cell = Path(rules.directory), config.cell.name
     checked = _verify(config, list_backups(directory, cell), may_load=may_load) if verify else {}
@@ -264,8 +264,8 @@ def _list(config: "Config", rules: "BackupSection", output: str, *, verify: bool
 
 def _verify(config: "Config", backups: list["Backup"], *, may_load: bool) -> dict[Path, "Trial | str"]:
     """Return for each backup its damage, or else the result of loading it."""
-    from replica_manager.admin.backups.directory import find_damage
-    from replica_manager.admin.backups.writing import verify_backup
+    from replica_manager.state.backups.directory import find_damage
+    from replica_manager.state.backups.writing import verify_backup
 
     report = progress()
     return {one.path: find_damage(one) or verify_backup(config, one, report, may_load=may_load) for one in backups}

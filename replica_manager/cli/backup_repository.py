@@ -9,19 +9,6 @@ from typing import Any, NamedTuple
 import click
 from msgspec.structs import replace
 
-from replica_manager.admin.backups.archiver import RECHECK_S, Archiver
-from replica_manager.admin.backups.catalog import Base, Catalog, Plan, Target, moment_text, timeline_name
-from replica_manager.admin.backups.collecting import has_running_server, survey
-from replica_manager.admin.backups.directory import BackupError
-from replica_manager.admin.backups.history import OtherHistory, compare
-from replica_manager.admin.backups.off_site import OffSite, Stored
-from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import Repository, UnreadableBase, UnreadableVolume, unreadable_error
-from replica_manager.admin.backups.restic import PASSWORD, Restic, keys_directory
-from replica_manager.admin.backups.scratch import scratch_directory
-from replica_manager.admin.backups.targets import exact_plan
-from replica_manager.admin.backups.writing import tell_servers
-from replica_manager.admin.services.loading import NoInstance, Trial, image_ids
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
 from replica_manager.cli.output import bytes_text, console, inert, paragraph, print_json, progress, table
@@ -31,6 +18,19 @@ from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.segment import ArchiveError, Record
+from replica_manager.state.backups.archiver import RECHECK_S, Archiver
+from replica_manager.state.backups.catalog import Base, Catalog, Plan, Target, moment_text, timeline_name
+from replica_manager.state.backups.collecting import has_running_server, survey
+from replica_manager.state.backups.directory import BackupError
+from replica_manager.state.backups.history import OtherHistory, compare
+from replica_manager.state.backups.off_site import OffSite, Stored
+from replica_manager.state.backups.replay import replay
+from replica_manager.state.backups.repository import Repository, UnreadableBase, UnreadableVolume, unreadable_error
+from replica_manager.state.backups.restic import PASSWORD, Restic, keys_directory
+from replica_manager.state.backups.scratch import scratch_directory
+from replica_manager.state.backups.targets import exact_plan
+from replica_manager.state.backups.writing import tell_servers
+from replica_manager.state.loading import NoInstance, Trial, image_ids
 
 
 def open_repository(config: Config) -> Repository:

@@ -50,7 +50,7 @@ def check(settings: Settings, output: str) -> int:
     errors = sum(finding.severity == "error" for finding in findings)
     config = None if errors else settings.load()
     if config is not None and config.front.is_enabled:
-        from replica_manager.hosts.front_check import front_findings
+        from replica_manager.hosts.front.check import front_findings
 
         findings = sorted([*findings, *front_findings(settings.path)], key=lambda finding: finding.line)
         errors = sum(finding.severity == "error" for finding in findings)
@@ -309,10 +309,10 @@ def _cell_lock(config: "Config", *, dry_run: bool, is_required: bool = True) -> 
 
 def _renew_gateway(config: "Config", *, dry_run: bool) -> None:
     """Start, restart or stop the gateway of a running cell, if the description or the secrets now call for that."""
-    from replica_manager.admin.services.cell_gateway import configured_gateway
     from replica_manager.lab.network.cell_network import network_of
     from replica_manager.lab.proxy_process import is_gateway_current, start_proxy
     from replica_manager.lab.up import stored_config
+    from replica_manager.services.cell_gateway import configured_gateway
 
     report, started = progress(), stored_config(Path(config.cell.runtime_dir)) or config
     gateway = configured_gateway(config, lambda line: report(f"warning: {line}"), is_running=True)
@@ -464,7 +464,7 @@ def _require_one_machine(config: "Config") -> None:
 
 def _up_lines(config: "Config") -> list[str]:
     from replica_manager.admin.fault_model import fault_model
-    from replica_manager.admin.services.cell_gateway import configured_gateway
+    from replica_manager.services.cell_gateway import configured_gateway
 
     members = [f"server {server.id}" for server in config.server] + [f"witness {one.id}" for one in config.witness]
     if configured_gateway(config):
@@ -493,8 +493,8 @@ def _client_addresses(config: "Config") -> list[str]:
 
 def _serves_database(config: "Config") -> bool:
     from images.services.schema import DESCRIPTION_FILE
-    from replica_manager.admin.services.description_check import load_description
     from replica_manager.config.findings import ConfigError
+    from replica_manager.services.description_check import load_description
 
     try:
         return load_description(config.path.with_name(DESCRIPTION_FILE)).served_database is not None

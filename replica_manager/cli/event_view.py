@@ -15,8 +15,8 @@ from typing import Any
 import click
 
 from replica_manager.admin.audit.changes import Joins
-from replica_manager.admin.event_reader import EventQuery, follow_events, newest_of, read_events
-from replica_manager.admin.timeline import (
+from replica_manager.admin.events.reader import EventQuery, follow_events, newest_of, read_events
+from replica_manager.admin.events.timeline import (
     EVENTS_READ_MAX,
     ConfirmedTimeline,
     Entry,

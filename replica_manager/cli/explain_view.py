@@ -6,9 +6,9 @@ from typing import Any
 from rich.cells import cell_len
 from rich.text import Text
 
-from replica_manager.admin.differences import Excerpt
-from replica_manager.admin.disputes import Difference, Dispute
-from replica_manager.admin.sql_evidence import LINE_PREFIX
+from replica_manager.admin.disputes.collection import Difference, Dispute
+from replica_manager.admin.disputes.differences import Excerpt
+from replica_manager.admin.disputes.sql_evidence import LINE_PREFIX
 from replica_manager.cli.output import console, is_wide, paragraph, state_text, table, time_text
 
 DIGEST_DIGITS = 12

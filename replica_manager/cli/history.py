@@ -64,7 +64,7 @@ def events(
     """
     from datetime import datetime
 
-    from replica_manager.admin.timeline import EVENTS_READ_MAX
+    from replica_manager.admin.events.timeline import EVENTS_READ_MAX
     from replica_manager.cli.event_view import EventListing, parse_since
 
     since_us = 0 if since is None else parse_since(since, datetime.now().astimezone())
@@ -119,7 +119,7 @@ def history(settings: Settings, output: str, limit: int, is_verified: bool, is_a
     """
     from replica_manager.admin.audit.changes import changes_of, commands_of, generations_of
     from replica_manager.admin.audit.verification import read_chains, read_witness_chains
-    from replica_manager.admin.event_reader import newest_of
+    from replica_manager.admin.events.reader import newest_of
     from replica_manager.admin.fault_model import fault_model
 
     config = settings.load()
@@ -157,7 +157,7 @@ def explain(settings: Settings, sequence: int | None, output: str) -> int:
     """
     from dataclasses import asdict
 
-    from replica_manager.admin.disputes import read_dispute
+    from replica_manager.admin.disputes.collection import read_dispute
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.admin.operations import explain_sequence, has_differing_votes, latest_dispute
     from replica_manager.cli.explain_view import print_explanation

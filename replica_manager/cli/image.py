@@ -76,7 +76,7 @@ def build(
     elif variant is not None:
         raise click.UsageError("A service description has no variants.")
     else:
-        from replica_manager.admin.services.site import open_site
+        from replica_manager.services.site import open_site
 
         catalog = site_catalog(settings, directory, place)
         built = open_site(place, catalog).build(catalog, ProgressLine().show, is_refresh=refresh)

@@ -119,10 +119,10 @@ def reject(settings: Settings, image: str, output: str, yes: bool, dry_run: bool
 
 def _require_equal_votes(config: "Config", images: Mapping[int, str]) -> None:
     from replica_manager.admin.local_catalog import local_catalog
-    from replica_manager.admin.services.cell_gateway import confirmed_images
-    from replica_manager.admin.services.mixed_images import require_equal_votes
     from replica_manager.hypervisor.boot_image import runs_command
     from replica_manager.protocol.image_sets import images_in
+    from replica_manager.services.cell_gateway import confirmed_images
+    from replica_manager.services.mixed_images import require_equal_votes
 
     if not runs_command(config):
         wanted = {image for one in images.values() for image in images_in(one)}
@@ -131,8 +131,8 @@ def _require_equal_votes(config: "Config", images: Mapping[int, str]) -> None:
 
 def _has_rules(cell_file: Path) -> bool:
     from images.services.schema import DESCRIPTION_FILE
-    from replica_manager.admin.services.description_check import load_description
     from replica_manager.config.findings import ConfigError
+    from replica_manager.services.description_check import load_description
 
     try:
         return load_description(cell_file.with_name(DESCRIPTION_FILE)).has_rules

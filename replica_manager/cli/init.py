@@ -59,10 +59,10 @@ def init(
     front_hosts: tuple[str, ...] = (),
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
-    from replica_manager.admin.services.new_site import database_steps
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
     from replica_manager.hosts.new_cell import NewFront, create_cell
+    from replica_manager.services.new_site import database_steps
 
     words = " ".join(hosts).replace(",", " ").split()
     if hosts and not words:

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from replica_manager.client.failover_client import Dial
-    from replica_manager.client.proxy.front import GatewayHooks, PostgresSettings
-    from replica_manager.client.proxy.monitor import ProxyMonitor
-    from replica_manager.client.proxy.server import ProxySettings
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
+    from replica_manager.proxy.listeners import GatewayHooks, PostgresSettings
+    from replica_manager.proxy.monitor import ProxyMonitor
+    from replica_manager.proxy.server import ProxySettings
 
 SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
 """The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
@@ -293,7 +293,7 @@ def _postgres_options(
 
 
 def _postgres(options: _PostgresOptions | None, listening: socket.socket | None) -> "PostgresSettings | None":
-    from replica_manager.client.proxy.front import PostgresSettings
+    from replica_manager.proxy.listeners import PostgresSettings
 
     return PostgresSettings(listening, *options) if options and listening else None
 
@@ -315,8 +315,8 @@ def _addresses(
 
 def _run_failover(config: "Config", options: _Options, link_key: Path | None) -> None:
     """Run the proxy that believes the reply of one server."""
-    from replica_manager.client.proxy.link import LinkKey, dial_plain
-    from replica_manager.client.proxy.server import run_proxy
+    from replica_manager.proxy.link import LinkKey, dial_plain
+    from replica_manager.proxy.server import run_proxy
 
     if link_key is None and config.front.is_enabled:
         raise click.UsageError(
@@ -341,8 +341,8 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
     """Run the proxy of the modes pbft and rebft."""
     if (reason := compiled.activate()) and compiled.DIRECTORY.exists():
         click.echo(f"running as plain Python: {reason}", err=True)
-    from replica_manager.client.proxy.voting_server import VotingProxySettings, run_voting_proxy
     from replica_manager.config.paths import key_directory
+    from replica_manager.proxy.voting_server import VotingProxySettings, run_voting_proxy
 
     gc.freeze()  # as in `spare server run`
     gc.set_threshold(7_000, 3, 3)
@@ -366,8 +366,8 @@ def _monitored(options: _Options) -> "Iterator[tuple[ProxyMonitor | None, Callab
         yield None, progress()
         return
     from replica_manager.admin.masking import mask
-    from replica_manager.client.proxy.access_log import AccessFormat
-    from replica_manager.client.proxy.monitor import AccessLog, ProxyMonitor
+    from replica_manager.proxy.http.access_log import AccessFormat
+    from replica_manager.proxy.monitor import AccessLog, ProxyMonitor
     from replica_manager.system.line_writer import LineWriter
 
     with contextlib.ExitStack() as stack:
@@ -501,9 +501,9 @@ def _deadline_s(config: "Config", given_s: float | None) -> float:
 def _settings(config: "Config", options: _Options, dial: "Dial", tell: Callable[[str], None]) -> "ProxySettings":
     from replica_manager.client.errors import NoFramedPort
     from replica_manager.client.failover_values import FailoverSettings
-    from replica_manager.client.proxy.server import ProxySettings
-    from replica_manager.client.proxy.server_finder import ServerFinder
     from replica_manager.intake.front_door import FrontDoor
+    from replica_manager.proxy.server import ProxySettings
+    from replica_manager.proxy.server_finder import ServerFinder
 
     finder = ServerFinder(config, options.state_dir / f"proxy-{config.cell.name}.json", tell, dial)
     if not finder.addresses:

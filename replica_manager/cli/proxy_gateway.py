@@ -12,17 +12,17 @@ from pathlib import Path
 import click
 from prometheus_client import CollectorRegistry
 
-from exec_wrapper.adapters.outside.messages import ANSWER_BYTES_MAX, EFFECT
+from exec_wrapper.protocol.outside_messages import ANSWER_BYTES_MAX, EFFECT
 from images.services.schema import template_names
 from replica_manager.admin.local_catalog import local_catalog
-from replica_manager.admin.services.site import open_gateway
-from replica_manager.client.gateway.http_sender import HEAD_BYTES_MAX
-from replica_manager.client.gateway.metrics import GatewayMetrics
-from replica_manager.client.gateway.sender import NOT_DURABLE, Sender
-from replica_manager.client.gateway.shell import Gateway
-from replica_manager.client.proxy.front import GatewayHooks
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.proxy.gateway.http_sender import HEAD_BYTES_MAX
+from replica_manager.proxy.gateway.metrics import GatewayMetrics
+from replica_manager.proxy.gateway.sender import NOT_DURABLE, Sender
+from replica_manager.proxy.gateway.shell import Gateway
+from replica_manager.proxy.listeners import GatewayHooks
+from replica_manager.services.site import open_gateway
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 

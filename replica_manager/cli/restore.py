@@ -17,10 +17,10 @@ from replica_manager.cli.output import inert, progress, time_text
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.admin.backups.catalog import Target
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
     from replica_manager.records.state_files.fitting import ImportedState
+    from replica_manager.state.backups.catalog import Target
 
 
 @click.command()
@@ -56,8 +56,8 @@ def restore(
     From a repository, a fresh instance of the service on this machine first applies the archived updates to a backup.
     The request that --until names is not included. A time without an offset is in this machine's zone.
     """
-    from replica_manager.admin.backups.directory import newest_backup
     from replica_manager.lab.import_state import read_import
+    from replica_manager.state.backups.directory import newest_backup
 
     if source and (until or timeline or to_file):
         raise click.UsageError("--until, --timeline and --to-file use the repository of [backup]; name no file")

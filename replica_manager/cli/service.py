@@ -47,7 +47,7 @@ def new(directory: Path, template: str, driver: str) -> int:
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
-    from replica_manager.admin.services.new_site import create_site, database_steps
+    from replica_manager.services.new_site import create_site, database_steps
 
     site = create_site(directory, template, driver)
     for path in site.files:
@@ -70,8 +70,8 @@ def check(description: Path, output: str) -> int:
     Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
     (default: the current directory).
     """
-    from replica_manager.admin.services.description_check import check_description
-    from replica_manager.admin.services.site import description_path
+    from replica_manager.services.description_check import check_description
+    from replica_manager.services.site import description_path
 
     path = description_path(description)
     findings = check_description(path)

@@ -15,10 +15,10 @@ from replica_manager.cli.output import inert, progress
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
-    from replica_manager.admin.services.moving import Commands, Mover, Target
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
     from replica_manager.records.processes import Reporter
+    from replica_manager.state.moving import Commands, Mover, Target
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -74,7 +74,7 @@ def import_command(
     DIRECTORY is the output of `spare service dump`. For other data, use --sql, --files and --redis. The sources are
     not modified. A store without a source keeps the content that it has in the image.
     """
-    from replica_manager.admin.services.moving import find_sources, scratch_directory
+    from replica_manager.state.moving import find_sources, scratch_directory
 
     if directory is None and not sql and not files and not redis:
         raise click.UsageError("Specify --sql, --files, --redis, or a directory that `spare service dump` wrote.")
@@ -111,7 +111,7 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str, di
     serving. If the cell is stopped, or its snapshot does not load, the data is read from the domains' disks on this
     machine instead.
     """
-    from replica_manager.admin.services.moving import require_absent
+    from replica_manager.state.moving import require_absent
 
     if state is not None and disks:
         raise click.UsageError("Specify either --from or --disk.")
@@ -131,12 +131,12 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str, di
 def _dump_export(config: "Config", image: str, directory: Path) -> Exception | None:
     """Dump the state that the replicas agree on. Return why that is impossible, if the disks may help."""
     from replica_manager.admin.cell_view import look_at_servers
-    from replica_manager.admin.export import export_state
-    from replica_manager.admin.services.errors import ServiceError
-    from replica_manager.admin.services.loading import running_images
-    from replica_manager.admin.services.moving import scratch_directory
     from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
     from replica_manager.protocol.health import Kind
+    from replica_manager.services.errors import ServiceError
+    from replica_manager.state.export import export_state
+    from replica_manager.state.loading import running_images
+    from replica_manager.state.moving import scratch_directory
 
     kinds = {one["kind"] for one in look_at_servers(config).conditions()}
     if Kind.UPDATE_NOT_APPLIED in kinds and kinds & {Kind.REPLICA_MISSING, Kind.SERVER_MISSING}:
@@ -157,7 +157,7 @@ def _dump_export(config: "Config", image: str, directory: Path) -> Exception | N
 def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
     """Return the disks on this machine. Raise `failure` if there are none."""
     from replica_manager.lab.state_disks import attach_state_disks
-    from replica_manager.rescue.disks import local_disks
+    from replica_manager.state.rescue.disks import local_disks
 
     if config.cell.state_disk_mib:
         attach_state_disks(config, progress())
@@ -171,7 +171,7 @@ def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
 
 
 def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory: Path) -> int:
-    from replica_manager.rescue.disks import Rescue
+    from replica_manager.state.rescue.disks import Rescue
 
     rescued = Rescue(config, _mover(config, image), progress()).dump(disks, directory)
     click.echo("\n".join(map(str, rescued.paths)))
@@ -263,8 +263,8 @@ class _Migration:
 
     def __init__(self, config: "Config", commands: "Commands", keep_in: Path | None, report: "Reporter") -> None:
         from replica_manager.admin.fault_model import fault_model
-        from replica_manager.admin.services.cell_gateway import confirmed_images
-        from replica_manager.admin.services.loading import running_images
+        from replica_manager.services.cell_gateway import confirmed_images
+        from replica_manager.state.loading import running_images
 
         running = running_images(config)
         self.former_image = [*(confirmed_images(config) if fault_model(config.cell).liars_max else ()), *running][0]
@@ -291,8 +291,8 @@ class _Migration:
 
     def run(self) -> str:
         """Write both state files, and return the digest of the new one. The cell must be paused."""
-        from replica_manager.admin.export import export_state
         from replica_manager.lab.import_state import read_import
+        from replica_manager.state.export import export_state
 
         self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
         export_state(self._config, self.old, self._report)
@@ -406,7 +406,7 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
 
 def _require_gateway(config: "Config") -> None:
     """Raise now what `cell up` would raise about the gateway's settings when the old cell is already gone."""
-    from replica_manager.admin.services.cell_gateway import configured_gateway
+    from replica_manager.services.cell_gateway import configured_gateway
 
     configured_gateway(config)
 
@@ -420,7 +420,7 @@ def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes
 
 def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover":
     from replica_manager.admin.local_catalog import local_catalog
-    from replica_manager.admin.services.moving import Mover
+    from replica_manager.state.moving import Mover
 
     name = image or config.service.image or config.server[0].image
     if not name:
@@ -432,7 +432,7 @@ def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) 
 
 
 def _target(config: "Config", path: Path) -> "Target":
-    from replica_manager.admin.services.moving import Target
+    from replica_manager.state.moving import Target
 
     return Target(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
 

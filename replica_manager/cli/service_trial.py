@@ -18,8 +18,8 @@ from replica_manager.cli.output import print_json, print_service_output, progres
 from replica_manager.cli.streams import stop_heartbeat
 
 if TYPE_CHECKING:
-    from replica_manager.admin.services.instance import Instance
-    from replica_manager.admin.services.site import Site
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.site import Site
 
 _SCRATCH: Final = (
     *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql", "/var/lib/spare-redis"),
@@ -56,7 +56,7 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
     The body goes to standard output. The headers, the end of this request's log and the files that were written outside
     the stores go to standard error. The exit code is 1 if the status is 400 or higher. The image is built if necessary.
     """
-    from replica_manager.admin.services.rehearsal.outside import CannedGateway
+    from replica_manager.services.rehearsal.outside import CannedGateway
 
     if not path.startswith("/"):
         raise click.UsageError(f"PATH must start with a slash, as in /{path}")
@@ -99,8 +99,8 @@ def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: P
 def _instance(
     settings: Settings, place: Path, directory: Path | None, *, needs_http: bool
 ) -> Iterator[tuple["Site", "Instance"]]:
-    from replica_manager.admin.services.instance import Instance
-    from replica_manager.admin.services.site import open_site
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.site import open_site
 
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
@@ -111,7 +111,7 @@ def _instance(
 
 
 def _require_http(site: "Site") -> None:
-    from replica_manager.admin.services.errors import ServiceError
+    from replica_manager.services.errors import ServiceError
 
     if name := site.description.served_database:
         raise ServiceError(
@@ -204,14 +204,14 @@ def rehearse(
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
     example. See docs/rehearsal.md.
     """
-    from replica_manager.admin.services.instance import Instance
-    from replica_manager.admin.services.rehearsal.outside import CannedGateway, read_answers
-    from replica_manager.admin.services.rehearsal.report import render_text, to_document
-    from replica_manager.admin.services.rehearsal.runner import InitialState, Rehearsal
-    from replica_manager.admin.services.rehearsal.traffic import Traffic
-    from replica_manager.admin.services.site import description_path, open_site
     from replica_manager.protocol.addresses import parse_address
     from replica_manager.records.state_files.state_disk import OpenStateFile
+    from replica_manager.services.instance import Instance
+    from replica_manager.services.rehearsal.outside import CannedGateway, read_answers
+    from replica_manager.services.rehearsal.report import render_text, to_document
+    from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
+    from replica_manager.services.rehearsal.traffic import Traffic
+    from replica_manager.services.site import description_path, open_site
 
     for path in paths:
         if not path.startswith("/"):

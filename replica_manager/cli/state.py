@@ -51,9 +51,9 @@ def export_command(
         from replica_manager.cli.commands import require_server
 
         require_server(config, server_id)
-    from replica_manager.admin.export import export_state
-    from replica_manager.admin.services.loading import try_loading
     from replica_manager.cli.backup import UNLOADABLE_HINT
+    from replica_manager.state.export import export_state
+    from replica_manager.state.loading import try_loading
     from replica_manager.system.durable_files import sync_directory
 
     # The existing file may be the last one that loads, so it stays until the new one has been tried.

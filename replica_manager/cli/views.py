@@ -5,7 +5,6 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from replica_manager.admin.backups.ages import backup_ages
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.scrubs import upkeep_of
@@ -15,6 +14,7 @@ from replica_manager.protocol.health import Kind, offset_text
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.records.events.wording import step_text
+from replica_manager.state.backups.ages import backup_ages
 
 SERVER_COLUMNS = (
     *("MEMBER", "HOST", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),

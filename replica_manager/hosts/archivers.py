@@ -8,7 +8,6 @@ import hashlib
 import json
 from pathlib import Path
 
-from replica_manager.admin.backups.restic import KEY_FILES, PASSWORD, keys_directory
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.loader import read_text
 from replica_manager.config.paths import key_directory
@@ -19,6 +18,7 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.playbook import Options, Report, run_archiver_tasks
+from replica_manager.state.backups.restic import KEY_FILES, PASSWORD, keys_directory
 from replica_manager.system.durable_files import make_mark, remove_mark
 
 INSTALLED_MARK = "has-archivers"

@@ -18,7 +18,7 @@ from replica_manager.hosts.archivers import archiver_files, deploy_archivers
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.hosts.errors import DeployError, HostsFailed, StillAlive
 from replica_manager.hosts.facts import Request
-from replica_manager.hosts.gateways import Gateways
+from replica_manager.hosts.front.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role

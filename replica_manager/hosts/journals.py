@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from replica_manager.admin.connections import is_local
-from replica_manager.admin.event_reader import UNTRUSTED_LIMIT_S, newest_of
+from replica_manager.admin.events.reader import UNTRUSTED_LIMIT_S, newest_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.logs.entries import LogEntry, LogQuery, line_text
 from replica_manager.admin.logs.journal import FIELDS, PRIORITIES, HostUnits, Writer, entry_of

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from images.services.schema import template_names
-from replica_manager.admin.services.description_check import CELL_FILE
-from replica_manager.admin.services.new_site import RECOVERY_SECTION, cell_name, create_site
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.hosts.cell_file import Host, require_valid, spread
 from replica_manager.hosts.errors import DeployError
-from replica_manager.hosts.gateways import client_name, gateway_hosts
+from replica_manager.hosts.front.gateways import client_name, gateway_hosts
+from replica_manager.services.description_check import CELL_FILE
+from replica_manager.services.new_site import RECOVERY_SECTION, cell_name, create_site
 
 _CELL = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.

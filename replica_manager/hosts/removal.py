@@ -10,7 +10,6 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from images.manifest import file_digest, stored_image_name
-from replica_manager.admin.backups.restic import KEY_FILES, keys_directory
 from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.loader import read_text
 from replica_manager.config.paths import CellPaths, key_directory
@@ -19,12 +18,13 @@ from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.errors import DeployError, HostUnreachable
 from replica_manager.hosts.facts import Request
-from replica_manager.hosts.gateways import INSTALLED_FILE
+from replica_manager.hosts.front.gateways import INSTALLED_FILE
 from replica_manager.hosts.host_keys import AUTHORITY_KEY
 from replica_manager.hosts.layout import host_config, referenced_files, require_deployable
 from replica_manager.hosts.names import CELL_UNITS, HostNames
 from replica_manager.hosts.playbook import Options, Report, run_removal
 from replica_manager.hosts.sharing import SYSTEMD, claims_of
+from replica_manager.state.backups.restic import KEY_FILES, keys_directory
 
 STATE_ENTRIES = r"[sw]\d+(\.former-cell-.*)?|log|import\.state|\.spare-.*"
 """What members and deployments create in `state_dir`, apart from `keys`. Nothing else is deleted there."""

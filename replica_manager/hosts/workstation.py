@@ -19,7 +19,6 @@ from images.programs import resolve_program, verify_program
 from images.progress import BuildProgress
 from images.recipe import VARIANT_SEPARATOR, recipe_names
 from images.services.schema import DESCRIPTION_FILE, template_names
-from replica_manager.admin.services.site import open_site
 from replica_manager.config.loader import read_text
 from replica_manager.config.schema import Config
 from replica_manager.config.syntax import parse
@@ -27,6 +26,7 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Package, Request, Supplies, Survey
 from replica_manager.hosts.layout import import_file, referenced_files
 from replica_manager.hypervisor.boot_image import boot_image, runs_command
+from replica_manager.services.site import open_site
 from replica_manager.system.directories import data_directory
 from replica_manager.system.release import DISTRIBUTION
 

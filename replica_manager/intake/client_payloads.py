@@ -3,7 +3,7 @@
 A cell that serves HTTP needs no such filter. It orders only HTTP requests, and an operator request is not valid HTTP.
 """
 
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from replica_manager.admin.control_client import ControlClient
-from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.events.reader import EventQuery, read_events
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.config.byzantine_rules import proxy_address

@@ -8,7 +8,6 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.admin.services.cell_gateway import configured_gateway
 from replica_manager.config.paths import SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
@@ -33,6 +32,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.services.cell_gateway import configured_gateway
 
 START_MARGIN_S = 60.0
 """Time allowed in addition to `boot_ms`, for keys, the first connections between servers and the first agreement."""

@@ -86,7 +86,7 @@ class DisputedResult(msgspec.Struct, frozen=True):
 
 
 class MaskDispute(msgspec.Struct, frozen=True, tag=True):
-    """The job for the method `dispute`. The fields are the arguments of `admin.evidence.masked_evidence`."""
+    """The job for the method `dispute`. The fields are the arguments of `admin.disputes.evidence.masked_evidence`."""
 
     request: bytes | None
     results: dict[bytes, DisputedResult]

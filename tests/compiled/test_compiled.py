@@ -31,7 +31,7 @@ HOSTILE_INPUT = (
 )
 SHELLS = (
     "tests/replica_manager/intake",
-    "tests/replica_manager/client/proxy",
+    "tests/replica_manager/proxy",
     "tests/replica_manager/server/peers",
     "tests/replica_manager/server/ordering",
     "tests/contracts/test_wrapper_link.py",

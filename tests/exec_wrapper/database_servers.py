@@ -13,8 +13,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from exec_wrapper.adapters.description import Process, StoreSpec
-from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.protocol.description import Process, StoreSpec
+from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
 
 DATABASE = "site"
 USER = "www-data"

@@ -42,6 +42,11 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path), feature_version=OLDEST)
 
 
+def database_of(path: Path) -> str:
+    """Return the database after which a module or its package is named; empty if there is none."""
+    return next((name for name in DATABASE_DRIVERS if name in (path.parent.name, path.stem.partition("_")[0])), "")
+
+
 def annotations(tree: ast.Module) -> Iterator[ast.expr]:
     """Yield every annotation, evaluated when the module is imported."""
     for node in ast.walk(tree):
@@ -81,7 +86,7 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
             continue
         for module in modules:
             root = module.partition(".")[0]
-            driver = DATABASE_DRIVERS.get(path.stem.partition("_")[0])
+            driver = DATABASE_DRIVERS.get(database_of(path))
             assert root in ("exec_wrapper", driver) or root in sys.stdlib_module_names, f"{path}: {module}"
 
 
@@ -89,7 +94,7 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
 def test_an_image_without_a_database_does_not_need_its_driver(database: str, driver: str) -> None:
     """No other module may depend on the driver, not even indirectly."""
     root = Path(exec_wrapper.__file__).parents[1]
-    paths = [path for path in FILES if FAULT_INJECTION not in path.parents and not path.stem.startswith(database)]
+    paths = [path for path in FILES if FAULT_INJECTION not in path.parents and database_of(path) != database]
     modules = [".".join(path.relative_to(root).with_suffix("").parts) for path in paths if path.stem[0] != "_"]
     program = f"import sys; sys.modules[{driver!r}] = None; import {', '.join(modules)}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

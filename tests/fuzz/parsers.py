@@ -17,10 +17,10 @@ from agreement.changes import decode_batch
 from agreement.errors import MalformedMessage
 from agreement.identifiers import MemberId
 from agreement.paxos.messages import Accept, LogPart, Promise, decode_message
-from exec_wrapper.adapters.sql.wire import SqlError
 from exec_wrapper.errors import LinkClosed, WrapperError
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.protocol.framing import FrameDecoder, decode_from_wrapper, decode_to_wrapper
+from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.protocol.wire import WireError
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.session import Session

@@ -1,11 +1,11 @@
 """What a PostgreSQL client sends, and everything that parses it before the server does."""
 
-from exec_wrapper.adapters.sql.requests import Reply
 from exec_wrapper.adapters.sql.row_order import sort_columns
-from exec_wrapper.adapters.sql.wire import message, read_messages
-from replica_manager.client.postgres.listener import parse_startup
-from replica_manager.client.postgres.local_replies import HeldCursors
-from replica_manager.client.postgres.steps import Steps, take_message
+from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.wire import message, read_messages
+from replica_manager.proxy.postgresql.listener import parse_startup
+from replica_manager.proxy.postgresql.local_replies import HeldCursors
+from replica_manager.proxy.postgresql.steps import Steps, take_message
 
 STARTUPS = [
     b"\0\3\0\0user\0app\0\0",

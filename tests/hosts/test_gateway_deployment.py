@@ -7,7 +7,7 @@ import tomlkit
 
 from benchmarks.sites.outside_costs import SENDER
 from replica_manager.lab.network.namespaces import call_in
-from tests.exec_wrapper.adapters.conftest import shim_library
+from tests.exec_wrapper.conftest import shim_library
 from tests.hosts.test_deployment import Site
 from tests.hosts.testbed import SUBNET, Bed, Guest, wait_for
 from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules

@@ -14,7 +14,7 @@ import pytest
 import tomlkit
 
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
+from replica_manager.services.site import open_site
 from replica_manager.system.directories import data_directory
 from tests.hosts.test_deployment import ENVIRONMENT, SITE, SPARE, Site
 from tests.hosts.testbed import Bed, wait_for

@@ -1,6 +1,6 @@
 /* One request that makes two effects, while other requests write and gateways fail.
  *
- * It follows exec_wrapper/adapters/outside/ledger.py and execution.py, and replica_manager/client/gateway/core.py. Each
+ * It follows exec_wrapper/adapters/outside/ledger.py and execution.py, and replica_manager/proxy/gateway/core.py. Each
  * step of the ledger is one stable request. A message that a gateway has signed can be ordered at any later time, any
  * number of times or never, which covers lost, void, late and leaked messages. A gateway that dies or pauses simply
  * takes no further step, or takes it late. The deadline may pass at any time. Lookups, limits and the expiry of

@@ -4,7 +4,7 @@ import gzip
 from collections.abc import Sequence
 
 from exec_wrapper.service_adapter import Outcome, RequestContext
-from tests.replica_manager.client.upload_service import UploadAdapter
+from tests.replica_manager.proxy.http.upload_service import UploadAdapter
 
 LIE = b"\x1b[2J[bold]<script>99"
 LARGE_BYTES = 2_000_000

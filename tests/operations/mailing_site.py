@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 from benchmarks.sites.outside_costs import SHOP, create_shop
-from exec_wrapper.adapters.description import Description, Process, StoreSpec
+from exec_wrapper.protocol.description import Description, Process, StoreSpec
 from images.services.gateway import public_keys
 
 ADDRESS = "tcp:127.0.0.1:8000"

@@ -13,12 +13,12 @@ import pytest
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
-from tests.replica_manager.client.web_cell import spare_proxy
+from tests.replica_manager.proxy.web_cell import spare_proxy
 
 pytestmark = pytest.mark.long
 
 SERVICE = 'listen = "http"\n' + COMMAND.replace('["', f'["env", "PYTHONPATH={REPOSITORY}", "', 1).format(
-    python=sys.executable, service="tests.replica_manager.client.token_service"
+    python=sys.executable, service="tests.replica_manager.proxy.token_service"
 )
 
 

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from replica_manager.admin.control_client import ControlClient
-from replica_manager.admin.disputes import read_dispute
+from replica_manager.admin.disputes.collection import read_dispute
 from replica_manager.admin.drills import DrillReport, plan_drill, run_drill
 from replica_manager.admin.pki.operators import add_operator
 from replica_manager.lab.cell import LocalCell, kill_and_wait, spare_command, wait_until, write_config
@@ -22,14 +22,14 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillKind
 from replica_manager.records.events.alarms import alarm_of
 from tests.operations.live_cell import LiveCell
-from tests.replica_manager.client.web_cell import TIMEOUT_S, WebCell, web_cell
 from tests.replica_manager.hosts_cell import S1, running_hosts_cell
+from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, web_cell
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PAGE = b"<html><body><h1>Teapot</h1><p>$12.50</p></body></html>"
 ENABLED = "[drills]\nenabled = true\n"
-SHOP = "tests.replica_manager.client.upload_service"
+SHOP = "tests.replica_manager.proxy.http.upload_service"
 
 
 @contextmanager

@@ -9,8 +9,8 @@ import pytest
 from replica_manager.admin.pki.proxies import list_proxies
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.protocol.framed_messages import OpenClient, encode
-from tests.replica_manager.client.web_cell import spare_proxy
 from tests.replica_manager.hosts_cell import TIMEOUT_S, running_hosts_cell, wait_until
+from tests.replica_manager.proxy.web_cell import spare_proxy
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +32,7 @@ def test_only_a_proxy_with_a_valid_key_reaches_the_service(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
-    with running_hosts_cell(FRONT, "tests.replica_manager.client.token_service") as cell:
+    with running_hosts_cell(FRONT, "tests.replica_manager.proxy.token_service") as cell:
         for server in cell.config.server:
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(parse_address(server.public_address))

@@ -9,9 +9,9 @@ from http.client import HTTPConnection
 
 import pytest
 
-from replica_manager.admin.export import export_state
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.state.export import export_state
 from tests.operations.live_cell import LiveCell, SteadyClient
 from tests.operations.poisonous_service import POISON
 

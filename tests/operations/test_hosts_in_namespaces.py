@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.export import export_state
 from replica_manager.admin.pki.cell_keys import replace_member_key
 from replica_manager.admin.pki.distribution import distribute
 from replica_manager.config.address_plan import namespace_name
@@ -26,6 +25,7 @@ from replica_manager.lab.cell import LocalCell, config_text, ignore, kill_and_wa
 from replica_manager.lab.network import namespaces, topology
 from replica_manager.lab.network.bridges import install_filter
 from replica_manager.lab.network.partitions import CUT_TABLE, heal_partitions
+from replica_manager.state.export import export_state
 from replica_manager.system.processes import identify
 from tests.operations.live_cell import REPOSITORY
 from tests.replica_manager.hosts_cell import S0, S1, SPARE, TIMEOUT_S, W0, HostsCell, wait_until

@@ -16,11 +16,11 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.admin.cell_view import look
-from replica_manager.admin.services.loading import running_images
 from replica_manager.admin.trusted import roll_out_text
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
+from replica_manager.state.loading import running_images
 from tests.operations.live_cell import LiveCell
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]

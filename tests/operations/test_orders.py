@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from replica_manager.admin.export import export_state
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.protocol.requests import Outcome
+from replica_manager.state.export import export_state
 from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON
 

@@ -13,12 +13,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from exec_wrapper.examples.key_value_commands import encode_append
-from replica_manager.admin.backups.catalog import Target, moment_text
-from replica_manager.admin.backups.collecting import survey
-from replica_manager.admin.backups.directory import BackupError
-from replica_manager.admin.backups.off_site import OffSite, Turn
-from replica_manager.admin.backups.replay import replay
-from replica_manager.admin.backups.repository import Repository
 from replica_manager.admin.connections import client_context, connect_tls
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.cli import backup_repository
@@ -30,12 +24,18 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.archive.segment import Kind, Record, Segment, decode_segment, encode_segment
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from replica_manager.state.backups.catalog import Target, moment_text
+from replica_manager.state.backups.collecting import survey
+from replica_manager.state.backups.directory import BackupError
+from replica_manager.state.backups.off_site import OffSite, Turn
+from replica_manager.state.backups.replay import replay
+from replica_manager.state.backups.repository import Repository
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations import test_image_roll
 from tests.operations.live_cell import COMMAND, REPOSITORY, SERVICE, LiveCell, SteadyClient
 from tests.operations.mailing_site import create_mailing_site, domain_command
-from tests.replica_manager.admin.backups.fake_restic import FakeRestic
 from tests.replica_manager.hosts_cell import S0, S1, W0, running_hosts_cell
+from tests.replica_manager.state.backups.fake_restic import FakeRestic
 
 pytestmark = pytest.mark.slow
 BACKUP = '[backup]\nrepository = "repository"\narchive_interval_s = 1\n'
@@ -139,7 +139,7 @@ def test_damage_in_the_repository_is_found_and_what_is_intact_is_restored(
     archive.off_site.push()
     assert "backup 2: a fresh instance applied the updates after it" in run("backup", "--verify").output
     with monkeypatch.context() as patch:
-        patch.setattr("replica_manager.admin.services.loading.runs_command", lambda _: False)  # and there is no image
+        patch.setattr("replica_manager.state.loading.runs_command", lambda _: False)  # and there is no image
         untried = run("backup", "--verify")
         assert (untried.exit_code, "this was no test restore" in untried.output) == (1, True)
         assert run("backup", "--verify", "--no-load").exit_code == 0

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import Description, Periodic
-from exec_wrapper.adapters.operator_requests import COMMAND, JOB, OperatorRequest
 from exec_wrapper.adapters.outside import ledger
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import Description, Periodic
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control import service_requests
 from replica_manager.server.control.service_requests import due_jobs
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
-from tests.exec_wrapper.adapters.test_adapter import Sites
+from tests.exec_wrapper.adapters.http.test_adapter import Sites
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations.live_cell import LiveCell
 
 # Each domain gets the description with its own directory in place of the site's.

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from exec_wrapper.adapters.description import Request
-from tests.exec_wrapper.adapters.conftest import shim_library
-from tests.exec_wrapper.adapters.test_adapter import Sites, sites
-from tests.exec_wrapper.adapters.test_unruly_service import unruly
+from exec_wrapper.protocol.description import Request
+from tests.exec_wrapper.adapters.http.test_adapter import Sites, sites
+from tests.exec_wrapper.adapters.http.test_unruly_service import unruly
+from tests.exec_wrapper.conftest import shim_library
 from tests.operations.live_cell import LiveCell
 from tests.operations.test_service_commands import wrapped_cell
 

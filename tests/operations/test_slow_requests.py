@@ -13,7 +13,7 @@ from replica_manager.protocol.addresses import parse_address
 from tests.operations.live_cell import REPOSITORY, LiveCell
 from tests.operations.test_access_log import fetch
 from tests.operations.test_lanes import SERVICE
-from tests.replica_manager.client.web_cell import spare_proxy
+from tests.replica_manager.proxy.web_cell import spare_proxy
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from exec_wrapper.examples.key_value_commands import encode_set
 from images.programs import add_program
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.connections import members_of
-from replica_manager.admin.event_reader import EventQuery, follow_events
+from replica_manager.admin.events.reader import EventQuery, follow_events
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.cli.root import COMMANDS, spare
 from replica_manager.client.framed_client import FramedClient

@@ -18,14 +18,14 @@ from typing import Any
 from urllib.parse import urlencode
 
 from benchmarks.sites.outside_costs import SENDER, SHOP, create_shop
-from exec_wrapper.adapters.description import Barrier, Process, StoreSpec
 from exec_wrapper.adapters.outside.ledger import STALL_US
+from exec_wrapper.protocol.description import Barrier, Process, StoreSpec
 from images.services import outside
 from images.services.compiler import compile_description
 from images.services.gateway import SIGNING_KEY, public_keys
-from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, kill_and_wait, loopback_members
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import Site
 from tests.outside.servers import MailServer, PaymentServer
 from tests.vm.probe_cell import NO_REPLY, ProbeCell
 from tests.waiting import until

@@ -10,11 +10,11 @@ import pytest
 
 from replica_manager.lab.cell import LocalCell
 from replica_manager.protocol.addresses import Address
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import ShopCell, shop_cell
-from tests.replica_manager.client.test_front_door_cell import connect
 from tests.replica_manager.intake.certificates import issue
+from tests.replica_manager.proxy.http.test_front_door_cell import connect
 from tests.vm.probe_cell import NO_REPLY
 from tests.waiting import until
 

@@ -9,8 +9,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from benchmarks.sites.client import send_to
-from exec_wrapper.adapters.outside import messages
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from exec_wrapper.protocol import outside_messages as messages
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.shop_cell import ShopCell, shop_cell
 from tests.waiting import until
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, require_secrets_only_in_the_gateway, shop_cell
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import NO_REPLY, repeating

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from exec_wrapper.adapters.outside import messages
-from tests.exec_wrapper.adapters.conftest import shim_library  # noqa: F401 - a fixture
+from exec_wrapper.protocol import outside_messages as messages
+from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import Answer
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, shop_cell
 from tests.vm.probe_cell import repeating

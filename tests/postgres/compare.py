@@ -23,8 +23,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from exec_wrapper.adapters.sql import requests
-from replica_manager.client.postgres.cell import Disagreement
+from exec_wrapper.protocol.sql import requests
+from replica_manager.proxy.postgresql.cell import Disagreement
 from tests.postgres.plain import Environment, plain_server, run_client
 from tests.postgres.replicas import Replicas, running_replicas
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psycopg
 
-from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from tests.exec_wrapper.database_servers import DATABASE, USER, database_server
 
 Environment = Mapping[str, str]

@@ -18,16 +18,16 @@ from pathlib import Path
 import psycopg
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters.description import Command, Description
 from exec_wrapper.adapters.shim import compile_command
-from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.protocol.description import Command, Description
+from exec_wrapper.protocol.sql import requests
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
 from images.services.front_key import public_half
-from replica_manager.client.postgres.database import Database
-from replica_manager.client.postgres.listener import PostgresListener
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.listener import PostgresListener
 
 KEY, PASSWORD = b"the key of the front", "the-password"
 

@@ -6,9 +6,9 @@ import socket
 import psycopg
 import pytest
 
-from exec_wrapper.adapters.sql import statements
-from exec_wrapper.adapters.sql.requests import PAGE_BYTES
-from exec_wrapper.adapters.sql.wire import message, read_messages
+from exec_wrapper.protocol.sql import statements
+from exec_wrapper.protocol.sql.requests import PAGE_BYTES
+from exec_wrapper.protocol.sql.wire import message, read_messages
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db

@@ -8,9 +8,10 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters.sql import requests, row_order
+from exec_wrapper.adapters.sql import row_order
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.errors import UsageError
+from exec_wrapper.protocol.sql import requests
 from tests.exec_wrapper.scrub.test_stores import uncovered_by
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_loadable import use_copies

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from replica_manager.client.postgres.transcript import Transcript
+from replica_manager.proxy.postgresql.transcript import Transcript
 from tests.postgres.list_append import Append, Appenders, Read, Transaction, anomalies
 
 A, B = Append(1, 10), Append(2, 20)

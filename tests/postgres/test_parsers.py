@@ -5,10 +5,10 @@ import struct
 import pytest
 
 from exec_wrapper.adapters.sql.row_order import sort_columns
-from exec_wrapper.adapters.sql.statements import split
-from exec_wrapper.adapters.sql.wire import SqlError
-from replica_manager.client.postgres import steps
-from replica_manager.client.postgres.dialect import traits_of
+from exec_wrapper.protocol.sql.statements import split
+from exec_wrapper.protocol.sql.wire import SqlError
+from replica_manager.proxy.postgresql import steps
+from replica_manager.proxy.postgresql.dialect import traits_of
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 import pytest
 
-from exec_wrapper.adapters.stores.fields import pack_fields
-from exec_wrapper.adapters.stores.postgresql import _row_records
+from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.postgresql.store import _row_records
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_loadable import use_copies
 

@@ -3,8 +3,8 @@
 import pytest
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters.sql import requests
-from exec_wrapper.adapters.stores.store import StoreError
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.stores.store import StoreError
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db

@@ -7,8 +7,8 @@ from functools import partial
 import psycopg
 import pytest
 
-from exec_wrapper.adapters.sql import requests
-from replica_manager.client.postgres import batches
+from exec_wrapper.protocol.sql import requests
+from replica_manager.proxy.postgresql import batches
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db

@@ -7,11 +7,11 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapter_contract import make_context
-from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
-from exec_wrapper.adapters.sql import requests
 from exec_wrapper.adapters.sql.backend import Backend
-from exec_wrapper.adapters.sql.wire import message
-from replica_manager.client.sql_payloads import Signer
+from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.wire import message
+from replica_manager.proxy.postgresql.payloads import Signer
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.replicas import KEY
 

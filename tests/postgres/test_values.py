@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.exec_wrapper.adapters.stores.test_postgresql import pair, servers  # noqa: F401
+from tests.exec_wrapper.stores.postgresql.test_store import pair, servers  # noqa: F401
 from tests.postgres.conftest import rows, sqlstate
 from tests.postgres.plain import plain_server
 from tests.postgres.test_loadable import use_copies

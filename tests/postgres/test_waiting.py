@@ -7,9 +7,9 @@ from contextlib import ExitStack, closing
 import psycopg
 import pytest
 
-from exec_wrapper.adapters.sql import requests
-from replica_manager.client.postgres import cell
-from replica_manager.client.postgres.listener import VERSION, parse_startup
+from exec_wrapper.protocol.sql import requests
+from replica_manager.proxy.postgresql import cell
+from replica_manager.proxy.postgresql.listener import VERSION, parse_startup
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.interleaved.clients import Client
 

@@ -5,7 +5,7 @@ Source: docs/protocol.md, D4 and L6.
 
 import pytest
 
-from exec_wrapper.adapters.sql.requests import READ_PREFIX
+from exec_wrapper.protocol.sql.requests import READ_PREFIX
 from replica_manager.core.cell.copies import copies, has_enough_copies
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings

@@ -23,11 +23,11 @@ from pathlib import Path
 import psycopg
 
 from benchmarks.sites.outside_costs import SENDER
-from exec_wrapper.adapters.description import Description, parse_description
 from exec_wrapper.adapters.shim import compile_command
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
-from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY
 from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.protocol.description import Description, parse_description
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from images.services.front_key import public_half
 from replica_manager.lab.loopback_ports import free_port
 from tests.operations.live_cell import LiveCell

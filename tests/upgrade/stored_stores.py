@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from exec_wrapper.adapters.shim import compile_command
-from exec_wrapper.adapters.stores.service_state import STATE_FORMAT, ServiceState
+from exec_wrapper.stores.service_state import STATE_FORMAT, ServiceState
 from replica_manager.records.state_files.state_file import StateHead
-from tests.exec_wrapper.adapters.stores.file_subject import FileSubject
-from tests.exec_wrapper.adapters.stores.redis.servers import running_instance
-from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS
 from tests.exec_wrapper.database_servers import database_server
+from tests.exec_wrapper.stores.file_subject import FileSubject
+from tests.exec_wrapper.stores.redis.servers import running_instance
+from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
 from tests.replica_manager.records.state_files.memory_file import file_of
 from tests.upgrade.recordings import archive_of
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapters.stores.service_state import ServiceState
+from exec_wrapper.stores.service_state import ServiceState
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.upgrade.recordings import unpack_recorded, versions_with
 from tests.upgrade.stored_stores import CASES, PART_BYTES, content_of, empty_subject

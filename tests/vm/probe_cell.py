@@ -13,10 +13,10 @@ from pathlib import Path
 
 from benchmarks.linearizability.model import Operation
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import ignore, loopback_members, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import Reporter
+from replica_manager.services.site import open_site
 from tests.power_loss.cell import BOOT_S, PowerCell
 from tests.waiting import until
 

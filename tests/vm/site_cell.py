@@ -9,7 +9,6 @@ from pathlib import Path
 
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.admin.services.site import Site
 from replica_manager.lab.cell import (
     LocalCell,
     byzantine_members,
@@ -19,6 +18,7 @@ from replica_manager.lab.cell import (
     write_config,
 )
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import Site
 from tests.waiting import BOOT_TIMEOUT_S
 
 CELL = """\

@@ -9,9 +9,9 @@ from benchmarks.sites.client import Client, Send, send_to
 from benchmarks.sites.flows import DokuWiki, run_flow
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.admin.services.site import open_site
 from replica_manager.byzantine.recovery import OUTVOTED
 from replica_manager.lab.cell import LocalCell, kill_and_wait
+from replica_manager.services.site import open_site
 from tests.vm.probe_cell import PROBE_SITE, ProbeCell, Writers, repeating
 from tests.vm.site_cell import site_cell
 from tests.waiting import until

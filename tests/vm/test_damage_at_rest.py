@@ -11,8 +11,8 @@ import pytest
 
 from images.build import build
 from images.catalog import Catalog, Image
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell, ignore, loopback_members, spare_command, write_config
+from replica_manager.services.site import open_site
 from tests.operations.test_damage_at_rest import require_repair
 from tests.vm.probe_cell import PROBE_SITE
 from tests.vm.site_cell import CELL, spare

@@ -18,9 +18,9 @@ import pytest
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from images.catalog import Catalog
 from images.services.schema import DESCRIPTION_FILE
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell, spare_command
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.services.site import open_site
 from tests.outside.servers import Answer, Call, MailServer, OAuthProvider
 from tests.vm.site_cell import require_undisturbed, site_cell, spare
 from tests.waiting import TIMEOUT_S, until

@@ -15,8 +15,8 @@ from benchmarks.sites.flows import FLOWS
 from benchmarks.sites.outside_costs import copy_site
 from images.catalog import Catalog
 from images.services.schema import DESCRIPTION_FILE
-from replica_manager.admin.services.site import Site, open_site
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.services.site import Site, open_site
 from tests.outside.servers import Mail, MailServer
 from tests.vm.site_cell import require_undisturbed, site_cell
 from tests.vm.test_redmine_in_browser import create_project

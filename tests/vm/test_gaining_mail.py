@@ -15,10 +15,10 @@ from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.outside_costs import SENDER, create_shop
 from images.catalog import Catalog
 from images.services.schema import File
-from replica_manager.admin.services.site import Site
 from replica_manager.config.loader import load
 from replica_manager.lab.cell import LocalCell, loopback_members
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import Site
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import require_secrets_only_in_the_gateway
 from tests.upgrade.recordings import RECORDED, unpack_program

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
+from replica_manager.services.site import open_site
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell
 from tests.waiting import BOOT_TIMEOUT_S
 

@@ -14,11 +14,11 @@ import pytest
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.flows import Article, Django, run_flow
 from images.catalog import Catalog, Image
-from replica_manager.admin.services.instance import Instance
-from replica_manager.admin.services.new_site import create_site
-from replica_manager.admin.services.site import open_site
 from replica_manager.config.loader import load
 from replica_manager.lab.cell import spare_command
+from replica_manager.services.instance import Instance
+from replica_manager.services.new_site import create_site
+from replica_manager.services.site import open_site
 from tests.exec_wrapper.database_servers import database_server
 from tests.waiting import until
 
@@ -44,8 +44,8 @@ crash_ms = 30000
 """
 PLAIN_SITE = """\
 import dataclasses, pathlib, signal
-from exec_wrapper.adapters.description import read_description
-from exec_wrapper.adapters.service import Service
+from exec_wrapper.protocol.description import read_description
+from exec_wrapper.adapters.http.service import Service
 
 site = read_description()
 processes = [dataclasses.replace(process, preload=False) for process in site.processes]

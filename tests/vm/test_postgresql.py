@@ -15,10 +15,10 @@ import pytest
 from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper
 from benchmarks.sql.client import Endpoint
 from replica_manager.admin.operations import recover_and_wait
-from replica_manager.admin.services.site import Site, open_site
 from replica_manager.lab.cell import config_text, kill_and_wait, loopback_members, write_config
 from replica_manager.lab.cleanup import find_domains
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import Site, open_site
 from tests.postgres.list_append import Appenders
 from tests.power_loss.cell import PowerCell
 from tests.vm.bank import Bank, connect

@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks.sql.cell import SERVICE, cell_document, running_front
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell, config_text, spare_command, write_config
+from replica_manager.services.site import open_site
 
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -12,8 +12,8 @@ from playwright.sync_api import Browser, Page, expect
 from benchmarks.sites.flows import Article
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import LocalCell
+from replica_manager.services.site import open_site
 from tests.vm.site_cell import address_of, site_cell, spare
 from tests.vm.test_wordpress_in_browser import browser
 from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S

@@ -8,9 +8,9 @@ import pytest
 from benchmarks.sites.client import Client, send_to
 from benchmarks.sites.flows import Article, visit
 from images.catalog import Catalog, Image
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.cleanup import find_domains
+from replica_manager.services.site import open_site
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
 from tests.vm.site_cell import address_of, site_cell

@@ -12,8 +12,8 @@ from urllib.error import HTTPError
 import pytest
 
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.cell import spare_command
+from replica_manager.services.site import open_site
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
 from tests.waiting import BOOT_TIMEOUT_S
 

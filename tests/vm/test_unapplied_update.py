@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.lab.cell import spare_command
-from replica_manager.rescue.disks import local_disks
+from replica_manager.state.rescue.disks import local_disks
 from tests.power_loss.cell import BOOT_S
 from tests.vm.probe_cell import ProbeCell, probe_cell
 from tests.waiting import until

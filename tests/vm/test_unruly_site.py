@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from images.catalog import Catalog
-from replica_manager.admin.services.site import open_site
+from replica_manager.services.site import open_site
 from tests.vm.probe_cell import ProbeCell, repeating
 from tests.vm.site_cell import require_undisturbed, site_cell, spare
 from tests.waiting import until

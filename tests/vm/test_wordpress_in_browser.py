@@ -16,8 +16,8 @@ from benchmarks.sites import demo_site
 from benchmarks.sites.flows import PICTURE_SIZE, Article
 from images.catalog import Catalog
 from replica_manager.admin.operations import take_checkpoint
-from replica_manager.admin.services.site import open_site
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import open_site
 from tests.replica_manager.intake.certificates import issue
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
 from tests.vm.vm_cell import OperatedCell, VmCell, running

@@ -3,7 +3,7 @@
 from typing import List, Tuple
 from urllib.parse import urlsplit
 
-from exec_wrapper.adapters.description import Description
+from exec_wrapper.protocol.description import Description
 
 SMTP = ("127.0.0.1", 25)
 DEFAULT_PORTS = {"http": 80, "https": 443}

@@ -9,10 +9,10 @@ import re
 from http import HTTPStatus
 from typing import Callable, Generator, List, Optional
 
-from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.outside.addresses import DEFAULT_PORTS
-from exec_wrapper.adapters.outside.messages import Answer, Call, error_answer
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.outside_messages import Answer, Call, error_answer
 
 _MALFORMED = error_answer(400, "bad-call", "The call is not a valid HTTP/1.1 request. It was not made.")
 _FRAMING = frozenset([b"content-length", b"transfer-encoding"])

@@ -6,8 +6,8 @@ A *replay* is an execution of a parked request, which has the answers to its ear
 import hashlib
 from typing import Callable, List, NamedTuple, Optional, Sequence, Tuple
 
-from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.service_adapter import RequestContext
 
 ACCEPTED = m.Answer(200, [("Content-Type", "application/json")], b"{}")

@@ -14,11 +14,9 @@ from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence
 from urllib.parse import urlsplit
 
-from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.errors import Parked
 from exec_wrapper.adapters.outside import addresses
 from exec_wrapper.adapters.outside import execution as executions
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.calls import speak_http
 from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, can_be_address, speak_sendmail, speak_smtp
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
@@ -26,6 +24,8 @@ from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, require_own_network
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.strays import MEMORY_S
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.wire import OUTBOX_FULL, STRAY_CHANGE, UNLISTED_CALL, Notice
 
 _logger = logging.getLogger(__name__)

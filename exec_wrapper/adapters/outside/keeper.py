@@ -4,18 +4,18 @@ import os
 import time
 from typing import Callable, List, Mapping, Union
 
-from exec_wrapper.adapters.description import OUTSIDE_STORE, Description
-from exec_wrapper.adapters.http_messages import UPDATE_TOO_LARGE
-from exec_wrapper.adapters.operator_requests import PREFIX
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
-from exec_wrapper.adapters.outside.messages import OUTBOX_BYTES_MAX, OUTBOX_ITEMS_MAX
 from exec_wrapper.adapters.outside.signatures import signature_check
 from exec_wrapper.adapters.outside.store import OutsideStore
-from exec_wrapper.adapters.stores.service_encoding import split_update
-from exec_wrapper.adapters.stores.store import Store
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Description
+from exec_wrapper.protocol.http_messages import UPDATE_TOO_LARGE
+from exec_wrapper.protocol.operator_requests import PREFIX
+from exec_wrapper.protocol.outside_messages import OUTBOX_BYTES_MAX, OUTBOX_ITEMS_MAX
 from exec_wrapper.protocol.wire import EFFECT_ABANDONED, Notice, OutboxReport
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.service_encoding import split_update
+from exec_wrapper.stores.store import Store
 
 _EDIT_BYTES_MAX = 256
 """What an update needs for one record, apart from a large value."""

@@ -10,13 +10,13 @@ a request that has ended, `hold`, `no-gateway`, and those of `outbox`. The rules
 
 from typing import Any, Callable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.operator_requests import JOB, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.execution import Execution, Job, Recorded, Request, digest_of
 from exec_wrapper.adapters.outside.outbox import Outbox
 from exec_wrapper.adapters.outside.records import Records, Writes, new_id
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.operator_requests import JOB, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
 from exec_wrapper.protocol.wire import OutboxReport
 from exec_wrapper.service_adapter import RequestContext
 

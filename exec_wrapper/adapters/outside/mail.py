@@ -14,6 +14,7 @@ from email.utils import formataddr, getaddresses
 from typing import Any, Callable, Dict, List, NamedTuple, Optional, Sequence, Tuple
 
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+from exec_wrapper.protocol.mail_text import ENCODED_WORD, IN_BRACKETS, QUOTED, quote_names, without_preamble
 
 _LINE_BYTES_MAX = 4096
 _ARGUMENTS_BYTES_MAX = 1 << 20
@@ -21,15 +22,9 @@ RECIPIENTS_MAX = 1000
 _PATH = re.compile(r"(?:MAIL +FROM|RCPT +TO): *(?:<(?:@[^<>:]*:)?([^<>]*)>|([^<> ]+))(?: .*)?", re.IGNORECASE)
 _FIELD = re.compile(rb"([!-9;-~]+)[ \t]*:(.*\r\n(?:[ \t].*\r\n)*)")
 _ADDRESS = re.compile(r'(?=.{1,254}\Z)("[ !#-;=?-~]*"@)?[^\x00-\x20\x7f<>\ufffd]+')
-_PREAMBLE = re.compile(rb"\A(?:\xef\xbb\xbf)?(?:(?:>?From +[^\s:].*\n)+(?=[!-9;-~]+[ \t]*:(?!//)))?")
-_QUOTED = re.compile(r'\\.|"(?:[^"\\]|\\.)*"|\([^()]*\)', re.DOTALL)
 _CLEARLY_QUOTED = re.compile(r'(?<![^\s,:<])"(?:[^"\\]|\\.)*"(?![^\s,;:<@(])|(?<![:;-])\((?:[^()\\]|\\.)*\)')
 """Unlike the text between two stray quotes, or between two smileys."""
-_IN_BRACKETS = re.compile(r"<([^<>@]*@[^<>]*)>")
 _PLAIN_ADDRESS = re.compile(r'[^][@"()\\]+@[^][@"()\\]+')
-_BEFORE_NAME = re.compile(r"(?:[^@]*@[^,;]*[,;])*[\s,;]*")
-_ENCODED_WORD = re.compile(r"(=\?[^\s?]+\?[BbQq]\?[^\s?]*\?=)")
-_SPECIAL = re.compile(r'[][()<>:;@\\,"]')
 _IGNORE_DOTS = re.compile(r"-i|-oi([TtYy].*)?|-O(?i: *IgnoreDots *(= *([ty].*)?)?)")
 _OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
 _EXTENSIONS = "250-localhost\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE %d"
@@ -174,7 +169,7 @@ def _recipients(values: List[str]) -> List[str]:
     # An address with a space fails visibly in the outbox, and must not hold back the other recipients.
     known = {word.strip("'") for address in found for word in address.lower().split()}
     for value in values:
-        text = _CLEARLY_QUOTED.sub(lambda one: " " if one[0][0] == "(" else '"', _ENCODED_WORD.sub('"', value))
+        text = _CLEARLY_QUOTED.sub(lambda one: " " if one[0][0] == "(" else '"', ENCODED_WORD.sub('"', value))
         words = (word.strip("'") for word in re.split(r"[\s,;:<>]", text.lower()))
         if not known.issuperset(word for word in words if _PLAIN_ADDRESS.fullmatch(word)):
             raise _UnreadableAddresses
@@ -192,7 +187,7 @@ def _parse_list(value: str) -> List[str]:
     if value.count("(") + value.count(":") > _OPENINGS_MAX:
         raise _UnreadableAddresses
     # The strict parser counts commas, even those in comments. It also omits an address such as `a@[192.0.2.1]`.
-    text = _QUOTED.sub(lambda one: one[0].replace(",", " ") if one[0][0] == "(" else one[0], quote_names(value))
+    text = QUOTED.sub(lambda one: one[0].replace(",", " ") if one[0][0] == "(" else one[0], quote_names(value))
     text = text.strip(" \t,")
     found = [address for _, address in getaddresses([text], **_LENIENT) if address]
     if not any(address for _, address in getaddresses([text])):
@@ -208,38 +203,9 @@ def _count_addresses(value: str) -> int:
     """Count the addresses that a reader sees. A stray quote or parenthesis hides some of them from a parser."""
     count = 0
     for item in _CLEARLY_QUOTED.sub("x", value).split(","):
-        words = _IN_BRACKETS.findall(item) or item.split()
+        words = IN_BRACKETS.findall(item) or item.split()
         count += sum(word.count("@") == 1 and "@" in word[1:-1] for word in words)
     return count
-
-
-def without_preamble(data: bytes) -> bytes:
-    """Remove a byte order mark, and the line that begins a mail in an mbox file. Either would hide the header."""
-    return _PREAMBLE.sub(b"", data, count=1)
-
-
-def quote_names(value: str) -> str:
-    """Add the quotes that the names in a list of addresses lack, as in `Shop, Inc. <shop@example.org>`.
-
-    A list with a group stays as it is, and so does a name that is just another address: either may be the one meant.
-    """
-    masked = _QUOTED.sub(lambda found: found[0] if found[0][0] == "\\" else "x" * len(found[0]), value)
-    if ";" in masked.partition(":")[2]:
-        return value
-    pieces, end = [], 0
-    for address in _IN_BRACKETS.finditer(masked):
-        before = masked[end : address.start()]
-        start = address.start() - len(_BEFORE_NAME.sub("", ("@" if end else "") + before, count=1))
-        name = value[start : address.start()].strip()
-        is_other = "@" in name and " " not in name and name.lower() != address[1].lower()
-        if start >= end and not is_other and _SPECIAL.search(masked, start, address.start()):
-            words = filter(None, (" ".join(one.split()) for one in _ENCODED_WORD.split(name)))
-            quoted = ['"%s" ' % email.utils.quote(one) if _SPECIAL.search(one) else one + " " for one in words]
-            pieces += [value[end:start], *quoted]
-            end = address.start()
-        pieces.append(value[end : address.end()])
-        end = address.end()
-    return "".join([*pieces, value[end:]])
 
 
 def _with_crlf(data: bytes) -> bytes:

@@ -10,9 +10,9 @@ from email.policy import default as default_policy
 from itertools import islice
 from typing import Dict, List, NamedTuple, Optional, Sequence, Tuple
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.records import Records
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.wire import OutboxReport
 
 RETRY_US_MIN, RETRY_US_MAX = 2_000_000, 600_000_000

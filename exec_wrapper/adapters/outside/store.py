@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 from typing import Dict, Iterator, Mapping, Optional
 
-from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, live_directories
-from exec_wrapper.adapters.stores.files import FileStore
-from exec_wrapper.adapters.stores.store import Change
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, live_directories
+from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.store import Change
 
 _CACHED_BYTES_MAX = 4096
 

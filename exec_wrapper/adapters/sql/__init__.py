@@ -1,6 +1,6 @@
-"""The domain's side of a cell that serves PostgreSQL clients. `replica_manager.client.postgres` is the front.
+"""The domain's side of a cell that serves PostgreSQL clients. `replica_manager.proxy.postgresql` is the other.
 
-In:     the steps of transactions, from the front (`requests`).
+In:     the steps of transactions, from the proxy (`protocol.sql`).
 Out:    the server's messages in canonical form; updates and snapshots.
 Owns:   the connections to the server, and a store whose state includes the system catalogs.
 Never:  lets a reply depend on what a replica has cached.
@@ -13,6 +13,5 @@ transactions therefore survive rewinds, recoveries and power cuts without any he
 
 Only a step that ends a writing transaction changes the state. All others are tried as unordered reads.
 
-The front imports `wire`, `requests` and `statements`, which need only the standard library. Unlike the rest of
-the wrapper, this package needs Python 3.11, which every image of a `service.toml` has.
+Unlike the rest of the wrapper, this package needs Python 3.11, which every image of a `service.toml` has.
 """

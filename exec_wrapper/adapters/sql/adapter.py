@@ -5,20 +5,21 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, ContextManager, Iterator, Optional, Sequence, cast
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import NO_READS_VARIABLE, Description
-from exec_wrapper.adapters.operator_requests import PREFIX, SCHEDULE
+from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.shim import LANES_MAX
-from exec_wrapper.adapters.sql import requests
-from exec_wrapper.adapters.sql.authentication import PUBLIC_KEY, request_decoder
+from exec_wrapper.adapters.sql.authentication import request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
-from exec_wrapper.adapters.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.adapters.sql.results import Repeat
 from exec_wrapper.adapters.sql.roles import Roles
-from exec_wrapper.adapters.sql.wire import CONFLICT, SqlError
-from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
+from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
+from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore

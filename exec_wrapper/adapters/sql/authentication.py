@@ -1,24 +1,17 @@
 """Checks that a request comes from the front. A replica has only the public key, so it cannot forge one."""
 
-import hashlib
 import re
 from base64 import b64decode
 from typing import Callable, Optional
 
 from exec_wrapper.adapters.outside.signatures import signature_check
-from exec_wrapper.adapters.sql.requests import Request, decode_request
+from exec_wrapper.protocol.sql.requests import Request, decode_request
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY as PUBLIC_KEY
+from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
 
-PUBLIC_KEY = "front_key.pub"
-"""The file among an image's secrets that has the Ed25519 key, in hexadecimal."""
-SIGNATURE_HEADER = b"Spare-Signature"
 SIGNATURES_MAX = 2
 """While its key is being replaced, the front signs with both."""
 _SIGNATURE = re.compile(rb"\r\n" + SIGNATURE_HEADER + rb": ([A-Za-z0-9+/]{86}==)")
-
-
-def signed_data(payload: bytes) -> bytes:
-    """Return what the front signs. It covers the whole body; no header has an effect on the database."""
-    return b"SPARE SQL request\0" + hashlib.blake2b(memoryview(payload)[payload.find(b"\r\n\r\n") + 4 :]).digest()
 
 
 def request_decoder(public_key: bytes) -> Callable[[bytes], Optional[Request]]:

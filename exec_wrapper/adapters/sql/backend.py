@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Set, Tuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
-from exec_wrapper.adapters.sql import requests, wire
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
-from exec_wrapper.adapters.sql.wire import HEAD, SESSION_LOST, SqlError, message
+from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
 WAIT_S = 0.05
 """How often `on_wait` is called while the server is silent."""

@@ -11,10 +11,10 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Set, Tuple
 
-from exec_wrapper.adapters.stores.store import StoreError
+from exec_wrapper.stores.store import StoreError
 
 if TYPE_CHECKING:
-    from exec_wrapper.adapters.stores.postgresql_session import Session
+    from exec_wrapper.stores.postgresql.session import Session
 
 FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""

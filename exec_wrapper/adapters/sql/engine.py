@@ -8,15 +8,16 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Callable, Deque, Dict, Iterator, List, Optional, Tuple
 
-from exec_wrapper.adapters.description import Description
 from exec_wrapper.adapters.shim import LANES_MAX, READ_ONLY, READ_WRITE, LanePage, Shim, SqlFields
-from exec_wrapper.adapters.sql import requests, sequences, wire
+from exec_wrapper.adapters.sql import sequences
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend, Lane
-from exec_wrapper.adapters.sql.requests import COMMIT, IDLE, PROBE, TRY, Request, options_of
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.roles import Roles
-from exec_wrapper.adapters.sql.statements import name_of, split
-from exec_wrapper.adapters.sql.wire import CANCELED, CONFLICT, STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
+from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.requests import COMMIT, IDLE, PROBE, TRY, Request, options_of
+from exec_wrapper.protocol.sql.statements import name_of, split
+from exec_wrapper.protocol.sql.wire import CANCELED, CONFLICT, STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore

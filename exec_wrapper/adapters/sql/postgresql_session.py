@@ -10,11 +10,11 @@ from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optio
 import psycopg2
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
-from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
-from exec_wrapper.adapters.stores.postgresql_catalog import CONTAINING_TYPES, read_catalog
-from exec_wrapper.adapters.stores.postgresql_session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
-from exec_wrapper.adapters.stores.store import StoreError, UnsupportedChange
+from exec_wrapper.protocol.sql.statements import WORD
+from exec_wrapper.stores.postgresql.catalog import CONTAINING_TYPES, read_catalog
+from exec_wrapper.stores.postgresql.session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
+from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
@@ -123,8 +123,8 @@ _LOCAL_COLUMNS = """
 class SqlSession(Session):
     """Installs `install.sql` in a new database."""
 
-    _script = "CREATE SCHEMA spare_capture;" + read_scripts("stores/postgresql_suspension") + COPY_FUNCTIONS
-    _script += read_scripts("sql/temporary", "sql/install")
+    _script = "CREATE SCHEMA spare_capture;" + read_scripts("stores/postgresql/suspension") + COPY_FUNCTIONS
+    _script += read_scripts("adapters/sql/temporary", "adapters/sql/install")
 
     def __init__(self, socket_directory: str, database: str, password: str) -> None:
         """`password` is for the owner of a new database."""

@@ -19,22 +19,22 @@ from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Callable, Dict, FrozenSet, Generator, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
-from exec_wrapper.adapters.dumps.postgresql import load_dump
 from exec_wrapper.adapters.shim import LanePage, SqlFields
 from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
-from exec_wrapper.adapters.sql.requests import HOLD, PART_BYTES, unpack_part
-from exec_wrapper.adapters.sql.results import Spool
-from exec_wrapper.adapters.sql.statements import WORD
 from exec_wrapper.adapters.sql.view_order import ViewOrder
-from exec_wrapper.adapters.sql.wire import SqlError
-from exec_wrapper.adapters.stores.fields import pack_fields, read_fields, unpack_fields
-from exec_wrapper.adapters.stores.postgresql import Effect, PostgreSqlStore, _row_records, _sequence_records
-from exec_wrapper.adapters.stores.postgresql_history import History
-from exec_wrapper.adapters.stores.postgresql_session import pin_settings
-from exec_wrapper.adapters.stores.sql_records import batches, net_effect, spooled
-from exec_wrapper.adapters.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, unpack_part
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.statements import WORD
+from exec_wrapper.protocol.sql.wire import SqlError
+from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
+from exec_wrapper.stores.postgresql.dump import load_dump
+from exec_wrapper.stores.postgresql.history import History
+from exec_wrapper.stores.postgresql.session import pin_settings
+from exec_wrapper.stores.postgresql.store import Effect, PostgreSqlStore, _row_records, _sequence_records
+from exec_wrapper.stores.sql_records import batches, net_effect, spooled
+from exec_wrapper.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600

@@ -1,16 +1,16 @@
 """Collects the server's messages for one step, and removes what differs between correct replicas."""
 
-import hashlib
 import re
 import struct
-import tempfile
 from functools import lru_cache
 from itertools import chain
-from typing import IO, Any, Dict, FrozenSet, Iterator, List, Optional, Set
+from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
-from exec_wrapper.adapters.sql import requests, row_order, wire
-from exec_wrapper.adapters.sql.requests import PAGE_BYTES, Reply
-from exec_wrapper.adapters.sql.wire import SESSION_TOO_LARGE, SqlError
+from exec_wrapper.adapters.sql import row_order
+from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.requests import PAGE_BYTES, Reply
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import SESSION_TOO_LARGE, SqlError
 
 _FLOAT4, _TABLEOID = 700, -6
 _OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:spare_\w+|currval|lastval)\b.*")
@@ -21,47 +21,6 @@ _LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
 
 class Repeat(Exception):  # noqa: N818 - it is no error
     """Ends a step without effect. Its argument is the status of the reply."""
-
-
-class Spool:
-    """Bytes that move to a temporary file once they exceed a page."""
-
-    def __init__(self) -> None:
-        self.size = 0
-        self.hash = hashlib.blake2b(digest_size=requests.DIGEST_BYTES)
-        self._buffer = bytearray()
-        self._file: Optional[IO[bytes]] = None
-
-    def __del__(self) -> None:
-        if self._file is not None:
-            self._file.close()
-
-    def write(self, data: bytes) -> None:
-        """Append data."""
-        self.size += len(data)
-        self.hash.update(data)
-        self._buffer += data
-        if len(self._buffer) > PAGE_BYTES:
-            self._flush()
-
-    def read(self, start: int, size: int) -> bytes:
-        """Return at most `size` bytes."""
-        if self._file is None:
-            return bytes(self._buffer[start : start + size])
-        self._flush().seek(start)
-        return self._file.read(size)
-
-    def pages(self, start: int = 0, end: Optional[int] = None) -> Iterator[bytes]:
-        """Yield the bytes from `start` to `end`."""
-        end = self.size if end is None else end
-        return (self.read(at, min(PAGE_BYTES, end - at)) for at in range(start, end, PAGE_BYTES))
-
-    def _flush(self) -> IO[bytes]:
-        self._file = self._file or tempfile.TemporaryFile(dir="/var/tmp")  # noqa: SIM115 - /tmp may be in memory
-        self._file.seek(0, 2)
-        self._file.write(self._buffer)
-        self._buffer.clear()
-        return self._file
 
 
 class Result:

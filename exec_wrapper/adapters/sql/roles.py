@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING, Dict, List, Tuple
 
-from exec_wrapper.adapters.sql.requests import Reply
-from exec_wrapper.adapters.sql.wire import SqlError
+from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.wire import SqlError
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore

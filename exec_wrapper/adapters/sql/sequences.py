@@ -6,8 +6,8 @@ See docs/postgresql-rules.md, T5.
 from typing import TYPE_CHECKING, Dict, List, Sequence
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID
-from exec_wrapper.adapters.sql.requests import Drawn, Reservation
-from exec_wrapper.adapters.sql.wire import CONFLICT
+from exec_wrapper.protocol.sql.requests import Drawn, Reservation
+from exec_wrapper.protocol.sql.wire import CONFLICT
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore

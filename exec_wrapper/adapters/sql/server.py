@@ -3,9 +3,9 @@
 from dataclasses import replace
 from typing import Any, Mapping, Optional, Tuple
 
-from exec_wrapper.adapters.description import Description, Process, StoreSpec
-from exec_wrapper.adapters.stores.sql_servers import postgresql_server
 from exec_wrapper.errors import UsageError
+from exec_wrapper.protocol.description import Description, Process, StoreSpec
+from exec_wrapper.stores.sql_servers import postgresql_server
 
 _DEFAULTS = {
     # Their settings would otherwise exist only on the connections that happen to have used them.

@@ -4,8 +4,8 @@ import re
 from functools import lru_cache
 from typing import FrozenSet, List, Optional, Tuple
 
-from exec_wrapper.adapters.sql import wire
-from exec_wrapper.adapters.sql.statements import NESTING, name_of, shape, split
+from exec_wrapper.protocol.sql import wire
+from exec_wrapper.protocol.sql.statements import NESTING, name_of, shape, split
 
 _AFTER_LIST = (b"from", b"into", b"where", b"union", b"intersect", b"except", b"order")
 _AFTER_ORDER = (b"limit", b"offset", b"fetch", b"for")

@@ -3,10 +3,10 @@
 import json
 from typing import Dict, Sequence
 
-from exec_wrapper.adapters import http_messages as http
 from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
 from exec_wrapper.adapters.workers.queues import DeadJob, DeadList
 from exec_wrapper.adapters.workers.workers import INTERRUPTED
+from exec_wrapper.protocol import http_messages as http
 
 HELD = http.error_reply(503, "busy", "A request is waiting for an outside call. Nothing was changed; try again.")
 

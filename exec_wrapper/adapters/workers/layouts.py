@@ -7,7 +7,7 @@ import json
 from datetime import datetime, timezone
 from typing import Any, Dict, List, NamedTuple
 
-from exec_wrapper.adapters.description import Worker
+from exec_wrapper.protocol.description import Worker
 
 RQ, CELERY, SIDEKIQ = "rq", "celery", "sidekiq"
 _CELERY_PRIORITIES = (b"", b"\x06\x163", b"\x06\x166", b"\x06\x169")

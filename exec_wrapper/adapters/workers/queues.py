@@ -7,9 +7,9 @@ import hashlib
 import json
 from typing import Any, Callable, Dict, List, NamedTuple, Optional, Tuple
 
-from exec_wrapper.adapters.description import Worker
 from exec_wrapper.adapters.workers import layouts
 from exec_wrapper.adapters.workers.layouts import Queue
+from exec_wrapper.protocol.description import Worker
 
 Call = Callable[..., Any]
 """Executes a Redis command, given as byte strings, at the time of the current request, and returns its reply."""

@@ -12,16 +12,16 @@ import re
 from functools import partial
 from typing import Callable, Dict, List, Sequence
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import Command, Worker
 from exec_wrapper.adapters.errors import JobFailed, RequestFailed
-from exec_wrapper.adapters.operator_requests import EXIT_STATUS_HEADER
-from exec_wrapper.adapters.stores.redis.protocol import CommandFailed
-from exec_wrapper.adapters.stores.store import StoreError
 from exec_wrapper.adapters.workers import layouts
 from exec_wrapper.adapters.workers.queues import Call, DeadJob, DeadList, Job, WorkerQueues
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import Command, Worker
+from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.protocol.wire import JOB_DEAD, Notice
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.redis.protocol import CommandFailed
+from exec_wrapper.stores.store import StoreError
 
 _logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-# The playbook for the HTTPS certificate of one front host. `replica_manager.hosts.certificates` sets its variables.
+# The playbook for the HTTPS certificate of one front host. `hosts.front.certificates` sets its variables.
 - name: Deploy the site's certificate
   hosts: all
   gather_facts: false

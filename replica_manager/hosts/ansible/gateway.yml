@@ -1,4 +1,4 @@
-# The playbook that `spare deploy` runs for each host of a gateway. `replica_manager.hosts.gateways` sets its variables.
+# The playbook that `spare deploy` runs for each host of a gateway. `hosts.front.gateways` sets its variables.
 - name: Deploy the gateway of a SPARE cell
   hosts: all
   gather_facts: false

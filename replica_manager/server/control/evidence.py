@@ -2,8 +2,8 @@
 
 A viewer may call both methods, and must never receive a credential. The bytes therefore have to be masked before they
 leave the server's host. But they come from clients and from faulty domains, so the server does not parse them itself.
-It passes them to a child process, `admin.evidence`, which gives up its privileges before it reads them. The server
-forwards the child's JSON without looking into it. If the child fails, the caller gets an error and no bytes.
+It passes them to a child process, `admin.disputes.evidence`, which gives up its privileges before it reads them.
+The server forwards the child's JSON without looking into it. If the child fails, the caller gets an error and no bytes.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from replica_manager.system.system_calls import memfd_create
 RESULTS_KEPT = 64
 TURN_S = 0.001
 """Unused. Release 0.2.0 had this name."""
-COMMAND = (sys.executable, "-P", "-m", "replica_manager.admin.evidence")
+COMMAND = (sys.executable, "-P", "-m", "replica_manager.admin.disputes.evidence")
 
 Result = TypeVar("Result")
 
@@ -54,7 +54,7 @@ class Masker:
     async def mask(
         self, request: bytes | None, values: dict[bytes, tuple[bytes, bytes]], key: bytes, block: int
     ) -> dict[str, Any]:
-        """Return `admin.evidence.masked_evidence` for these arguments, as JSON values."""
+        """Return `admin.disputes.evidence.masked_evidence` for these arguments, as JSON values."""
 
         def work() -> dict[str, Any]:
             name = (hash(request), frozenset(values), key, block)

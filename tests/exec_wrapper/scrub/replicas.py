@@ -11,19 +11,19 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from exec_wrapper.adapter_contract import make_context, state_parts
-from exec_wrapper.adapters.adapter import make_state
-from exec_wrapper.adapters.description import OUTSIDE_STORE, Description, StoreSpec
-from exec_wrapper.adapters.service import Service
+from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.sql.server import sql_server
-from exec_wrapper.adapters.stores.resume_point import RESUME_FILE
+from exec_wrapper.adapters.state import make_state
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import SET, encode_field
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, StoreSpec
 from exec_wrapper.scrub.steps import Check, Damage, Query, Uncovered
+from exec_wrapper.stores.resume_point import RESUME_FILE
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, _make, mount_state_disk, unmount_state_disk
-from tests.exec_wrapper.adapters.stores.contract import parts_of
-from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US, native_redis
-from tests.exec_wrapper.adapters.stores.sql_subjects import SUBJECTS
 from tests.exec_wrapper.database_servers import SERVERS
+from tests.exec_wrapper.stores.contract import parts_of
+from tests.exec_wrapper.stores.redis.servers import NOW_US, native_redis
+from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
 
 _FIBMAP = 1
 

@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapters.stores.store import StoreError
 from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_RUNNING
 from exec_wrapper.scrub.steps import Scrubber
-from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
+from exec_wrapper.stores.store import StoreError
 from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
 
 pytestmark = [pytest.mark.db, pytest.mark.disk]

@@ -11,18 +11,17 @@ from random import Random
 
 import pytest
 
-from exec_wrapper.adapters.stores.files import FileStore
-from exec_wrapper.adapters.stores.redis.recorder import REWRITE_BYTES_MIN
-from exec_wrapper.adapters.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED, SCRUB_RUNNING
 from exec_wrapper.scrub.innodb_pages import check_innodb_pages
 from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
 from exec_wrapper.scrub.steps import Query, Scrubber, Uncovered
-from tests.exec_wrapper.adapters.conftest import shim_library as shim_library
-from tests.exec_wrapper.adapters.stores.redis.servers import NOW_US
-from tests.exec_wrapper.adapters.stores.sql_subjects import MariaDbSubject
+from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.redis.recorder import REWRITE_BYTES_MIN
+from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
+from tests.exec_wrapper.stores.redis.servers import NOW_US
+from tests.exec_wrapper.stores.sql_subjects import MariaDbSubject
 
 
 def uncovered_by(check) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import CellView, look, servers_here, view_of
-from replica_manager.admin.event_reader import EventQuery, read_events
+from replica_manager.admin.events.reader import EventQuery, read_events
 from replica_manager.admin.members import in_parallel
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config

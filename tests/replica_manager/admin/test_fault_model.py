@@ -10,7 +10,10 @@ from replica_manager.config.schema import CellSection
 from replica_manager.protocol.modes import ModeName
 
 ROOT = Path(__file__).parents[3]
-TOOLS = (*(f"replica_manager/{name}" for name in ("admin", "api", "cli", "hosts", "lab", "rescue")), "benchmarks/demo")
+TOOLS = (
+    *(f"replica_manager/{name}" for name in ("admin", "api", "cli", "hosts", "lab", "services", "state")),
+    "benchmarks/demo",
+)
 FLAG = re.compile(r"""(?<!def )\b_?is_byzantine\b|\bin [(\[{]"(pbft|rebft)", "(pbft|rebft)"[)\]}]""")
 """The property, and a copy of its definition."""
 

@@ -6,7 +6,7 @@ import pytest
 
 from replica_manager.api.process import running_dashboard
 from tests.replica_manager.api.live_dashboard import Dashboard
-from tests.replica_manager.client.web_cell import web_cell
+from tests.replica_manager.proxy.web_cell import web_cell
 
 # A server that a test freezes must not be evicted meanwhile.
 SETTINGS = "[drills]\nenabled = true\n[timeouts]\ncrash_ms = 60000\n"

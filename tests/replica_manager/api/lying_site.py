@@ -6,7 +6,7 @@ Runs in domains: standard library only. Its argument is the name of the domain.
 from collections.abc import Sequence
 
 from exec_wrapper.service_adapter import Outcome, RequestContext
-from tests.replica_manager.client.token_service import TokenAdapter
+from tests.replica_manager.proxy.token_service import TokenAdapter
 
 REPLY_COOKIE = b"cookie-from-the-reply"
 LIE = b"<script>window.attacked=1</script><img src=x onerror=window.attacked=2>\x1b[2J\xe2\x80\xae" + b"W" * 300

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replica_manager.admin.differences import Excerpt
-from replica_manager.admin.disputes import Difference, Dispute, DisputeSummary, Result
+from replica_manager.admin.disputes.collection import Difference, Dispute, DisputeSummary, Result
+from replica_manager.admin.disputes.differences import Excerpt
 from replica_manager.api.diffs import ROWS_MAX, compare_lines, with_diffs
 from replica_manager.api.models import Line
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.messages import Command, Request
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.byzantine.best_effort import Answer
 from replica_manager.byzantine.journal import Entry
 from replica_manager.byzantine.settings import Application

@@ -9,7 +9,7 @@ from msgspec.structs import replace as replace_fields
 
 from agreement.pbft.membership import OPERATOR, Server
 from agreement.pbft.messages import Checkpoint, Command, Forward
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Execute, Executed, Rewound
 from replica_manager.byzantine import settlement
 from replica_manager.byzantine.messages import StateFetched, StateOffer, StateWanted

@@ -8,7 +8,7 @@ import pytest
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.membership import OPERATOR, Client
 from agreement.pbft.messages import Commit, Prepare, PrePrepare
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Executed, Pong, Synced
 from replica_manager.byzantine import replies
 from replica_manager.byzantine.client_messages import Recall, Reply, Submit, Superseded

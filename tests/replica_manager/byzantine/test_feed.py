@@ -2,7 +2,7 @@
 
 import pytest
 
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Applied, ApplyUpdates, Execute, Executed, Pong, Sync, Synced
 from replica_manager.byzantine import feed as feed_module
 from replica_manager.byzantine.feed import OWED_MAX, UPDATE_OVERHEAD_BYTES, Feed

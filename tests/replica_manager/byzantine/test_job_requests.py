@@ -8,7 +8,7 @@ import pytest
 from agreement.pbft.certificates import statement
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, OPERATIONS_MAX, Command, Request
-from exec_wrapper.adapters.operator_requests import JOB, SCHEDULE, OperatorRequest
+from exec_wrapper.protocol.operator_requests import JOB, SCHEDULE, OperatorRequest
 from replica_manager.byzantine.client_messages import Result
 from replica_manager.byzantine.jobs import ASK_INTERVAL_US, JOB_SESSION, SCHEDULE_SESSION, SIGNATURES_KEPT, Jobs
 from replica_manager.byzantine.messages import Beacon, Cosigned

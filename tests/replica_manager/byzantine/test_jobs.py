@@ -10,7 +10,7 @@ import pytest
 from agreement.pbft.certificates import Signatures, joint_request, statement
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, Reconfigure, Request
-from exec_wrapper.adapters.operator_requests import PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE, decode_operator_request
 from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, ToWrapper
 from replica_manager.byzantine import jobs
 from replica_manager.byzantine.messages import Beacon, Cosigned

@@ -11,7 +11,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import Checkpoint, Commit, Fetched, LastVotes, Reconfigure
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Read, ReadDone
 from replica_manager.byzantine.client_messages import (
     BATCH_READS_MAX,

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.pbft.membership import OPERATOR
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from replica_manager.byzantine.configured import differences, rules_of, settings_of
 from replica_manager.byzantine.settings import Application, Settings
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT

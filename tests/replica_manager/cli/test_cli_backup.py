@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
-from replica_manager.admin.backups.directory import BackupError, backup_name, list_backups, newest_backup
-from replica_manager.admin.backups.writing import take_backup
 from replica_manager.cli import backup
 from replica_manager.config.loader import load
 from replica_manager.config.schema import BackupSection
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.state_files.state_disk import StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.state.backups.directory import BackupError, backup_name, list_backups, newest_backup
+from replica_manager.state.backups.writing import take_backup
 from tests.replica_manager import fake_cell
 from tests.replica_manager.conftest import LoopThread
 from tests.replica_manager.fake_cell import FakeCell, FakeServer

@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner, Result
 from rich.cells import cell_len
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.outbox import Outbox
 from exec_wrapper.adapters.outside.records import Records
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
 from replica_manager.admin import trusted
 from replica_manager.admin.byzantine.verdict import Verdict
 from replica_manager.admin.cell_view import ConfirmedView

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from replica_manager.admin.backups import collecting
-from replica_manager.admin.backups.directory import BackupError
 from replica_manager.cli import backup_repository
 from replica_manager.cli.root import spare
 from replica_manager.protocol.control_errors import Unreachable
+from replica_manager.state.backups import collecting
+from replica_manager.state.backups.directory import BackupError
 from tests.replica_manager.hosts.fake_hosts import TEXT
 
 

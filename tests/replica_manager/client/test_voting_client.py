@@ -25,7 +25,6 @@ from replica_manager.byzantine.signing import Ed25519Signer, public_key_of
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.client.errors import ClientClosed
 from replica_manager.client.failover_client import FailoverClient
-from replica_manager.client.proxy.voting_server import VotingProxy, VotingProxySettings
 from replica_manager.client.voting_client import VotingClient, client_ports
 from replica_manager.client.voting_core import Noted
 from replica_manager.config.key_files import member_files
@@ -34,10 +33,11 @@ from replica_manager.config.signing_files import SigningFileError, read_secrets,
 from replica_manager.lab.cell import config_text, loopback_members, write_config
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.voting_server import VotingProxy, VotingProxySettings
 from replica_manager.system import event_loop
 from tests.agreement.pbft.fake_signer import handover_of
-from tests.replica_manager.client.test_proxy_command import refusal
 from tests.replica_manager.config.test_loader import SMALLEST
+from tests.replica_manager.proxy.test_proxy_command import refusal
 
 pytestmark = pytest.mark.slow
 
@@ -231,7 +231,7 @@ def test_the_proxy_serves_http_clients_and_framed_clients(cell: FakeCell) -> Non
 
 
 def test_the_proxy_loads_nothing_that_believes_a_single_server() -> None:
-    program = "import sys, replica_manager.cli.proxy, replica_manager.client.proxy.voting_server; print(*sys.modules)"
+    program = "import sys, replica_manager.cli.proxy, replica_manager.proxy.voting_server; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert "replica_manager.client.voting_core" in modules
     assert not [name for name in modules if "failover" in name or "paxos" in name]

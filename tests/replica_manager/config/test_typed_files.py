@@ -16,11 +16,11 @@ from images.errors import RecipeInvalid
 from images.recipe import RECIPES, load_recipe
 from images.services.secrets import read_secret
 from replica_manager.admin.checks.preflight import check
-from replica_manager.admin.services.description_check import load_description
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.services.description_check import load_description
 from tests.docs.test_examples import EXAMPLES
 from tests.replica_manager.config.test_loader import HOSTS, SMALLEST, errors_of, findings_of, with_cell
 

@@ -1,12 +1,12 @@
 """Rules that are removed one at a time, to show that random seeds and the checker notice."""
 
-from exec_wrapper.adapters.framings import rewrite_reply
-from exec_wrapper.adapters.outside import messages
+from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, _Parked, _Turn
 from exec_wrapper.adapters.outside.outbox import Outbox
-from replica_manager.client.gateway import core
-from replica_manager.client.gateway.core import GatewayCore
+from exec_wrapper.protocol import outside_messages as messages
+from replica_manager.proxy.gateway import core
+from replica_manager.proxy.gateway.core import GatewayCore
 from tests.agreement.pbft.removed_rules import Removal, edit
 
 REMOVALS: dict[str, tuple[Removal, str]] = {

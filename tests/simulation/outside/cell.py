@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.protocol.requests import Outcome
 from tests.simulation.outside import shop

@@ -3,9 +3,9 @@
 from collections import Counter
 from typing import NamedTuple
 
-from exec_wrapper.adapters.outside import messages as m
-from replica_manager.client.gateway.core import Send
+from exec_wrapper.protocol import outside_messages as m
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.gateway.core import Send
 from tests.simulation.outside import shop
 from tests.simulation.outside.cell import Entry
 from tests.simulation.outside.shop import require

@@ -5,10 +5,10 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
-from exec_wrapper.adapters.operator_requests import OUTBOX, OperatorRequest
-from exec_wrapper.adapters.outside import messages as m
-from replica_manager.client.gateway import core
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.gateway import core
 from tests.simulation.outside import shop
 from tests.simulation.outside.cell import Cell, Clock, Entry
 from tests.simulation.outside.checker import Checker, Told

@@ -7,12 +7,12 @@ import json
 from hashlib import blake2b
 from typing import NamedTuple
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.framings import rewrite_reply
-from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.outside.execution import Execution, Job
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.service_adapter import RequestContext
 
 PAY, TOKEN, HOOK = "https://pay.test/v1/", "https://login.test/token", "https://hook.test/"

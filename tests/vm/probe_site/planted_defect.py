@@ -3,9 +3,9 @@
 A store cannot apply an update that contains `unappliable`. With `unloadable`, it cannot load such a snapshot either.
 """
 
-from exec_wrapper.adapters.stores import service_state
+from exec_wrapper.adapters import state
 
-make_sound_store = service_state.make_store
+make_sound_store = state.make_store
 
 
 def checked(data, *words):
@@ -22,4 +22,4 @@ def make_store(*arguments):
     return store
 
 
-service_state.make_store = make_store
+state.make_store = make_store

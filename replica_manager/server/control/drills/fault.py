@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from exec_wrapper.adapters.operator_requests import PREFIX
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Executed, FromWrapper
 from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestRecord

@@ -18,11 +18,11 @@ from urllib.parse import quote
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters import mounts
-from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import Barrier, Description, Directory, OutsideRule, Process, StoreSpec
-from exec_wrapper.adapters.outside import messages as m
+from exec_wrapper.adapters.http import mounts
+from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.outside import sendmail_program
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import Barrier, Description, Directory, OutsideRule, Process, StoreSpec
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
 from images.services.outside import authority_of, certificate_for
 

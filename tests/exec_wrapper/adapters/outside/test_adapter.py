@@ -17,16 +17,16 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters import offline
-from exec_wrapper.adapters.adapter import GenericAdapter
-from exec_wrapper.adapters.description import OUTSIDE_STORE, Command, Process, Request, Step
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
-from exec_wrapper.adapters.outside import messages as m
-from exec_wrapper.adapters.stores.fields import read_fields
-from exec_wrapper.adapters.stores.labels import describe_update
-from exec_wrapper.adapters.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Command, Process, Request, Step
+from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.wire import EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, UNLISTED_CALL
 from exec_wrapper.service_adapter import LANES_VARIABLE
+from exec_wrapper.stores.fields import read_fields
+from exec_wrapper.stores.labels import describe_update
+from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
 from tests.exec_wrapper.adapters.outside.replicas import (
     ADDRESS,
     HOOK,

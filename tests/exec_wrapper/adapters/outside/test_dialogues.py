@@ -8,12 +8,12 @@ from itertools import product
 
 import pytest
 
-from exec_wrapper.adapters.framings import rewrite_reply
-from exec_wrapper.adapters.http_messages import HttpReply
+from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.outside.calls import speak_http
 from exec_wrapper.adapters.outside.mail import Rejection, speak_sendmail, speak_smtp
-from exec_wrapper.adapters.outside.messages import NO_ANSWER, Answer, Call, Mail
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+from exec_wrapper.protocol.http_messages import HttpReply
+from exec_wrapper.protocol.outside_messages import NO_ANSWER, Answer, Call, Mail
 
 BYTES_MAX = 200
 ENVELOPE = b"EHLO site\r\nMAIL FROM:<a@site.test> SIZE=9\r\nrcpt to: <b@home.test>\r\nDATA\r\n"

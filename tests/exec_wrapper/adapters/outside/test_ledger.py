@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.adapters import http_messages as http
-from exec_wrapper.adapters.description import OutsideRule
-from exec_wrapper.adapters.operator_requests import COMMAND, JOB, OUTBOX, SCHEDULE, OperatorRequest
 from exec_wrapper.adapters.outside import execution, ledger, outbox
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OUTBOX, SCHEDULE, OperatorRequest
 from exec_wrapper.service_adapter import RequestContext
 from tests.simulation.outside.shop import HOOK, PAY, RULES, TOKEN, sign, write
 

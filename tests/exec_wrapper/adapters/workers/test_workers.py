@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.adapters.description import Command, Description, Worker
-from exec_wrapper.adapters.operator_requests import COMMAND, OUTBOX, OperatorRequest
-from exec_wrapper.adapters.outside import messages as m
 from exec_wrapper.adapters.workers.workers import INTERRUPTED
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import Command, Description, Worker
+from exec_wrapper.protocol.operator_requests import COMMAND, OUTBOX, OperatorRequest
 from exec_wrapper.protocol.wire import JOB_DEAD
 from images.services.worker_presets import RUNNERS, runner_command
 from tests.exec_wrapper.adapters.outside.replicas import KEY, LOOKUP, PAY, Cell, body, empty_cell
-from tests.exec_wrapper.adapters.stores.redis.servers import native_redis
+from tests.exec_wrapper.stores.redis.servers import native_redis
 
 pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.db]
 HERE = str(Path(__file__).parent)

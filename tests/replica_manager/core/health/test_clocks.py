@@ -4,7 +4,7 @@ import pytest
 
 from agreement.changes import Entry
 from agreement.identifiers import MemberId
-from replica_manager.admin.event_reader import in_order_of_time
+from replica_manager.admin.events.reader import in_order_of_time
 from replica_manager.core.cell.effects import ClientIssued, RequestAccepted
 from replica_manager.core.cell.entries import CellEntry, ClockAccepted, OpenClient, Request, encode_entry
 from replica_manager.core.cell.state import CellState

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from exec_wrapper.adapters.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from replica_manager.core.cell.domain_table import DomainTable
 from replica_manager.core.cell.effects import RequestDecided
 from replica_manager.core.cell.entries import Dissented, Settle, Void

@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from exec_wrapper.adapters.operator_requests import COMMAND, JOB, OperatorRequest
-from exec_wrapper.adapters.stores.file_edits import FILE, Edit, Entry, encode_update
-from exec_wrapper.adapters.stores.service_encoding import join_updates
-from replica_manager.admin.evidence import MaskedEvidence, masked_evidence
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
+from exec_wrapper.stores.files.edits import FILE, Edit, Entry, encode_update
+from exec_wrapper.stores.service_encoding import join_updates
+from replica_manager.admin.disputes.evidence import MaskedEvidence, masked_evidence
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_messages import MaskRequestLines
 from replica_manager.server.control import evidence

@@ -1,6 +1,6 @@
 """The Ansible module that gives a front host the files for its HTTPS certificate, and runs the unit that uses them.
 
-`replica_manager.hosts.certificates` supplies `layout`. The `answer` is the host's status: JSON text, or empty.
+`replica_manager.hosts.front.certificates` supplies `layout`. The `answer` is the host's status: JSON text, or empty.
 """
 
 import os

@@ -665,7 +665,7 @@ def fetch(host: str, port: int) -> str:
 
 
 def front_place(layout: Any) -> dict[str, Any]:
-    """Return the `answer` that `replica_manager.hosts.front_files.Place` describes, if the host is a front."""
+    """Return the `answer` that `replica_manager.hosts.front.files.Place` describes, if the host is a front."""
     if not (front := layout["front"]):
         return {}
     for path in CELLS.glob("*/keepalived/keepalived.conf"):

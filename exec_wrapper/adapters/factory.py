@@ -1,0 +1,21 @@
+"""Chooses and starts the adapter for a described service."""
+
+from pathlib import Path
+from typing import List
+
+from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
+
+
+def start_adapter(description: Description) -> GenericAdapter:
+    """Return the adapter for an HTTP service, or for a database that serves SQL clients."""
+    if all(spec.kind != "sql" for spec in description.stores):
+        return GenericAdapter(description)
+    from exec_wrapper.adapters.sql.adapter import SqlAdapter  # Only an image with PostgreSQL has its driver.
+
+    return SqlAdapter(description)
+
+
+def create_adapter(arguments: List[str]) -> GenericAdapter:
+    """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
+    return start_adapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

@@ -1,0 +1,634 @@
+"""The generic adapter: a `ServiceAdapter`, `Rewindable` and `ConcurrentReader` for an unmodified HTTP service.
+
+If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
+and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
+replica, so it must not stop the domain. A change that no request has caused is undone too, because no vote covers it.
+"""
+
+import json
+import logging
+import os
+import time
+from collections import deque
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union, cast
+
+from exec_wrapper.adapters.errors import (
+    DiskFull,
+    JobFailed,
+    Parked,
+    RequestFailed,
+    RequestTimeout,
+    WorkerCrashed,
+    WorkNotFinished,
+)
+from exec_wrapper.adapters.http.failures import RecentFailures
+from exec_wrapper.adapters.http.lanes import Lanes
+from exec_wrapper.adapters.http.service import Service, own_request
+from exec_wrapper.adapters.outside.execution import Execution, Request
+from exec_wrapper.adapters.outside.exits import ServiceExits
+from exec_wrapper.adapters.outside.keeper import Keeper
+from exec_wrapper.adapters.outside.ledger import Verdict
+from exec_wrapper.adapters.shim import LANES_MAX
+from exec_wrapper.adapters.state import make_stores
+from exec_wrapper.adapters.strays import Strays
+from exec_wrapper.adapters.workers import dead_jobs
+from exec_wrapper.adapters.workers.workers import Workers
+from exec_wrapper.errors import AdapterError
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import (
+    NO_READS_VARIABLE,
+    OUTSIDE_STORE,
+    Description,
+    live_directories,
+)
+from exec_wrapper.protocol.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
+from exec_wrapper.protocol.outside_messages import MESSAGE_START
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
+from exec_wrapper.scrub.steps import Check
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
+from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.redis import RedisStore
+from exec_wrapper.stores.redis.protocol import CommandFailed
+from exec_wrapper.stores.redis.server import NAME as REDIS
+from exec_wrapper.stores.service_state import RestartNeeded, ServiceState, changed_places
+from exec_wrapper.stores.store import DatabaseStore, StoreError, StrayChange, UnsupportedChange
+
+_logger = logging.getLogger(__name__)
+
+Work = Callable[[RequestContext], http.HttpReply]
+Result = TypeVar("Result")
+_NOTICES_MAX = 64
+"""A manager of an earlier release never asks for them."""
+_ATTEMPTS_MAX = 3
+"""How often a request is executed while timers keep writing during it."""
+_ERROR_REPLIES = {
+    UnsupportedChange: http.UNSUPPORTED,
+    DiskFull: http.DISK_FULL,
+    WorkNotFinished: http.WORK_NOT_FINISHED,
+    RequestTimeout: http.TIMED_OUT,
+    RequestFailed: http.CRASHED,
+}
+
+
+class GenericAdapter:
+    """Runs the service that a `Description` defines."""
+
+    snapshot: Snapshot = "blocking"
+
+    def __init__(self, description: Description) -> None:
+        """Start the service with its durable state, and warm it up."""
+        self.service = description.name
+        self.version = description.version
+        self.state_format = description.state_format
+        self._description = description
+        self._result_bytes_max = 2**31
+        self._are_caches_stale = self._is_snapshot_open = self._is_restart_due = False
+        self._last_write: Optional[RequestContext] = None
+        self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
+        """The `_version` of each open file that the application created while it started, by its link in /proc;
+        None if the application has deleted the file itself."""
+        self._captured_messages = 0
+        """`Shim.database_messages` just before the last capture; 0 if unknown."""
+        directory, live = Path(description.state_directory), live_directories(description)
+        self._state = ServiceState(directory, make_stores(description), self._paused, live_directories=live)
+        self._service = Service(description)
+        self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
+        self._strays = Strays(self._service.shim, self._notices.append)
+        prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
+        self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
+        self.lanes = min(configured_lanes(), LANES_MAX)
+        self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
+        self._workers = Workers(description.workers, self._call_redis, self._service.run_command, self._notices.append)
+        self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, self._notices.append)
+        self._ledger = self._keeper.ledger
+        self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse)
+        self._service.exits = self._exits
+        try:
+            self._state.start(self._service)
+            self._start_application()
+            self._warm_up()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop the service. Changes that were not synced are lost."""
+        with closing(self._service), closing(self._state), closing(self._exits):
+            self._lanes.close()
+            self._service.stop_application()
+
+    def take_notices(self) -> List[Notice]:
+        """Return what the operator should learn about the service, once."""
+        own = [self._notices.popleft() for _ in range(len(self._notices))]
+        return own + self._exits.take_notices() + self._keeper.take_report()
+
+    # ── requests ──
+
+    def limit_results(self, bytes_max: int) -> None:
+        """See `Rewindable`."""
+        self._result_bytes_max = self._keeper.result_bytes_max = bytes_max
+        self._exits.limit_items(bytes_max)
+        self._state.limit_updates(bytes_max)
+
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        """See `ServiceAdapter`."""
+        step = self._keeper.begin(request, context)
+        if isinstance(step, Verdict):
+            has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
+            if has_redis and request.startswith(PREFIX) and step.reply.status == 200:
+                reply, update = self._carry_out_with_dead_jobs(step, request, context)
+            else:
+                reply, update = self._carry_out(step, context)
+        else:
+            reply, update = self._perform(step, request)
+            self._last_write = context if update else None
+            if self._description.restart_after in ("request", "write" if update else None):
+                self._are_caches_stale = self._is_restart_due = True
+            self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
+        if self._state.cursor() <= context.sequence:
+            self._state.skip(context.sequence)
+        method, bytes_max = request[:5].partition(b" ")[0], self._result_bytes_max - len(update)
+        return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
+
+    def prepare_next_request(self) -> None:
+        """Use idle time to undo stray changes, and for the preparation that would delay the request after a write.
+
+        Calling this is optional.
+        """
+        context, self._last_write = self._last_write, None
+        if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
+            return
+        if self._is_restart_due:
+            self._prepare_service()
+        if context is not None:
+            self._undo_strays()
+            self._begin_request(context)
+        if context is not None or self._strays.is_check_due():
+            self._undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
+
+    def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
+        """Return either the work to run or, if the service is not needed, the reply."""
+        if wanted.job is not None:
+            return partial(self._workers.work, *wanted.job)
+        if wanted.payload.startswith(PREFIX):
+            return self._plan_operator_request(decode_operator_request(wanted.payload))
+        request = http.parse_request(wanted.payload)
+        if request is None:
+            return http.MALFORMED
+        return http.find_refusal(self._description.refusals, request) or self._sending(request)
+
+    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
+        if request is None:
+            return http.MALFORMED
+        kind, name, arguments, text = request
+        if kind == SCHEDULE:
+            schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
+            return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
+        if kind == JOB:
+            job = next((job for job in self._description.periodic if job.name == name), None)
+            if job is None:
+                return http.error_reply(404, "unknown-job", "The service has no periodic job %r." % name)
+            if job.request is not None:
+                return self._sending(own_request(job.request, self._description))
+            name, *arguments = job.command
+        commands = {command.name: command for command in self._description.commands}
+        if name not in commands:
+            known = ", ".join(sorted(commands)) or "none"
+            return http.error_reply(
+                404, "unknown-command", "The service has no command %r; it has: %s." % (name, known)
+            )
+        return lambda context: self._service.run_command(
+            commands[name], arguments, text, context, self._result_bytes_max
+        )
+
+    def _sending(self, request: http.HttpRequest) -> Work:
+        return lambda context: self._service.request(request, context, self._result_bytes_max)
+
+    def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
+        work, context = self._plan(execution.request), execution.ordered
+        if isinstance(work, http.HttpReply):
+            return self._carry_out(self._ledger.fail(execution, work), context)
+        disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
+        with self._strays.held():
+            for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+                self._prepare_service()
+                reply, update = self._attempt(work, execution)
+                may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
+                if not (self._strays.remember_writer() and update and may_repeat):
+                    break
+                # The update may include a timer's write, which other replicas make at another time.
+                _logger.info("repeating request %d, because a timer has written during it", context.sequence)
+                disturbed = update
+                self._strays.expect()
+                self.rewind(context.sequence)
+                execution = cast(Execution, self._ledger.begin(payload, context))
+        self._service.resume_application()
+        self._failures.count(reply)
+        if disturbed and disturbed != update:
+            own, places = set(self._places(update)), self._places(disturbed)
+            self._strays.report(changed_places([one for one in places if one not in own] or places))
+        return reply, update
+
+    def _places(self, update: bytes) -> List[str]:
+        return [label for label, _ in self._state.describe_update(update)] if update else []
+
+    def _attempt(self, work: Work, execution: Execution) -> Tuple[http.HttpReply, bytes]:
+        context = execution.ordered
+        self._begin_request(execution.request.context)
+        try:
+            verdict = self._run(work, execution)
+            if not verdict.keeps_changes:
+                return self._carry_out(verdict, context)
+            self._keeper.write(verdict)
+            messages = self._service.shim.database_messages
+            update = self._state.capture(context.sequence)
+            self._captured_messages = messages
+        except (RequestFailed, UnsupportedChange) as error:
+            _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
+            return self._carry_out(self._ledger.fail(execution, self._undo(error)), context)
+        if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
+            _logger.warning(
+                "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max",
+                context.sequence,
+                len(update),
+            )
+            self.rewind(context.sequence)
+            return self._carry_out(self._ledger.fail(execution, http.UPDATE_TOO_LARGE), context)
+        return verdict.reply, update
+
+    def _run(self, work: Work, execution: Execution) -> Verdict:
+        """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
+        try:
+            with self._exits.open_for(execution):
+                reply = work(execution.request.context)
+        except Parked:
+            return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
+        self._require_no_lost_write()
+        verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
+        if not verdict.keeps_changes:
+            self._are_caches_stale = True
+            with self._paused():
+                self._discard()
+        return verdict
+
+    def _interrupt(self, needs_changes: bool) -> bytes:
+        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left.
+
+        The application stays paused, because the start of a new worker would look like a timer's write.
+        """
+        self._service.kill_callers()
+        self._exits.has_used_workers = False
+        self._end_statements()
+        if not self._service.are_databases_running():
+            raise RequestFailed("a database has exited")
+        changes = self._state.peek() if needs_changes else b""
+        self._discard()
+        return changes
+
+    def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+        """Make the changes of a verdict, while the stores hold none of the service. An idle poll touches nothing."""
+        if not verdict.writes:
+            return verdict.reply, b""
+        with self._working_on_stores():
+            if verdict.prefix:
+                self._undo_strays()
+                self._state.include(verdict.prefix, context.sequence)
+                self._are_caches_stale = True
+            self._keeper.write(verdict)
+            return verdict.reply, self._state.capture(context.sequence, [OUTSIDE_STORE])
+
+    def _carry_out_with_dead_jobs(
+        self, verdict: Verdict, payload: bytes, context: RequestContext
+    ) -> Tuple[http.HttpReply, bytes]:
+        """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
+        _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
+        dead_list = self._workers.dead_list(context.timestamp_us)
+        with self._working_on_stores():
+            self._undo_strays()
+            try:
+                reply = dead_jobs.operate(dead_list, action, ids, verdict.reply, not self._ledger.is_held)
+            except CommandFailed as error:
+                self._discard()
+                return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
+            if reply.status == 200:
+                self._keeper.write(verdict)
+            update = self._state.capture(context.sequence, [REDIS, OUTSIDE_STORE])
+        if len(update) + sum(map(len, reply.body or ())) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
+            self.rewind(context.sequence)
+            return http.UPDATE_TOO_LARGE, b""
+        return reply, update
+
+    def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
+        if self._description.workers and not self._service.are_databases_running():
+            self._prepare_stores()
+        return self._workers.waiting(timestamp_us)
+
+    def _call_redis(self, timestamp_us: int, *command: bytes) -> object:
+        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command)
+
+    def _begin_request(self, context: RequestContext) -> None:
+        """Let each database store restore the canonical order of its rows."""
+        for store in self._state.stores.values():
+            begin_request = getattr(store, "begin_request", None)
+            if begin_request is not None:
+                begin_request(context.seed)
+
+    def _prepare_service(self) -> None:
+        """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
+        if self._exits.has_used_workers:
+            self._exits.has_used_workers = False
+            self._service.kill_callers()
+        self._service.resume_application()  # Also in case a snapshot was abandoned.
+        self._prepare_stores()
+        if self._service.lacks_workers:
+            self._start_application()
+        are_databases_quiet = 0 != self._captured_messages == self._service.shim.database_messages
+        self._undo_strays(are_databases_quiet and not self._are_caches_stale)
+        if not self._service.is_application_running():
+            _logger.warning("a process of the service is not running; restarting the application")
+            self._service.kill_application()
+            self._start_application()
+        elif self._are_caches_stale and self._service.deleted_files().keys() - self._undone_files.keys():
+            self._service.kill_application()  # An update or an undo has replaced a file that it has open.
+            self._start_application()
+        elif self._are_caches_stale and self._service.drop_caches(stale_files=self._take_undone_databases()):
+            self._undo_start()
+        self._are_caches_stale = self._is_restart_due = False
+
+    def _take_undone_databases(self) -> List[str]:
+        stores = (store for store in self._state.stores.values() if isinstance(store, FileStore))
+        return [path for store in stores for path in store.take_undone_databases()]
+
+    def _start_application(self) -> None:
+        if self._service.start_application():
+            self._undo_start()
+
+    def _undo_start(self) -> None:
+        """What an application writes while it starts belongs to no request either."""
+        self._service.shim.take_stray_writer()
+        temporary = self._service.deleted_files()
+        try:
+            self._state.check_unchanged()
+        except StrayChange as error:
+            _logger.warning("undoing what the service wrote while it started: %s", error.places)
+            with self._paused():
+                self._discard()
+                self._service.shim.take_stray_writer()
+            self._service.start_application()  # A rebuild of a database stops it.
+        self._undone_files = {
+            link: None if link in temporary else _version(link) for link in self._service.deleted_files()
+        }
+
+    def _require_no_lost_write(self) -> None:
+        for link, known in self._undone_files.items():
+            path = self._service.deleted_files().get(link) if known and _version(link) != known else None
+            if path:
+                raise RequestFailed(
+                    "it has written to %s, which the service created while it started; create it in a step" % path
+                )
+
+    def _undo_strays(self, skips_databases: bool = False) -> None:
+        self._despite_strays(lambda: self._state.check_unchanged(skips_databases))
+
+    def _despite_strays(self, operation: Callable[[], Result]) -> Result:
+        """Run an operation of the state. If it finds a stray change, undo that and run it again."""
+        self._strays.remember_writer()
+        try:
+            return operation()
+        except StrayChange as error:
+            places = error.places
+        self._are_caches_stale = True
+        with self._paused():
+            self._strays.report(places)
+            try:
+                self._discard()
+                return operation()
+            except StrayChange:  # A statement was already on its way to a database.
+                self._service.kill_application()
+                self._end_statements()
+                if not self._revive_databases():
+                    self._discard()
+                return operation()
+
+    @contextmanager
+    def _paused(self, is_needed: bool = True) -> Iterator[None]:
+        """Keep the application from writing while the stores are read or changed."""
+        is_outermost = is_needed and not self._service.is_paused
+        if is_outermost:
+            self._service.pause_application()
+        try:
+            yield
+        finally:
+            if is_outermost:
+                self._service.resume_application()
+
+    def _undo(self, error: Exception) -> http.HttpReply:
+        """Stop whatever may still be working on a failed request, and undo its changes."""
+        self._are_caches_stale = True
+        if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
+            self._service.kill_application()
+            self._end_statements()
+        if not self._revive_databases():
+            if isinstance(error, DiskFull):
+                self._state.revert_files()
+            self._discard()
+        self._service.resume_application()
+        self._start_application()
+        self._strays.remember_writer()  # Nothing is left of what it has written.
+        if isinstance(error, JobFailed):
+            return http.error_reply(500, "job-failed", str(error))
+        return next(reply for kind, reply in _ERROR_REPLIES.items() if isinstance(error, kind))
+
+    def _end_statements(self) -> None:
+        """A statement keeps running after its client dies, and could commit later."""
+        try:
+            for store in self._state.stores.values():
+                if isinstance(store, DatabaseStore):
+                    store.allow_writes(disconnect=True)
+        except StoreError as error:
+            _logger.warning("%s", error)
+            self._service.kill_databases()
+
+    def _prepare_stores(self) -> None:
+        self._lanes.allow_writes()
+        self._revive_databases()
+
+    @contextmanager
+    def _working_on_stores(self) -> Iterator[None]:
+        self._prepare_stores()
+        with self._paused(self._strays.are_expected):
+            yield
+
+    def _revive_databases(self) -> bool:
+        """If a database has exited, stop the application and rebuild the state; return whether that was necessary."""
+        if self._service.are_databases_running():
+            return False
+        self._restart_databases()
+        return True
+
+    def _discard(self) -> None:
+        try:
+            self._state.discard()
+        except RestartNeeded:
+            self._restart_databases()
+
+    def _restart_databases(self) -> None:
+        _logger.warning("restarting the database and rebuilding its content")
+        self._lanes.stop_additional()
+        self._service.kill_application()
+        self._service.kill_databases()
+        self._state.start_databases(self._service.start_databases)
+        self._state.reopen()
+
+    def _warm_up(self) -> None:
+        """Execute the warm-up requests and undo them. Compiled code and the page cache stay warm."""
+        failure = ""
+        for request in self._description.warm_up:
+            context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            self._start_application()
+            self._begin_request(context)
+            try:
+                status = self._service.request(own_request(request, self._description), context, 0).status
+            except RequestFailed as error:
+                failure = "the warm-up request for %s failed: %s" % (request.path, error)
+                _logger.warning("%s", failure)
+                self._undo(error)
+                continue
+            if status >= 500:
+                failure = "the warm-up request for %s returned status %d" % (request.path, status)
+                _logger.warning("%s", failure)
+            self._discard()
+            self._are_caches_stale = True
+        # The domain still serves: the cause may be in the state, which only a running cell can repair.
+        self._notices.append(Notice(WARM_UP_FAILED, failure))
+
+    # ── reads ──
+
+    def begin_reads(self) -> None:
+        """See `ConcurrentReader`. The stores stay read-only until another method needs them."""
+        self._last_write = None
+        if not self._lanes.is_read_only and self._lanes.is_usable:
+            with self._strays.held():
+                self._prepare_service()
+                self._begin_request(RequestContext(self.cursor(), 0, bytes(32)))
+                self._lanes.prevent_writes()
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
+        parsed = None if request.startswith((PREFIX, MESSAGE_START)) else http.parse_request(request)
+        if parsed is None:
+            return None
+        bytes_max = self._result_bytes_max
+        reply = http.find_refusal(self._description.refusals, parsed) or self._lanes.read(parsed, context, bytes_max)
+        if reply is None:
+            return None
+        self._failures.count(reply)
+        return http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
+
+    def ready_lanes(self, wanted: int) -> int:
+        """See `ConcurrentReader`."""
+        return self._lanes.ready_lanes(wanted)
+
+    def end_reads(self, up_to: int) -> None:
+        """See `ConcurrentReader`."""
+        if self._lanes.has_failed:
+            self._lanes.allow_writes()
+        if self.cursor() <= up_to:
+            self._state.skip(up_to)
+
+    def keep_warm(self) -> None:
+        """See `ServiceAdapter`. Repeats the warm-up requests with writes prevented."""
+        if not self.read_prefixes:
+            return
+        self.begin_reads()
+        for request in self._description.warm_up:
+            context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
+            self._lanes.read(own_request(request, self._description), context, 0)
+        self._lanes.allow_writes()
+        self._are_caches_stale = True
+
+    # ── state ──
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """See `ServiceAdapter`."""
+        with self._working_on_stores():
+            self._despite_strays(lambda: self._state.apply_updates(updates, up_to))
+        self._are_caches_stale |= bool(updates)
+
+    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
+        """See `ServiceAdapter`. The application is paused until the last part has been read."""
+        self._require_format(state_format)
+        self._prepare_stores()
+        parts = self._snapshot_parts(part_bytes_max)
+        next(parts)
+        return parts
+
+    def _snapshot_parts(self, part_bytes_max: int) -> Iterator[bytes]:
+        """Yield nothing of the snapshot first, so that the pause also ends if no part is ever read."""
+        with self._paused():
+            self._undo_strays()
+            self._is_snapshot_open = True
+            try:
+                parts = self._state.take_state(part_bytes_max)
+                yield b""
+                yield from parts
+            finally:
+                self._is_snapshot_open = False
+
+    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
+        """See `ServiceAdapter`."""
+        self._require_format(state_format)
+        self._prepare_stores()
+        self._lanes.stop_additional()
+        with self._paused():
+            self._state.set_state(point, parts)
+        # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
+        # new state.
+        if self._service.drop_caches(everywhere=True):
+            self._undo_start()
+        self._warm_up()
+
+    def cursor(self) -> int:
+        """See `ServiceAdapter`."""
+        return self._state.cursor()
+
+    def sync(self) -> int:
+        """See `ServiceAdapter`."""
+        return self.sync_before(self.cursor())
+
+    def sync_before(self, cursor: int) -> int:
+        """See `Rewindable`."""
+        with self._working_on_stores():
+            return self._despite_strays(lambda: self._state.sync_before(cursor))
+
+    def rewind(self, cursor: int) -> None:
+        """See `Rewindable`."""
+        try:
+            with self._working_on_stores():
+                self._state.rewind(cursor)
+        except RestartNeeded:
+            self._restart_databases()
+        self._are_caches_stale = True
+
+    def check_disk(self) -> Check:
+        """See `ServiceAdapter`."""
+        return self._state.check_disk()
+
+    def _require_format(self, state_format: int) -> None:
+        if state_format != self.state_format:
+            raise AdapterError(
+                "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
+                % (state_format, self.service, self.state_format)
+            )
+
+
+def _version(path: str) -> Optional[Tuple[int, int, int]]:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -1,0 +1,195 @@
+"""Sends one HTTP request on a new connection and reads the reply. Deadlines are `time.monotonic` values."""
+
+import re
+import select
+import socket
+import time
+from contextlib import closing
+from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
+
+from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
+from exec_wrapper.links import connect_unix
+from exec_wrapper.protocol.http_messages import HEAD_BYTES_MAX, HttpReply, HttpRequest, has_body, header_value
+
+OnWait = Callable[[], None]
+"""Called every `WAIT_STEP_S` while the service is silent. It may raise `RequestFailed`."""
+WAIT_STEP_S = 0.1
+_READ_BYTES = 128 * 1024
+_STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-9][0-9]{2}) ?([^\r\n]*)")
+_CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
+
+
+def exchange(
+    address: str,
+    request: HttpRequest,
+    deadline_s: float,
+    body_bytes_max: int,
+    on_wait: OnWait = lambda: None,
+    alarms: Sequence[int] = (),
+) -> HttpReply:
+    """Send the request and read the whole reply.
+
+    A body larger than `body_bytes_max` is read to its end and dropped. Closing early would interrupt the service at a
+    different point on each replica. While a descriptor in `alarms` is readable, `on_wait` is called without delay.
+
+    Raises:
+        RequestFailed: the connection failed, or the reply is malformed.
+        RequestTimeout: the deadline has passed.
+    """
+    with closing(_Connection(address, [request.head(), request.body], deadline_s, on_wait, alarms)) as connection:
+        status, reason, lines = _read_head(connection)
+        body: Optional[List[bytes]] = []
+        size = 0
+        for piece in _read_body(connection, lines) if has_body(status, request.method) else ():
+            size += len(piece)
+            if body is None or size > body_bytes_max:
+                body = None
+            else:
+                body.append(piece)
+        return HttpReply(status, reason, lines, body)
+
+
+def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None, alarms: Sequence[int] = ()) -> None:
+    """Connect, send nothing, and return when the server has closed the connection. Raises as `exchange` does."""
+    with closing(_Connection(address, [], deadline_s, on_wait, alarms)) as connection:
+        connection.end_output()
+        while connection.read(_READ_BYTES):
+            pass
+
+
+def accepts_connections(address: str) -> bool:
+    """Return whether a server listens at `address`."""
+    try:
+        _connect(address, 1.0).close()
+    except OSError:
+        return False
+    return True
+
+
+class _Connection:
+    """A connection that sends and reads at once, because a server may reply without reading the whole request."""
+
+    def __init__(
+        self,
+        address: str,
+        output: Sequence[Union[bytes, memoryview]],
+        deadline_s: float,
+        on_wait: OnWait,
+        alarms: Sequence[int],
+    ) -> None:
+        try:
+            self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
+        except OSError as error:
+            raise RequestFailed("cannot connect to %s: %s" % (address, error)) from error
+        self._socket.setblocking(False)
+        self._output = [memoryview(part) for part in output if len(part)]
+        self._deadline_s = deadline_s
+        self._on_wait = on_wait
+        self._buffer = b""
+        self._poll = select.poll()
+        for alarm in alarms:
+            self._poll.register(alarm, select.POLLIN)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def end_output(self) -> None:
+        try:
+            self._socket.shutdown(socket.SHUT_WR)
+        except OSError as error:
+            raise RequestFailed("the connection broke: %s" % error) from error
+
+    def read(self, bytes_max: int) -> bytes:
+        """Return between 1 and `bytes_max` bytes, or `b""` at the end of the stream."""
+        data = self._buffer or self._receive()
+        self._buffer = data[bytes_max:]
+        return data[:bytes_max]
+
+    def read_until(self, separator: bytes) -> bytes:
+        while separator not in self._buffer:
+            data = self._receive()
+            if not data or len(self._buffer) > HEAD_BYTES_MAX:
+                raise RequestFailed("the reply is incomplete")
+            self._buffer += data
+        line, _, self._buffer = self._buffer.partition(separator)
+        return line
+
+    def read_exactly(self, size: int) -> Iterator[bytes]:
+        while size:
+            piece = self.read(size)
+            if not piece:
+                raise RequestFailed("the reply's body is incomplete")
+            size -= len(piece)
+            yield piece
+
+    def _receive(self) -> bytes:
+        while True:
+            self._send()
+            self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
+            left_s = self._deadline_s - time.monotonic()
+            if left_s <= 0:
+                raise RequestTimeout("timed out waiting for a complete reply")
+            if self._socket.fileno() not in dict(self._poll.poll(min(left_s, WAIT_STEP_S) * 1000)):
+                self._on_wait()
+                continue
+            try:
+                return self._socket.recv(_READ_BYTES)
+            except BlockingIOError:
+                continue
+            except OSError:
+                # A server that closes with unread input causes a reset. The reply's framing shows whether data is
+                # missing.
+                return b""
+
+    def _send(self) -> None:
+        try:
+            while self._output:
+                rest = self._output[0][self._socket.send(self._output[0]) :]
+                self._output[:1] = [rest] if len(rest) else []
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._output.clear()
+
+
+def _connect(address: str, timeout_s: float) -> socket.socket:
+    kind, _, place = address.partition(":")
+    if kind != "tcp":
+        return connect_unix(place, timeout_s)
+    host, _, port = place.rpartition(":")
+    connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+def _read_head(connection: _Connection) -> Tuple[int, bytes, List[bytes]]:
+    while True:
+        first, *lines = connection.read_until(b"\r\n\r\n").split(b"\r\n")
+        match = _STATUS_LINE.fullmatch(first)
+        if match is None:
+            raise RequestFailed("the reply is not HTTP")
+        if int(match[1]) >= 200:
+            return int(match[1]), match[2], lines
+
+
+def _read_body(connection: _Connection, lines: List[bytes]) -> Iterator[bytes]:
+    if b"chunked" in (header_value(lines, b"transfer-encoding") or b"").lower():
+        return _read_chunks(connection)
+    length = header_value(lines, b"content-length")
+    if length is None:
+        return iter(lambda: connection.read(_READ_BYTES), b"")
+    if not length.isdigit() or len(length) > 18:
+        raise RequestFailed("the reply's Content-Length is not a number")
+    return connection.read_exactly(int(length))
+
+
+def _read_chunks(connection: _Connection) -> Iterator[bytes]:
+    while True:
+        match = _CHUNK_LINE.fullmatch(connection.read_until(b"\r\n"))
+        if match is None:
+            raise RequestFailed("the reply has a malformed chunk")
+        size = int(match[1], 16)
+        if size == 0:
+            return
+        yield from connection.read_exactly(size)
+        connection.read_until(b"\r\n")

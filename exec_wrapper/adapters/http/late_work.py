@@ -1,0 +1,106 @@
+"""Waits for the work that goes on after a reply, in child processes, detached processes and threads.
+
+The work has ended when the processes that the request started have exited, no thread of a process that served it is
+running, and no thread has announced through the shim that it will continue after a sleep.
+"""
+
+import time
+from typing import Callable, Dict, Iterable, List
+
+from exec_wrapper.adapters.errors import WorkNotFinished
+from exec_wrapper.adapters.http import process_table as table
+from exec_wrapper.adapters.shim import Shim
+
+QUIET_S = 1.0
+"""A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
+DATABASE_WAIT_S = 5.0
+"""For this long, a busy database may be answering a thread that looks idle. Afterwards it counts as maintenance."""
+PROCESSES_MAX = 64
+_POLL_S_MAX = 0.02
+_RESCANS_MAX = 8
+"""Outside a domain, other programs may start processes all the time."""
+
+
+class LateWork:
+    """The work of one request. Create it before the request is sent."""
+
+    def __init__(self, shim: Shim, tag: int, database_ids: Callable[[], List[int]], serve: Callable[[], None]) -> None:
+        """`serve` answers the mail and the calls that have arrived. A thread that waits for a reply looks idle."""
+        self._serve = serve
+        self._shim = shim
+        self._tag = tag
+        self._database_ids = database_ids
+        self._first_id = table.last_id()
+
+    def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> List[str]:
+        """Return when the work has ended. Daemons that have done nothing but wait are killed; return their names.
+
+        Raises:
+            WorkNotFinished: the work cannot end before the deadline.
+        """
+        started_s = changed_s = time.monotonic()
+        earlier: Dict[int, table.ThreadInfo] = {}
+        earlier_own: Dict[int, table.ThreadInfo] = {}
+        databases = None
+        while True:
+            children = self._children()
+            if not children and not any(map(table.has_threads, self._shim.members())):
+                return []  # The barrier has already waited for these.
+            self._serve()
+            members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
+            now_s = time.monotonic()
+            databases = self._database_ids() if databases is None or children else databases
+            watched = databases if children or now_s < started_s + DATABASE_WAIT_S else []
+            own = _threads(children)
+            threads = {**_threads([*members, *watched]), **own}
+            sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]
+            is_busy = any(one.is_running for one in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
+            changed_s = changed_s if own == earlier_own else now_s
+            names = sorted({info.name for info in (children or members).values()})
+            # One pass can miss a thread that wakes another one, so two passes must agree.
+            if not is_busy and threads == earlier and (not children or now_s > changed_s + QUIET_S):
+                if sleeps or not children.keys().isdisjoint(self._shim.writers()):
+                    raise WorkNotFinished("work in %s waits and would not end in time" % ", ".join(names))
+                return self._kill_daemons(children)
+            if now_s > deadline_s:
+                raise WorkNotFinished("work in %s has not ended in time" % ", ".join(names))
+            if is_busy or threads == earlier:
+                on_wait()
+                time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
+            earlier, earlier_own = threads, own
+
+    def _kill_daemons(self, children: Dict[int, table.ProcessInfo]) -> List[str]:
+        """A helper stays, because the worker that has started it may use it again."""
+        owners = self._shim.members()
+        for owner in owners if children else ():
+            owners += [one for one, info in children.items() if info.parent == owner and one not in owners]
+        daemons = {one: info.name for one, info in children.items() if one not in owners}
+        table.kill_all(list(daemons))
+        if len(daemons) < len(children) and len(table.tagged(self._tag)) > PROCESSES_MAX:
+            raise WorkNotFinished("the service has more than %d processes" % PROCESSES_MAX)
+        return sorted(set(daemons.values()))
+
+    def _children(self) -> Dict[int, table.ProcessInfo]:
+        """Return the live processes that the request has started."""
+        last_id = self._first_id
+        found: Dict[int, table.ProcessInfo] = {}
+        # A process may start another one and exit during a scan.
+        for _ in range(_RESCANS_MAX):
+            known_id, last_id = last_id, table.last_id()
+            if found or known_id == last_id:
+                break
+            fresh = {one: table.inspect(one) for one in table.ids_between(self._first_id, last_id)}
+            found = {
+                one: info
+                for one, info in fresh.items()
+                if info and table.has_tag(one, self._tag) and (info.parent in fresh or not self._is_master(info.parent))
+            }
+        return found
+
+    def _is_master(self, process_id: int) -> bool:
+        """Whether a process of the service starts workers on its own, and not for the request."""
+        return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
+
+
+def _threads(process_ids: Iterable[int]) -> Dict[int, table.ThreadInfo]:
+    return {thread: info for process_id in process_ids for thread, info in table.threads(process_id).items()}

@@ -1,0 +1,414 @@
+"""Runs a service's processes under the shim and executes requests. Capturing their effects is up to the stores."""
+
+import logging
+import os
+import select
+import signal
+import subprocess
+import tempfile
+import time
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any, Collection, Dict, Iterator, List, Optional, Protocol, Sequence
+
+from exec_wrapper.adapters.errors import (
+    BarrierRejected,
+    DiskFull,
+    Parked,
+    RequestFailed,
+    RequestTimeout,
+    StartFailed,
+    WorkerCrashed,
+)
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.disk_guard import DiskGuard
+from exec_wrapper.adapters.http.exchange import WAIT_STEP_S, OnWait, await_close, exchange
+from exec_wrapper.adapters.http.framings import rewrite_reply
+from exec_wrapper.adapters.http.late_work import LateWork
+from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree, spawn
+from exec_wrapper.adapters.outside.addresses import tcp_addresses
+from exec_wrapper.adapters.shim import READ_WRITE, REMEDY, UNSUPPORTED, Shim, is_unsupported
+from exec_wrapper.protocol.description import Command, Description, Process, Request, Step
+from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, parse_request
+from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
+from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
+from exec_wrapper.service_adapter import RequestContext
+
+_logger = logging.getLogger(SERVICE_LOGGER)
+
+_BARRIER_RETRY_S = 60.0
+"""How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
+_POLL_S = 0.02
+
+
+class Exits(Protocol):
+    """Where the mail and the outside calls of a request arrive."""
+
+    @property
+    def alarms(self) -> Sequence[int]:
+        """Descriptors that become readable when `check` would raise."""
+        ...
+
+    def check(self) -> None:
+        """Raise `Parked` if the request has made a call that has no answer yet."""
+        ...
+
+    def serve(self) -> None:
+        """Handle all that has arrived, and then `check`."""
+        ...
+
+
+class _NoExits:
+    """A build or an offline command has no request, and the shim refuses the connections of a further lane."""
+
+    alarms: Sequence[int] = ()
+
+    def check(self) -> None:
+        pass
+
+    serve = check
+
+
+class Service:
+    """The processes of one service. The databases start first and stop last; the rest is the application."""
+
+    def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
+        """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
+        self._description = description
+        self._store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, self._store_paths)
+        self.shim.set_terminators(tcp_addresses(description))
+        self.exits: Exits = _NoExits()
+        self.lacks_workers = False
+        """`kill_callers` was called, and `start_application` not yet."""
+        self._tag = process_table.new_tag()
+        self._paused: List[int] = []
+        processes = [self._make_process(spec) for spec in description.processes]
+        databases = [process for process in processes if process.spec.is_database]
+        self._databases: List[ServiceProcess] = databases if first is None else first._databases
+        self._application = [process for process in processes if not process.spec.is_database]
+        barrier = description.barrier
+        self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
+
+    def _make_process(self, spec: Process) -> ServiceProcess:
+        plain = {**self._description.environment, **spec.environment}
+        # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
+        if spec.preload and not os.path.exists(self._description.shim_path):
+            raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
+        environment = self.shim.preloaded(plain, spec.is_database) if spec.preload else plain
+        return ServiceProcess(spec, environment, plain, 0 if spec.is_database else self._tag)
+
+    # ── processes ──
+
+    def start_databases(self, resumed: Collection[str] = ()) -> None:
+        """Start the databases that are not running. They start empty, except those named in `resumed`."""
+        for process in self._databases:
+            if not process.is_running():
+                process.start(keeps_data=process.spec.name in resumed)
+
+    def start_application(self) -> bool:
+        """Start the other processes that are not running, and wait until the worker answers; return whether any was."""
+        has_started, self.lacks_workers = _start_missing(self._application) or self.lacks_workers, False
+        if has_started:
+            self._await_worker()
+        return has_started
+
+    def _await_worker(self) -> None:
+        """Repeat the barrier probe until it is answered.
+
+        A process counts as ready when one socket accepts connections. The barrier may need another one (nginx binds
+        its sockets one after the other), or a worker that a web server cannot reach yet.
+        """
+        timeout_s = max(process.spec.ready_timeout_ms for process in self._application) / 1000
+        started_s = time.monotonic()
+        while True:
+            try:
+                self._await_barrier(started_s + timeout_s)
+                return
+            except RequestFailed as error:
+                is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
+                if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
+                    raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
+            time.sleep(_POLL_S)
+
+    def are_databases_running(self) -> bool:
+        """Return whether every database is running."""
+        return all(process.is_running() for process in self._databases)
+
+    def is_application_running(self) -> bool:
+        """Return whether every process other than the databases is running."""
+        return all(process.is_running() for process in self._application)
+
+    def kill_application(self) -> None:
+        """Kill the application's processes, including those that have detached themselves."""
+        process_table.kill_all(process_table.pause_tagged(self._tag))
+        self._paused = []
+        for process in reversed(self._application):
+            process.kill()
+
+    def kill_callers(self) -> None:
+        """Kill every process that may have made an outside call, or may remember its answer. Leave the rest paused.
+
+        All are paused first, because a process that sees another one die would act on that.
+        """
+        self.pause_application()
+        kept: List[int] = []
+        for process in filter(ServiceProcess.is_running, self._application):
+            if process.spec.is_stateless or (process.spec.replace_workers and not process.spec.restart_on_rewind):
+                kept += process.process_ids()[: None if process.spec.is_stateless else 1]
+        process_table.kill_all([one for one in self._paused if one not in kept])
+        self._paused = [one for one in self._paused if one in kept]
+        self.lacks_workers = bool(self._application)
+
+    def pause_application(self) -> None:
+        """Keep the application from running until `resume_application`."""
+        self._paused = self._paused or process_table.pause_tagged(self._tag)
+
+    def resume_application(self) -> None:
+        """Undo `pause_application`."""
+        process_table.send_signal(self._paused, signal.SIGCONT)
+        self._paused = []
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the application is paused."""
+        return bool(self._paused)
+
+    def kill_databases(self) -> None:
+        """Kill the databases."""
+        for process in self._databases:
+            process.kill()
+
+    def drop_caches(self, everywhere: bool = False, stale_files: Collection[str] = ()) -> bool:
+        """Restart the processes that cache state according to the description, or have one of `stale_files` open; with
+        `everywhere`, the whole application. Return whether there were any.
+        """
+        for process in self._application:
+            is_restarted = process.spec.restart_on_rewind or (everywhere and process.spec.preloads_application)
+            if process.spec.replace_workers and not is_restarted:
+                process.kill_workers()
+            elif (
+                process.spec.restart_on_rewind
+                or everywhere
+                or (stale_files and any(path in stale_files for path in process.open_paths().values()))
+            ):
+                process.kill()
+        has_started = _start_missing(self._application) or any(one.spec.replace_workers for one in self._application)
+        if has_started:
+            self._await_worker()
+        return has_started
+
+    def replace_workers(self) -> None:
+        """Like `drop_caches`, but start no process, so that any thread may call it."""
+        replaced = [process for process in self._application if process.spec.replace_workers]
+        for process in replaced:
+            process.kill_workers()
+        if replaced:
+            self._await_worker()
+
+    def open_paths(self) -> List[str]:
+        """Return the files and directories that the application has open."""
+        return [path for process in self._application for path in process.open_paths().values()]
+
+    def deleted_files(self) -> Dict[str, str]:
+        """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
+        stores = tuple(os.path.realpath(path) + "/" for path in self._store_paths)
+        found = (item for process in self._application for item in process.open_paths().items())
+        return {link: path for link, path in found if path.startswith(stores) and path.endswith(" (deleted)")}
+
+    def stop_application(self) -> None:
+        """Stop the application gracefully."""
+        self.resume_application()
+        for process in reversed(self._application):
+            process.stop()
+        self.kill_application()
+
+    def close(self) -> None:
+        """Stop all processes."""
+        self.stop_application()
+        for process in self._databases:
+            process.stop()
+        self.shim.close()
+
+    def require_supported_server(self, is_running: bool) -> None:
+        """Raise `StartFailed` if the process that answers requests bypasses the shim.
+
+        Once it is running, the program that a script has executed is examined.
+        """
+        for process in self._application:
+            spec = process.spec
+            if spec.preload and spec.ready_address == self._description.http_address:
+                path = process.program(is_running)
+                if is_unsupported(path):
+                    cause = "process %r runs %s, which %s" % (spec.name, path, UNSUPPORTED)
+                    raise StartFailed("%s; %s" % (cause, REMEDY))
+
+    def run_step(self, step: Step) -> None:
+        """Run a setup step with the real clock and real randomness.
+
+        Raises:
+            StartFailed: the step failed.
+        """
+        _logger.info("set-up step: %s", step.name)  # The image builder matches this text.
+        environment = {**self._description.environment, **step.environment}
+        status = spawn(["/bin/sh", "-ec", step.run], step.user, environment, step.working_directory).wait()
+        if status != 0:
+            raise StartFailed("the setup step %r failed with status %d; see its output above" % (step.name, status))
+
+    # ── requests ──
+
+    def request(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> HttpReply:
+        """Execute a request, and return when the service is idle again.
+
+        Raises:
+            RequestFailed: the request did not complete. The subclass indicates which processes may still be busy.
+        """
+        description = self._description
+        deadline_s = time.monotonic() + description.request_timeout_ms / 1000
+        with self._working(context, deadline_s) as check:
+            try:
+                alarms = self.exits.alarms
+                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check, alarms)
+            except (RequestTimeout, DiskFull, Parked):
+                raise
+            except RequestFailed as error:
+                if description.barrier is None or not self.is_application_running():
+                    raise
+                raise WorkerCrashed(str(error)) from error
+        return rewrite_reply(reply, description.dropped_headers, description.framings)
+
+    def run_command(
+        self, command: Command, arguments: Sequence[str], text: str, context: RequestContext, output_bytes_max: int
+    ) -> HttpReply:
+        """Run a management command with `text` as its input; the reply has its output and exit status.
+
+        Raises:
+            RequestFailed: as `request` does.
+        """
+        deadline_s = time.monotonic() + command.timeout_ms / 1000
+        environment = self.shim.preloaded({**self._description.environment, **command.environment})
+        with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check:
+            stdin.write(text.encode())
+            stdin.seek(0)
+            streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            try:
+                line = [*command.command, *arguments]
+                child = spawn(line, command.user, environment, command.working_directory, tag=self._tag, **streams)
+            except StartFailed as error:
+                raise WorkerCrashed(str(error)) from error
+            output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
+        if child.returncode < 0:
+            raise WorkerCrashed("command %r was killed by signal %d" % (command.name, -child.returncode))
+        lines = [b"Content-Type: text/plain; charset=utf-8", b"%s: %d" % (EXIT_STATUS_HEADER, child.returncode)]
+        return HttpReply(200, b"OK", lines, output)
+
+    @contextmanager
+    def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
+        """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
+        disk, exits = DiskGuard(self._description), self.exits
+        late_work = LateWork(self.shim, self._tag, self._database_ids, exits.serve)
+
+        def check() -> None:
+            exits.check()
+            disk.check()
+
+        try:
+            with self.shim.request(context.timestamp_us, context.seed):
+                try:
+                    yield check
+                except WorkerCrashed:
+                    self._await_idle(late_work, deadline_s, check)
+                    raise
+                else:
+                    self._await_idle(late_work, deadline_s, check)
+                    exits.serve()  # The service may not have waited for a reply.
+                finally:
+                    disk.check()  # A full disk is the cause of any other failure.
+        except DiskFull:
+            self.kill_application()
+            disk.delete_scratch_files()
+            raise
+
+    def _database_ids(self) -> List[int]:
+        """In a lane, a busy database may be working for another lane, and nothing that it does can be lost."""
+        return [one for server in self._databases if self.shim.access == READ_WRITE for one in server.process_ids()]
+
+    def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
+        barrier = self._description.barrier
+        if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
+            self._await_barrier(deadline_s, on_wait)
+        for name in late_work.await_end(deadline_s, on_wait):
+            _logger.warning("killed the idle process %s, which a request had left behind", name)
+        if not (self.is_application_running() and self.are_databases_running()):
+            raise RequestFailed("a process of the service has exited")
+        # When a worker dies, the web server still replies, with its own error page or with the worker's partial output.
+        if not all(map(is_alive, self.shim.acceptors())):
+            crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
+            raise crashed("a worker of the service has exited")
+
+    def _await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
+        barrier = self._description.barrier
+        if barrier is None:
+            return
+        address = barrier.address or self._description.http_address
+        if self._probe is None:
+            await_close(address, deadline_s, on_wait, self.exits.alarms)
+            return
+        status = exchange(address, self._probe, deadline_s, 0, on_wait, self.exits.alarms).status
+        if status >= 400:
+            failure = BarrierRejected if status < 500 else RequestFailed
+            raise failure("GET %s returned status %d" % (barrier.path, status))
+
+
+def own_request(request: Request, description: Description) -> HttpRequest:
+    """Return a request from the description, ready to send.
+
+    Raises:
+        StartFailed: it is not a valid HTTP request.
+    """
+    parsed = parse_request(encode_request(request, description.host))
+    if parsed is None:
+        raise StartFailed("%s %r in the service description is not a valid request" % (request.method, request.path))
+    return parsed
+
+
+def _start_missing(processes: List[ServiceProcess]) -> bool:
+    missing = [process for process in processes if not process.is_running()]
+    for process in missing:
+        process.start()
+    return bool(missing)
+
+
+def _await_command(
+    child: "subprocess.Popen[bytes]", deadline_s: float, bytes_max: int, on_wait: OnWait, alarms: Sequence[int]
+) -> Optional[List[bytes]]:
+    assert child.stdout is not None
+    try:
+        output = _read_to_end(child.stdout, deadline_s, bytes_max, on_wait, alarms)
+        child.wait(max(deadline_s - time.monotonic(), 0))
+        return output
+    except subprocess.TimeoutExpired as error:
+        raise RequestTimeout("the command timed out") from error
+    finally:
+        kill_tree(child)
+        child.stdout.close()
+
+
+def _read_to_end(
+    pipe: IO[bytes], deadline_s: float, bytes_max: int, on_wait: OnWait, alarms: Sequence[int]
+) -> Optional[List[bytes]]:
+    pieces: List[bytes] = []
+    size = 0
+    while True:
+        left_s = deadline_s - time.monotonic()
+        if left_s <= 0:
+            raise RequestTimeout("the command timed out")
+        if pipe.fileno() not in select.select([pipe.fileno(), *alarms], [], [], min(left_s, WAIT_STEP_S))[0]:
+            on_wait()
+            continue
+        piece = os.read(pipe.fileno(), 65536)
+        if not piece:
+            return pieces if size <= bytes_max else None
+        size += len(piece)
+        if size <= bytes_max:
+            pieces.append(piece)

@@ -1,0 +1,323 @@
+"""The library that a service's processes preload (`shim.c`, `preload/`), and the adapter's side of it.
+
+In:     the agreed time and seed of each request, and what it may do with the stores.
+Out:    the environment that loads the library; what the processes did, such as a refused write.
+Owns:   the memory page that both sides share, and the detection of programs that bypass the library.
+"""
+
+import ctypes
+import hashlib
+import mmap
+import os
+import re
+import socket
+import struct
+import time
+from contextlib import contextmanager
+from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
+from pathlib import Path
+from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple
+
+SOURCE = Path(__file__).with_name("shim.c")
+# A service sees the paths of the hooks in its environment and its stack traces, and may put them into a reply. They
+# must be equal in the images of all releases, which vote against each other during a roll-out.
+PYTHON_HOOK = Path(__file__).parents[1] / "python_hook"
+_HOOKS = Path(__file__).parents[1] / "hooks"
+_PAGE_BYTES = 8192
+_WORKER_WAIT_S = 0.0005
+"""About the cost of a barrier probe."""
+
+LANES_MAX = 16
+READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
+"""What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
+
+ELF_HEAD_BYTES = 8192
+UNSUPPORTED = "is static or written in Go, so it ignores the agreed time and random stream"
+REMEDY = "use a dynamically linked program; if this one needs neither, write preload = false in its [[process]]"
+_PT_INTERP = 3
+
+
+class _Sleep(ctypes.Structure):
+    _fields_ = (("thread", c_int64), ("due_ns", c_int64))
+
+
+class SqlFields(ctypes.Structure):
+    """The part of a page that preload/sql.c and preload/sessions.c use."""
+
+    CHANGED_SESSION, COMMITTED, READ_CONTEXT, MARKED_TEMPORARY = 1, 2, 4, 8
+    DREW_VALUE, SET_VALUE, MET_NOWAIT = 16, 32, 64
+    """The bits of `effects`."""
+
+    _fields_ = (
+        ("next_oid", c_uint32),
+        ("has_changed_catalog", c_uint8),
+        ("forbids_commit", c_uint8),
+        ("effects", c_uint8),
+        ("isolation", c_uint8),
+        ("temporary_schema", c_uint32),
+        ("timeouts_ms", c_int32 * 5),
+        ("statement_deadline_ns", c_int64),
+        ("first_lock", c_uint32),
+        ("cursor_count", c_uint32),
+        ("is_probe", c_uint8),
+    )
+
+
+class _Page(ctypes.Structure):
+    """This layout must match `struct shared_page` in preload/page.c, which describes the fields."""
+
+    _fields_ = (
+        ("generation", c_uint64),
+        ("time_us", c_int64),
+        ("key", c_uint8 * 32),
+        ("pid_offset", c_uint32),
+        ("process_count", c_uint32),
+        ("acceptor_count", c_uint32),
+        ("acceptors", c_int32 * 16),
+        ("idle_acceptor", c_int32),
+        ("member_count", c_uint32),
+        ("members", c_int32 * 64),
+        ("sleeps", _Sleep * 32),
+        ("writer_count", c_uint32),
+        ("writers", c_int32 * 64),
+        ("draws", c_uint32 * 1000),
+        ("redis_draws", c_uint32),
+        ("was_refused", c_uint32),
+        ("lane", c_uint32),
+        ("access", c_uint8),
+        ("holds_timers", c_uint8),
+        ("adapter_pid", c_int32),
+        ("database_messages", c_uint32),
+        ("redis_messages", c_uint32),
+        ("stray_pid", c_int32),
+        ("stray_program", c_char * 32),
+        ("stores", c_char * 2048),
+        ("terminators", c_uint8 * (32 * 6)),
+        ("unknown_host", c_char * 272),
+        ("sql", SqlFields),
+    )
+
+
+_PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
+_ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
+
+
+def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
+    """Return the command that builds the shim."""
+    return ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", output, source, "-ldl"]
+
+
+def whole_source(read: Callable[[str], bytes]) -> bytes:
+    """Return the shim's source as one file. `read` returns a file, given its path relative to this package."""
+    return re.sub(rb'#include "(.+)"\n', lambda match: read(match[1].decode()), read(SOURCE.name))
+
+
+def is_unsupported(path: str) -> bool:
+    """Return whether the file is a program that bypasses the shim; False if it cannot be read."""
+    try:
+        with open(path, "rb") as program:
+            return ignores_preloading(os.path.realpath(path), program.read(ELF_HEAD_BYTES))
+    except OSError:
+        return False
+
+
+def ignores_preloading(path: str, head: bytes) -> bool:
+    """Return whether a program, given its first bytes, is a 64-bit ELF file that is static or written in Go."""
+    if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64 or os.path.basename(path).startswith("ld-"):
+        return False
+    table_offset, entry_bytes, entry_count = struct.unpack_from("<Q14xHH", head, 32)
+    offsets = (table_offset + index * entry_bytes for index in range(entry_count))
+    has_loader = any(int.from_bytes(head[offset : offset + 4], "little") == _PT_INTERP for offset in offsets)
+    return not has_loader or b"\x04\0\0\0Go\0\0" in head
+
+
+class Shim:
+    """Publishes each request's time and seed to the processes that have loaded the shim, and reads their reports."""
+
+    def __init__(self, library: str, run_directory: Path, lane: int = 0, store_paths: Sequence[str] = ()) -> None:
+        """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
+        self._library = library
+        self._path = _page_path(run_directory, lane)
+        run_directory.mkdir(parents=True, exist_ok=True)
+        self._path.unlink(missing_ok=True)
+        with self._path.open("x+b") as file:
+            # World-writable, because the service's processes update counters in the page whichever user they run as.
+            os.fchmod(file.fileno(), 0o666)
+            file.truncate(_PAGE_BYTES)
+            self._memory = mmap.mmap(file.fileno(), _PAGE_BYTES)
+        self._page = _Page.from_buffer(self._memory)
+        self._generation = 0
+        self._page.lane, self._page.adapter_pid = lane, os.getpid()
+        stores = b"".join(os.fsencode(os.path.realpath(path)) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
+        self._memory[_Page.stores.offset : _Page.stores.offset + len(stores)] = stores
+
+    def preloaded(self, environment: Dict[str, str], is_database: bool = False) -> Dict[str, str]:
+        """Return `environment` with the variables that load the shim and the hooks, and that fix hash orders."""
+        added = {"SPARE_SHIM_PAGE": str(self._path), "PYTHONHASHSEED": "0"}
+        for name, first, separator in (
+            ("LD_PRELOAD", self._library, ":"),
+            ("PYTHONPATH", str(PYTHON_HOOK), ":"),
+            ("NODE_OPTIONS", '--require "%s"' % (_HOOKS / "node.cjs"), " "),
+            ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
+            # libm rounds differently on a processor with fused multiply-add.
+            ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
+        ):
+            added[name] = first + separator + environment[name] if environment.get(name) else first
+        if is_database:
+            added["SPARE_SHIM_DATABASE"] = "1"
+        # With one thread in its pool, Node.js finishes operations in the order in which they began.
+        return {"PERL_HASH_SEED": "0x53", "PERL_PERTURB_KEYS": "0", "UV_THREADPOOL_SIZE": "1", **environment, **added}
+
+    @contextmanager
+    def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:
+        """Publish a request's time and seed in the page for the duration of the block."""
+        self.begin(timestamp_us, seed)
+        try:
+            yield
+        finally:
+            self._page.generation = 0
+
+    def begin(self, timestamp_us: int, seed: bytes) -> None:
+        """Publish a request's time and seed until the next request."""
+        self._memory[_PER_REQUEST] = _ZEROS
+        self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
+        self._generation += 1
+        self._page.generation = self._generation
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a request is running."""
+        return bool(self._page.generation)
+
+    def switch(self, timestamp_us: int, seed: bytes) -> None:
+        """Continue the open request with another seed, and with another time unless that is earlier.
+
+        The streams start again, so what the service has drawn so far, for example for TLS, does not shift later draws.
+        """
+        ctypes.memset(self._page.draws, 0, _Page.draws.size)
+        self._publish(max(timestamp_us, self._page.time_us), seed)
+
+    def _publish(self, timestamp_us: int, seed: bytes) -> bytes:
+        """Return further bytes that follow from the seed."""
+        derived = hashlib.sha512(b"spare shim\0" + seed).digest()
+        self._memory[_Page.key.offset : _Page.key.offset + 32] = derived[:32]
+        self._page.time_us = timestamp_us
+        return derived[32:]
+
+    def set_terminators(self, addresses: Sequence[Tuple[str, int]]) -> None:
+        """Name the TCP addresses at which the adapter takes mail and calls. A lane cannot connect to them."""
+        packed = b"".join(port.to_bytes(2, "big") + socket.inet_aton(host) for host, port in addresses)
+        ctypes.memmove(self._page.terminators, packed, min(len(packed), _Page.terminators.size))
+
+    def take_unknown_host(self) -> str:
+        """Return the last `HOST:PORT` that a request could not resolve since the last call. The port may be empty."""
+        found: bytes = self._page.unknown_host
+        if found:
+            self._page.unknown_host = b""
+        return found.decode(errors="replace")
+
+    def acceptors(self) -> List[int]:
+        """Return the ids of the processes that have accepted a connection during the last request."""
+        return _listed(self._page.acceptors, self._page.acceptor_count)
+
+    def await_worker(self) -> bool:
+        """Return whether a web server has passed the last request to one worker, and that soon asks for the next."""
+        page, deadline_s = self._page, time.monotonic() + _WORKER_WAIT_S
+        while page.acceptor_count == 2 and time.monotonic() < deadline_s:
+            if page.idle_acceptor == page.acceptors[1]:
+                return True
+            os.sched_yield()
+        return False
+
+    @property
+    def database_messages(self) -> int:
+        """A number that changes with each message between a database and the service."""
+        return int(self._page.database_messages + self._page.redis_messages)
+
+    def members(self) -> List[int]:
+        """Return the ids of the processes that have worked for the last request, and were there before it."""
+        return _listed(self._page.members, self._page.member_count)
+
+    def writers(self) -> List[int]:
+        """Return the ids of the processes that the last request has started, and that have written to a store."""
+        return _listed(self._page.writers, self._page.writer_count)
+
+    def sleeps(self) -> Dict[int, float]:
+        """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""
+        return {sleep.thread: sleep.due_ns / 1e9 for sleep in self._page.sleeps if sleep.thread}
+
+    def take_stray_writer(self) -> Optional[str]:
+        """Return the process that has written to a store without a request since the last call, if there is one."""
+        process_id = self._page.stray_pid
+        if not process_id:
+            return None
+        self._page.stray_pid = 0
+        return "%s (pid %d)" % (self._page.stray_program.decode(errors="replace"), process_id)
+
+    def hold_timers(self, is_held: bool) -> None:
+        """Make threads that wake up by themselves sleep longer, or let them continue."""
+        self._page.holds_timers = is_held
+
+    @property
+    def access(self) -> int:
+        """What the lane may do with the stores."""
+        return int(self._page.access)
+
+    def set_access(self, access: int) -> None:
+        """Set what the lane may do with the stores, during and between requests."""
+        self._page.access = access
+
+    def refuse(self) -> None:
+        """Make `take_refusal` true, for an operation that the adapter itself has refused."""
+        self._page.was_refused = 1
+
+    def take_refusal(self) -> bool:
+        """Return whether an operation was refused since the last call."""
+        was_refused, self._page.was_refused = bool(self._page.was_refused), 0
+        return was_refused
+
+    def close(self) -> None:
+        """Release the page."""
+        self._page = _Page()  # The mapping cannot be closed while a structure refers to it.
+        self._memory.close()
+
+
+class LanePage:
+    """The page of a lane as the relay of Redis and the package `sql` use it."""
+
+    def __init__(self, run_directory: Path, lane: int) -> None:
+        """Map the page, which a `Shim` has created."""
+        with _page_path(run_directory, lane).open("r+b") as file:
+            self._page = _Page.from_buffer(mmap.mmap(file.fileno(), _PAGE_BYTES))
+        self.sql: SqlFields = self._page.sql
+
+    @property
+    def access(self) -> int:
+        """What the lane may do with the stores."""
+        return int(self._page.access)
+
+    @property
+    def time_us(self) -> int:
+        """The time of the latest request, since a command may arrive after its end; without one, the real time."""
+        return self._page.time_us or time.time_ns() // 1000
+
+    def draw(self) -> bytes:
+        """Return the next random bytes of the latest request."""
+        self._page.redis_draws += 1
+        return hashlib.sha256(bytes(self._page.key) + b"%d" % self._page.redis_draws).digest()
+
+    def note_message(self) -> None:
+        """Change `Shim.database_messages`."""
+        self._page.redis_messages += 1
+
+    def note_refusal(self) -> None:
+        """Make `Shim.take_refusal` true."""
+        self._page.was_refused = 1
+
+
+def _page_path(run_directory: Path, lane: int) -> Path:
+    return run_directory / ("shim-page-%d" % lane if lane else "shim-page")
+
+
+def _listed(process_ids: Sequence[int], count: int) -> List[int]:
+    return [process_id for process_id in process_ids[:count] if process_id > 0]

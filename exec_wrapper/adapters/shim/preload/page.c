@@ -1,0 +1,171 @@
+/* The page that the shim shares with the adapter, and what each process and thread remembers. */
+
+#define SECOND_NS 1000000000LL
+#define ACCEPTORS_MAX 16
+#define MEMBERS_MAX 64
+#define SLEEPS_MAX 32
+#define LANES_MAX 16
+#define TERMINATORS_MAX 32
+#define STREAM_SLOTS 1000
+#define SETTING_COUNT 3
+#define TIMEOUT_COUNT 5
+#define REDIS_PORT 6379
+
+/* The original function that this library overrides. */
+#define REAL(name) ({ \
+    static void *next; \
+    if (!next) next = dlsym(RTLD_NEXT, #name); \
+    (__typeof__(&name))next; })
+/* A second exported name, such as the large-file variant. */
+#define ALIAS(other, name) __asm__(".globl " #other "\n.set " #other ", " #name);
+
+/* Overrides a function that takes at most six integers or pointers, and returns a negative int on failure. */
+#define OVERRIDE(name, filter) \
+    int override_##name(long a, long b, long c, long d, long e, long f) __asm__(#name); \
+    int override_##name(long a, long b, long c, long d, long e, long f) { \
+        static int (*next)(long, ...); \
+        if (!next) next = dlsym(RTLD_NEXT, #name); \
+        return filter(next(a, b, c, d, e, f)); }
+#define EXPORTED(name) dlsym(RTLD_DEFAULT, name)
+
+enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
+
+/* This layout must match shim/__init__.py. */
+struct shared_page {
+    uint64_t generation; /* 0 between requests; otherwise unique to the request */
+
+    /* The adapter resets these for each request. */
+    int64_t time_us;
+    uint32_t key[8];
+    uint32_t pid_offset;
+    uint32_t process_count;
+    uint32_t acceptor_count;
+    int32_t acceptors[ACCEPTORS_MAX]; /* processes that accepted a connection; the adapter checks that they survive */
+    int32_t idle_acceptor;            /* the last of them to ask for its next connection, until it gets one */
+    uint32_t member_count;
+    int32_t members[MEMBERS_MAX]; /* older processes that joined; the adapter waits until their threads are idle */
+    struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads that will go on working for the request */
+    uint32_t writer_count;
+    int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
+    uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
+    uint32_t redis_draws;         /* only the relay of Redis uses this and `redis_messages` */
+
+    uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
+    uint32_t lane;
+    uint8_t access;
+    uint8_t holds_timers;
+    int32_t adapter_pid;
+    uint32_t database_messages; /* those that a database has received or sent, except the adapter's */
+    uint32_t redis_messages;
+    int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
+    char stray_program[32];
+    char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
+    uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
+    char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
+
+    /* See sql.c. Only the page of lane 0 has the first two. */
+    _Alignas(int64_t) uint32_t next_oid;
+    uint8_t has_changed_catalog;
+    uint8_t forbids_commit, effects, isolation;
+    uint32_t temporary_schema; /* a new connection takes this one, and then reports its own */
+
+    /* See sessions.c. */
+    int32_t timeouts_ms[TIMEOUT_COUNT];
+    int64_t statement_deadline_ns; /* on the real monotonic clock, or 0 */
+    uint32_t first_lock;           /* the subtransaction that has taken the oldest explicit lock, or 0 */
+    uint32_t cursor_count;         /* 0 unless a transaction that only reads has an open cursor */
+    uint8_t is_probe;              /* refuses any use of a table */
+};
+
+static struct shared_page *process_page;
+static const volatile int64_t *given_time_us; /* if set, this is the wall clock, and there is no page */
+static bool is_database, serves_sql;
+static char *settings[SETTING_COUNT]; /* the environment that a child needs to load the shim */
+
+static struct {
+    uint64_t generation;      /* the last request that an application's process has joined */
+    uint64_t born_generation; /* the request that has started it */
+    uint64_t seeded_generation;
+    int64_t monotonic_ns;     /* the highest value that any of its threads has seen */
+    uint32_t program_hash, number;
+} process;
+
+static __thread __attribute__((tls_model("initial-exec"))) struct {
+    uint64_t generation, accepted_generation, born_generation;
+    int64_t waited_ns, ticks_ns;
+    int64_t last_wall_ns; /* the last value of the wall clock; 0 if the real clock was read */
+    const void *reader;
+    unsigned read_count, empty_wait_count;
+    int64_t late_work_ends_ns;
+    bool has_written; /* to a store, during this request */
+    bool is_root;     /* when it entered the request */
+    bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
+    struct shared_page *lane_page; /* in a database: the page of the connection's lane, unless that is lane 0 */
+} self;
+
+#define page (self.lane_page ? self.lane_page : process_page)
+
+static void join(void);
+static void observe_sql_session(void);
+static void observe_sql_queries(void);
+static bool admit_connection(const struct sockaddr *to, socklen_t size);
+static uint64_t open_generation(void) { return page ? __atomic_load_n(&page->generation, __ATOMIC_ACQUIRE) : 0; }
+static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }
+
+static void enter(uint64_t generation) {
+    self.generation = generation;
+    self.waited_ns = self.ticks_ns = self.late_work_ends_ns = 0;
+    self.read_count = self.empty_wait_count = self.has_written = 0;
+    self.is_root = !is_database && !geteuid();
+}
+
+/* In an application, all threads of a process that has joined are members. In a database, each joins by itself. */
+static bool in_request(void) {
+    uint64_t generation = open_generation();
+    if (!generation || generation != (is_database ? self.generation : process.generation)) return false;
+    if (self.generation != generation) enter(generation);
+    return true;
+}
+static bool is_application(void) { return page && !is_database; }
+static bool in_application(void) { return !is_database && in_request(); }
+static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
+
+static void *map_page(const char *path) {
+    int fd = REAL(open)(path, O_RDWR | O_CLOEXEC);
+    void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    if (mapped == MAP_FAILED) {
+        fprintf(stderr, "spare shim: cannot map %s: %m\n", path);
+        _exit(127);
+    }
+    close(fd);
+    return mapped;
+}
+
+/* Writes the path of an open file to `path`. Returns false for a pipe or a socket. */
+static bool path_of(int fd, char path[PATH_MAX]) {
+    static const char deleted[] = " (deleted)";
+    char link[32];
+    int saved = errno;
+    sprintf(link, "/proc/self/fd/%d", fd);
+    ssize_t size = readlink(link, path, PATH_MAX - 1), rest = size - (sizeof deleted - 1);
+    errno = saved;
+    if (size <= 0 || path[0] != '/') return false;
+    path[rest > 0 && !memcmp(path + rest, deleted, sizeof deleted - 1) ? rest : size] = 0;
+    return true;
+}
+
+static bool is_below(const char *path, const char *directory) {
+    size_t size = strlen(directory);
+    return !strncmp(path, directory, size) && (path[size] == '/' || !path[size]);
+}
+
+static bool is_database_address(const struct sockaddr_un *server, socklen_t size) {
+    size_t start = offsetof(struct sockaddr_un, sun_path);
+    return size > start && server->sun_family == AF_UNIX &&
+           (memmem(server->sun_path, size - start, "/mysqld.sock", 12) ||
+            memmem(server->sun_path, size - start, "/.s.PGSQL.", 10));
+}
+
+static bool is_redis_address(const struct sockaddr_in *server) {
+    return server->sin_family == AF_INET && ntohs(server->sin_port) == REDIS_PORT;
+}

@@ -1,0 +1,125 @@
+"""An import hook that keeps the module paths of earlier releases working.
+
+Each package that has moved modules lists them in its `moved_names` module and calls `install_on_demand`. A process that
+uses only current paths, as every member of a cell does, never loads these tables.
+
+`exec_wrapper` and `agreement` must each work without any other package, so `agreement/import_aliases.py` is a symbolic
+link to this file in `exec_wrapper`. It runs in guests too, on Python 3.9.
+"""
+
+import importlib.util
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
+from typing import Any, Optional
+
+
+def install_on_demand(package: str) -> None:
+    """Call `install` with the tables in `package.moved_names` once an import finds no such module in `package`."""
+    sys.meta_path.insert(0, _MissWatcher(package))
+
+
+def install(package: str, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
+    """Make the former module paths of `package` importable.
+
+    A path that starts with a dot is relative to `package`.
+
+    Args:
+        package: name of a top-level package.
+        modules: the current path of each former module. An empty path stands for a former package. So does
+            `PACKAGE.*`, which also says where those of its modules are that have kept their names.
+        names: the current `module:name` of each former `module:name` that was renamed or lives in another module.
+            A former name may be `Class.member`.
+    """
+    sys.meta_path.insert(0, _AliasImporter(package, modules, names))
+
+
+def former_module_names(path: str) -> Callable[[str], object]:
+    """Return the `__getattr__` for a package that replaces a module of the same path. It looks names up in `NAMES`."""
+    package, _, module = path.partition(".")
+
+    def look_up(name: str) -> object:
+        current = importlib.import_module(f"{package}.moved_names").NAMES.get(f".{module}:{name}")
+        if current is None:
+            raise AttributeError(f"module {path!r} has no attribute {name!r}")
+        return _resolve(current, package)
+
+    return look_up
+
+
+def keep_former_names(owner: type, **current: str) -> None:
+    """Give methods or properties of a class their former names too. mypyc cannot compile such an alias in the class."""
+    for former, name in current.items():
+        setattr(owner, former, vars(owner)[name])
+
+
+class _MissWatcher:
+    """A finder that replaces itself with an `_AliasImporter` at the first import that has no source file."""
+
+    def __init__(self, package: str) -> None:
+        self._package = package
+
+    def find_spec(
+        self, name: str, path: Optional[Sequence[str]], target: Optional[ModuleType] = None
+    ) -> Optional[ModuleSpec]:
+        if not name.startswith(f"{self._package}."):
+            return None
+        found = PathFinder.find_spec(name, path)
+        # A directory that an upgrade left behind with only `__pycache__` in it is found too, but has no origin.
+        if found is not None and found.origin is not None:
+            return None
+        tables = importlib.import_module(f"{self._package}.moved_names")
+        sys.meta_path.remove(self)
+        install(self._package, tables.MODULES, tables.NAMES)
+        return sys.meta_path[0].find_spec(name, path)
+
+
+class _AliasImporter:
+    """Finder and loader. A former path yields the current module itself, so classes keep their identity."""
+
+    def __init__(self, package: str, modules: Mapping[str, str], names: Mapping[str, str]) -> None:
+        self._package = package
+        self._modules = {package + former: current for former, current in modules.items()}
+        self._names = names
+
+    def find_spec(
+        self, name: str, path: Optional[Sequence[str]], target: Optional[ModuleType] = None
+    ) -> Optional[ModuleSpec]:
+        if (current := self._current_path(name)) is None:
+            return None
+        return ModuleSpec(name, self, origin=name, is_package=not current)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        former = placeholder.__name__
+        current = self._current_path(former)
+        module = importlib.import_module(current, self._package) if current else placeholder
+        for former_name, current_name in self._names.items():
+            former_module, _, attribute = former_name.partition(":")
+            if self._package + former_module == former:
+                *owners, last = attribute.split(".")
+                setattr(reduce(getattr, owners, module), last, _resolve(current_name, self._package))
+        sys.modules[former] = module
+
+    def get_code(self, former: str) -> Optional[CodeType]:
+        """Return the code that `python -m` runs for a former path."""
+        spec: Any = importlib.util.find_spec(self._current_path(former) or former, self._package)
+        return None if spec.loader is self else spec.loader.get_code(spec.name)
+
+    def _current_path(self, name: str) -> Optional[str]:
+        """Return where a former module is now, an empty path for a former package, and None for any other name."""
+        if name in self._modules:
+            return "" if self._modules[name].endswith("*") else self._modules[name]
+        package, _, module = name.rpartition(".")
+        pattern = self._modules.get(package, "")
+        path = pattern.replace("*", module)
+        return path if pattern.endswith("*") and importlib.util.find_spec(path, self._package) else None
+
+
+def _resolve(name: str, package: str) -> object:
+    module, _, attribute = name.partition(":")
+    return getattr(importlib.import_module(module, package), attribute)

@@ -1,0 +1,19 @@
+"""What host tools run, look for and read in the image of a described service.
+
+A host and an image may be of different releases, so these names are fixed. Some are former paths; see `moved_names`.
+"""
+
+ADAPTER_COMMAND = ("python3", "-m", "exec_wrapper.adapters")
+DESCRIBE_COMMAND = ("python3", "-m", "exec_wrapper.adapters.stores.describe")
+
+NOTES_LOGGER = "exec_wrapper.adapters.dumps"
+"""The host shows the lines of this logger to the operator."""
+SERVICE_LOGGER = "exec_wrapper.adapters.service"
+"""The image builder shows the setup steps that this logger announces."""
+
+DUMP_READER_MARK = "/opt/spare/exec_wrapper/adapters/dumps/sources.py"
+"""This file exists if the image has `stores.dumps`. A host of release 0.3.0 looks for its directory."""
+LIVE_COPIES_MARK = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"
+"""This file exists if the image can dump the disk of a domain."""
+MARKS = (DUMP_READER_MARK, LIVE_COPIES_MARK)
+"""In release 0.3.0, these are modules. The image builder creates them as empty files."""

@@ -1,0 +1,266 @@
+"""What the adapter and the gateway both know: calls, mail, their limits, the allow-list and the wire format. No I/O.
+
+The gateway sends a `Message` as a signed request to `PATH`. The adapter answers with a `Status`, and also uses one to
+tell the gateway that a client's request has parked or must wait. Records of the same types are part of the cell's
+state, so add fields last, and with a default.
+"""
+
+import json
+import re
+from typing import Any, Callable, List, NamedTuple, Optional, Sequence, Tuple, Type, TypeVar, Union
+from urllib.parse import unquote, urlsplit
+
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.wire import GATEWAY_PREFIX
+
+DEFERRED, LOOKUP, EFFECT, MAIL = "deferred", "lookup", "effect", "mail"
+"""The three kinds of rule, and the kind of a mail."""
+PROBE = "probe"
+"""The kind of the gateway's own request to a remote side that has been silent."""
+
+ANSWER_BYTES_MAX = 512 * 1024
+"""The body of an answer."""
+CALLS_MAX = 16
+"""The lookups and effects of one request."""
+RECORD_BYTES_MAX = 4 * 1024 * 1024
+"""A parked request with its answers, its call and its prefix."""
+PARKED_MAX = 64
+ITEM_BYTES_MAX = 10 * 1024 * 1024
+"""One mail or deferred call."""
+OUTBOX_BYTES_MAX = 64 * 1024 * 1024
+OUTBOX_ITEMS_MAX = 10_000
+LEASE_MS = 60_000
+"""How long a gateway has to deliver an item of the outbox, or to renew its lease, before another gateway may try."""
+VALID_US = 60_000_000
+"""How far the time in a signed message may be from the agreed time."""
+TEXT_CHARACTERS_MAX = 300
+"""The reason for a failure."""
+
+Headers = Sequence[Tuple[str, str]]
+"""Names and values, decoded as Latin-1, without `Host` and the headers that describe a connection or a length."""
+
+
+class Call(NamedTuple):
+    """An HTTP request of the service."""
+
+    method: str
+    url: str
+    headers: Headers = ()
+    body: bytes = b""
+
+    def describe(self) -> str:
+        """Return the method and the URL without its query, which may hold a secret."""
+        return "%s %s" % (self.method, self.url.partition("?")[0][:TEXT_CHARACTERS_MAX])
+
+
+class Mail(NamedTuple):
+    """A mail with its envelope."""
+
+    sender: str
+    recipients: Sequence[str]
+    data: bytes
+
+
+Item = Union[Call, Mail]
+
+
+class Answer(NamedTuple):
+    """What the service receives for a call."""
+
+    status: int
+    """0 means that the call may have been made but was not answered. The service's connection is then closed."""
+    headers: Headers = ()
+    body: bytes = b""
+
+
+NO_ANSWER = Answer(0)
+
+
+def error_answer(status: int, name: str, text: str) -> Answer:
+    """Return an answer that comes from the cell or the gateway instead of the remote side."""
+    headers = [("Content-Type", "text/plain; charset=utf-8"), (http.ERROR_HEADER.decode(), name)]
+    return Answer(status, headers, text.encode(errors="replace") + b"\n")
+
+
+# ── the allow-list ──
+
+_URL = re.compile(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?([/?][\x21\x22\x24-\x7e]*)?")
+_AMBIGUOUS_PATH = re.compile(r"[/\\]\.\.?([/\\;]|$)")
+
+
+def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> Optional[OutsideRule]:
+    """Return the rule with the longest path prefix that allows the call. A prefix matches only whole segments."""
+    origin, path = split_url(url) or ("", "")
+    best, best_length = None, -1
+    for rule in rules:
+        its_origin, prefix = split_url(rule.url) or (None, "")
+        is_below = path == prefix or path.startswith(prefix if prefix.endswith("/") else prefix + "/")
+        if its_origin == origin and is_below and method in rule.methods and len(prefix) > best_length:
+            best, best_length = rule, len(prefix)
+    return best
+
+
+def split_url(url: str) -> Optional[Tuple[str, str]]:
+    """Return `SCHEME://HOST:PORT` and the path, or None if a server could understand the URL as another one.
+
+    That includes a dot segment, even a percent-encoded one, with which a call could leave the prefix of its rule.
+    """
+    if not _URL.fullmatch(url):
+        return None
+    parts = urlsplit(url)
+    if _AMBIGUOUS_PATH.search(unquote(unquote(parts.path))):
+        return None
+    host, _, port = parts.netloc.lower().partition(":")
+    return "%s://%s:%d" % (parts.scheme, host, int(port or (443 if parts.scheme == "https" else 80))), parts.path or "/"
+
+
+# ── encoding ──
+
+Record = TypeVar("Record", bound=Tuple[Any, ...])
+
+
+def pack(value: object) -> bytes:
+    """Encode a value as one line of JSON, followed by the byte strings that it contains. It must contain no dict."""
+    strings: List[bytes] = []
+
+    def set_aside(string: bytes) -> object:
+        strings.append(string)
+        return {"bytes": len(string)}
+
+    return b"".join([json.dumps(value, default=set_aside, separators=(",", ":")).encode(), b"\n", *strings])
+
+
+def unpack(kind: Type[Record], data: bytes) -> Record:
+    """Reverse `pack` for a named tuple. Tuples inside it become lists, and fields of a later release are ignored."""
+    end = position = data.index(b"\n") + 1
+
+    def take(reference: Any) -> bytes:
+        nonlocal position
+        start, position = position, position + reference["bytes"]
+        return data[start:position]
+
+    fields = json.loads(data[:end], object_hook=take)
+    return kind(*fields[: len(kind._fields)])  # type: ignore[attr-defined]
+
+
+# ── from the gateway to the adapter ──
+
+LIST, CLAIM, DONE, FAILED, RESUME, ABANDON, WORK = "list", "claim", "done", "failed", "resume", "abandon", "work"
+RENEW = "renew"
+"""An image of release 0.3.0 refuses this message."""
+MESSAGE_START, PATH = GATEWAY_PREFIX, GATEWAY_PREFIX.split()[1].decode()
+SIGNATURE_BYTES = 64
+_SIGNED_AS = b"SPARE gateway message 1\n"
+
+
+class Message(NamedTuple):
+    """A message of the gateway."""
+
+    kind: str
+    id: str = ""
+    """The parked request, the item of the outbox, or the worker."""
+    step: int = 0
+    """Which call of the request, or which attempt to deliver the item, counted from 0."""
+    nonce: str = ""
+    """Identifies one claim. In `work`, the token of the job."""
+    answer: bytes = b""
+    """In `resume`: the packed `Answer`."""
+    keeps_reply: bool = True
+    """In `resume`: whether the final reply is stored, so that a repetition can fetch it."""
+    failure: str = ""
+    """In `failed`: the reason. In `work`: why the job could not be run; it is then not run again."""
+    is_permanent: bool = False
+    """In `failed`: another attempt would fail too."""
+    recipients: Sequence[str] = ()
+    """In `failed`: those who have not received the mail, if others have."""
+    has_relay: bool = True
+    """In `list`: whether the gateway can deliver mail."""
+    issued_us: int = 0
+
+
+def encode_message(message: Message, now_us: int, sign: Callable[[bytes], bytes]) -> bytes:
+    """Return the HTTP request for a message. `now_us` is the wall clock, and `sign` makes an Ed25519 signature."""
+    content = pack(message._replace(issued_us=now_us))
+    head = b"Host: localhost\r\nContent-Length: %d\r\n\r\n" % (SIGNATURE_BYTES + len(content))
+    return b"".join([MESSAGE_START, head, sign(_SIGNED_AS + content), content])
+
+
+def decode_message(payload: bytes, is_signed: Callable[[bytes, bytes], bool]) -> Optional[Message]:
+    """Return the message in a request that begins with `MESSAGE_START`, if `is_signed(data, signature)` accepts it."""
+    body = payload.partition(b"\r\n\r\n")[2]
+    signature, content = body[:SIGNATURE_BYTES], body[SIGNATURE_BYTES:]
+    return unpack(Message, content) if content and is_signed(_SIGNED_AS + content, signature) else None
+
+
+# ── from the adapter to the gateway ──
+
+STATUS_HEADER = b"X-Spare-Outside"
+PARKED = "parked"
+"""The request `id` waits for a claim of its call number `step`."""
+BUSY = "busy"
+"""Another request has the hold. This one was not executed."""
+CLAIMED = "claimed"
+"""The claim has won. The body is a `Claimed`."""
+RENEWED = "renewed"
+"""The lease has begun again."""
+TAKEN = "taken"
+"""Another claim has won, or the item is not due, or a job of the worker is parked."""
+ENDED, ABANDONED = "ended", "abandoned"
+"""The request is over. The body is the reply for its client, or empty if that reply was not kept."""
+GONE = "gone"
+"""There is no such record, or no longer."""
+LISTED = "listed"
+"""The body is a `Listing`."""
+REFUSED = "refused"
+"""The message has a wrong signature, time or kind. The body says which."""
+_STATUS = re.compile(rb"HTTP/1\.1 [^\r]*\r\nDate: [^\r]*\r\n%s: (\w+) (\w+) (\d+)\r\n" % STATUS_HEADER)
+
+
+class Status(NamedTuple):
+    """The content of a reply that is meant for the gateway."""
+
+    state: str
+    id: str = ""
+    step: int = 0
+    body: bytes = b""
+
+    def reply(self, shown: Optional[http.HttpReply] = None) -> http.HttpReply:
+        """Return the HTTP reply. `shown` is what a client sees if it has not connected through the gateway."""
+        shown = shown or http.HttpReply(200, b"OK", [], [self.body])
+        line = b"%s: %s %s %d" % (STATUS_HEADER, self.state.encode(), self.id.encode() or b"0", self.step)
+        return shown._replace(header_lines=[line, *shown.header_lines])
+
+
+def read_status(reply: bytes) -> Optional[Status]:
+    """Return the status in a canonical reply, or None for an ordinary reply, of which it reads only the start."""
+    start = bytes(reply[:512])
+    found = _STATUS.match(start)
+    if found is None:
+        return None
+    return Status(found[1].decode(), found[2].decode(), int(found[3]), bytes(reply[start.index(b"\r\n\r\n") + 4 :]))
+
+
+class Claimed(NamedTuple):
+    """What the winner of a claim is to send."""
+
+    kind: str
+    packed_item: bytes
+    timeout_ms: int = 0
+    is_holding: bool = False
+    """Other writes wait for this call."""
+
+    @property
+    def item(self) -> Item:
+        """The call or the mail."""
+        return unpack(Mail, self.packed_item) if self.kind == MAIL else unpack(Call, self.packed_item)
+
+
+class Listing(NamedTuple):
+    """What there is to do for a gateway. The first three fields have pairs of an id and a step."""
+
+    calls: Sequence[Tuple[str, int]] = ()
+    mail: Sequence[Tuple[str, int]] = ()
+    deferred: Sequence[Tuple[str, int]] = ()
+    jobs: Sequence[Tuple[str, str]] = ()
+    """The name of each worker that has a job, and the token of that job."""

@@ -1,0 +1,52 @@
+"""The error and the notes with which an import explains itself."""
+
+import logging
+from typing import Set
+
+from exec_wrapper.stores.store import StoreError
+
+NOTES_MAX = 50
+_TEXT_LENGTH_MAX = 400
+_log = logging.getLogger("exec_wrapper.adapters.dumps")
+"""Equal to `image_interface.NOTES_LOGGER`, which cannot be imported in an image of release 0.2.0."""
+
+
+class DumpError(StoreError):
+    """Raised when a dump cannot be loaded unchanged. The text has two lines: the cause, and `hint:` with the remedy."""
+
+    def __init__(self, cause: str, remedy: str) -> None:
+        super().__init__("%s\nhint: %s" % (_one_line(cause), remedy))
+
+
+def truncated(cause: str) -> DumpError:
+    """Return the error for a dump that ends too early."""
+    remedy = "Create or copy the dump again, as SQL. Check that the program succeeds, and that the disk has space."
+    return DumpError("the dump is truncated: " + cause, remedy)
+
+
+def client_command(line_number: int, name: bytes) -> DumpError:
+    """Return the error for a command of the interactive client. It could run a program or read a file."""
+    cause = "line %d has the client command %s, which an import does not run" % (line_number, shown(name))
+    return DumpError(cause, "Remove the line. If it includes another file, put that file's content in its place.")
+
+
+def shown(name: bytes) -> str:
+    """Return a short piece of a dump for a message."""
+    return name[:80].decode(errors="replace")
+
+
+class Notes:
+    """Tells the operator what an import has adapted or left out. Each note appears once."""
+
+    def __init__(self) -> None:
+        self._given: Set[str] = set()
+
+    def add(self, text: str) -> None:
+        """Log `text`, unless it is known or there are too many notes."""
+        if text not in self._given and len(self._given) <= NOTES_MAX:
+            self._given.add(text)
+            _log.warning("%s", _one_line(text) if len(self._given) <= NOTES_MAX else "further notes are left out")
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.split())[:_TEXT_LENGTH_MAX]

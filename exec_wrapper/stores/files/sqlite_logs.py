@@ -1,0 +1,74 @@
+"""Keeps the write-ahead logs of SQLite databases out of a file store.
+
+A log and its index depend on the history of the open connections, so they cannot be replicated. After each request, the
+log is therefore merged into its database, and only the database file is state.
+
+Source: SQLite, "Database File Format", 1.3 and 4.1, and "WAL-mode File Format", 2.1.
+"""
+
+import logging
+import os
+import struct
+from contextlib import closing
+
+from exec_wrapper.stores.files.edits import FILE, display
+from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, closing_descriptor
+
+_logger = logging.getLogger(__name__)
+
+_MAGIC = b"SQLite format 3\0"
+HEADER_BYTES, PAGE_BYTES_MIN = 100, 512
+_READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 28), slice(40, 44)
+"""The version is 2 in WAL mode. The counters are big-endian."""
+_INDEX_HEADER = struct.Struct("=10I")
+"""Without its checksum. The index starts with two copies."""
+_CHANGE_COUNT, _PAGE_COUNT = 2, 5
+_WORD = 0xFFFFFFFF
+
+
+def is_database(tree: FileTree, path: bytes) -> bool:
+    """Return whether a path is an SQLite database."""
+    return tree.entry(path).kind == FILE and tree.head(path, len(_MAGIC)) == _MAGIC
+
+
+def is_set_back(before: bytes, after: bytes) -> bool:
+    """Return whether a counter in a database's header has fallen, given the first `HEADER_BYTES` of any two files.
+
+    A connection keeps its cached schema, and without a log its cached pages, while it finds these counters unchanged.
+    After an undo, another write can bring them to the same values again.
+    """
+    counters = (_SCHEMA_COOKIE,) if before[_READ_VERSION] == b"\2" else (_SCHEMA_COOKIE, _FILE_CHANGE_COUNTER)
+    return before.startswith(_MAGIC) and any(after[counter] < before[counter] for counter in counters)
+
+
+def merge_log(tree: FileTree, path: bytes) -> bool:
+    """Move a database's log into it; return False if it is locked or damaged, or if the disk is full."""
+    import sqlite3  # A minimal Python lacks it.
+
+    database, log = tree.absolute(path), os.lstat(tree.absolute(path + WAL_SUFFIX))
+    mtime_ns = log.st_mtime_ns if log.st_size else os.lstat(database).st_mtime_ns
+    try:
+        with closing(sqlite3.connect(os.fsdecode(database), timeout=0)) as connection:
+            connection.execute("PRAGMA synchronous = OFF")  # The store flushes the file.
+            is_busy = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]
+    except sqlite3.Error as error:
+        _logger.warning("cannot merge the log of %s: %s", display(database), error)
+        return False
+    os.utime(database, ns=(mtime_ns, mtime_ns))
+    return not is_busy
+
+
+def expire_caches(tree: FileTree, path: bytes) -> None:
+    """Make idle connections read a database again whose file has changed, and whose log is empty."""
+    index = tree.absolute(path + INDEX_SUFFIX)
+    if not os.path.isfile(index):
+        return
+    with closing_descriptor(os.open(index, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)) as descriptor:
+        words = list(_INDEX_HEADER.unpack(os.pread(descriptor, _INDEX_HEADER.size, 0).ljust(_INDEX_HEADER.size, b"\0")))
+        words[_CHANGE_COUNT] = (words[_CHANGE_COUNT] + 1) & _WORD
+        words[_PAGE_COUNT] = 0  # The size of the file then counts.
+        first = second = 0
+        for position in range(0, len(words), 2):
+            first = (first + words[position] + second) & _WORD
+            second = (second + words[position + 1] + first) & _WORD
+        os.pwrite(descriptor, 2 * (_INDEX_HEADER.pack(*words) + struct.pack("=2I", first, second)), 0)

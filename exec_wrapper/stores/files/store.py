@@ -1,0 +1,422 @@
+"""The store for a directory of files, including SQLite databases.
+
+inotify reports which paths may have changed. Comparing them with a shadow copy yields the update and its undo data. A
+write through a memory mapping is seen only when the file is closed, and a changed file is compared as a whole.
+"""
+
+import os
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
+from urllib.parse import quote
+
+from exec_wrapper.scrub.steps import Check, until_replaced
+from exec_wrapper.stores.files.check import check_files
+from exec_wrapper.stores.files.diff import Range, Version, changed_ranges, edits_between
+from exec_wrapper.stores.files.edits import (
+    DIRECTORY,
+    FILE,
+    NO_ENTRY,
+    SYMLINK,
+    UNSUPPORTED,
+    Edit,
+    Entry,
+    decode_edit,
+    decode_update,
+    describe_edits,
+    display,
+    encode_edit,
+    encode_update,
+    parent_of,
+)
+from exec_wrapper.stores.files.shadow import Shadow
+from exec_wrapper.stores.files.sqlite_logs import (
+    HEADER_BYTES,
+    PAGE_BYTES_MIN,
+    expire_caches,
+    is_database,
+    is_set_back,
+    merge_log,
+)
+from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, Exclusions, FileTree, content_edits
+from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
+from exec_wrapper.stores.journal import sync_directory
+from exec_wrapper.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
+
+CHANGE_BYTES_MAX = 256 << 20
+"""Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
+_NO_CHANGE = Change(b"", b"")
+
+
+def make_store(name: str, options: Mapping[str, Any], scratch: Path) -> "FileStore":
+    """Return the store for the options `path` and `exclude`."""
+    if "path" not in options:
+        raise StoreError("store %r needs the option `path`" % name)
+    return FileStore(name, Path(options["path"]), scratch / ("shadow-" + quote(name, "")), options.get("exclude", ()))
+
+
+class _Difference(NamedTuple):
+    """The paths at which the live tree differs from the shadow."""
+
+    entries: Dict[bytes, Entry]
+    """The live entries."""
+    ranges: Dict[bytes, List[Range]]
+
+
+class FileStore:
+    """A `Store` over one directory. The directory's own mode and owner are not state."""
+
+    def __init__(
+        self,
+        name: str,
+        path: Path,
+        shadow_directory: Path,
+        exclude: Sequence[str] = (),
+        change_bytes_max: int = CHANGE_BYTES_MAX,
+        file_watches_max: Optional[int] = None,
+    ) -> None:
+        """`shadow_directory` is outside `path`, and is deleted by `open` and `close`. See also `FileWatch`."""
+        self._file_watches_max = file_watches_max
+        self.name = name
+        self._tree = FileTree(path, Exclusions(exclude))
+        self._shadow_directory = shadow_directory
+        self._change_bytes_max = change_bytes_max
+        self._opened: Optional[Tuple[FileWatch, Shadow]] = None
+        self._doubts: Dict[bytes, int] = {}
+        """Events that were read during `apply` but not caused by it."""
+        self._unsynced: Set[bytes] = set()
+        """The paths that may have changed since the last `flush`."""
+        self._set_back: Set[bytes] = set()
+
+    def open(self) -> None:
+        """Copy the current content to the shadow, and start watching for changes."""
+        self.close()
+        root, shadow = self._tree.root.resolve(), self._shadow_directory.resolve()
+        if root == shadow or root in shadow.parents or shadow in root.parents:
+            raise StoreError("store %r: %s overlaps the wrapper's own directory %s" % (self.name, root, shadow))
+        with self._reporting():
+            self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
+            empty_shadow = Shadow(self._shadow_directory)
+            self._opened = (FileWatch(self._tree, self._file_watches_max), empty_shadow)
+            self._doubts = {}
+            self._unsynced = {b""}
+            self._watch.add(b"")
+            self._merge_logs(self._tree.find_logs())
+            for path, entry in self._tree.walk():
+                self._unsynced.add(path)
+                self._watch_path(path, entry)
+                is_file = entry.kind == FILE
+                for edit in content_edits(path, entry, self._tree.open_file(path)) if is_file else [Edit(path, entry)]:
+                    self._shadow.apply([edit])
+
+    def close(self) -> None:
+        """Remove the watches and the shadow."""
+        if self._opened is not None:
+            self._watch.close()
+            self._shadow.delete()
+            self._opened = None
+
+    def capture(self) -> Change:
+        """Return what has changed.
+
+        Raises:
+            UndoneChange: the change cannot be represented, and has been undone.
+        """
+        doubts = self._take_doubts()
+        if not doubts:
+            return _NO_CHANGE
+        with self._reporting():
+            difference = self._compare(doubts)
+            return self._accept(difference) if difference.entries else _NO_CHANGE
+
+    def revert(self) -> None:
+        """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""
+        with self._reporting():
+            if not self._revert(self._compare(self._take_doubts())):
+                raise StoreError("store %r cannot be restored from its shadow" % self.name)
+
+    def apply(self, update: bytes) -> None:
+        """Apply an update or undo data. Existing files keep their inodes, for processes that have them open."""
+        edits = [edit for edit in decode_update(update) if not self._tree.exclusions.covers(edit.path)]
+        sources = [edit.source for edit in edits if edit.source]
+        if len(set(sources)) < len(sources) or any(self._shadow.entry(path).kind != FILE for path in sources):
+            raise StoreError("store %r: an update renames a file that does not exist" % self.name)
+        earlier = self._take_doubts()
+        self._unsynced.update(edit.path for edit in edits)
+        with self._reporting():
+            headers = {path: self._captured_header(path) for path in {edit.path for edit in edits}}
+            for edit in edits:
+                if edit.source:
+                    self._restore(edit.path, edit.entry, edit.source)
+                else:
+                    self._tree.write(edit)
+                if edit.path in self._tree.logged:
+                    expire_caches(self._tree, edit.path)
+                self._watch_path(edit.path, edit.entry)
+            self._shadow.apply(edits)
+            for path, header in headers.items():
+                if self._shadow.entry(path).kind == FILE and is_set_back(header, self._captured_header(path)):
+                    self._set_back.add(path)
+        self._doubts = self._watch.read()
+        for edit in edits:
+            self._doubts.pop(edit.path, None)
+        _merge(self._doubts, earlier)
+
+    def take_undone_databases(self) -> Set[str]:
+        """Return the SQLite databases whose open connections may have cached an undone write, once, as real paths."""
+        paths, self._set_back = self._set_back, set()
+        return {os.fsdecode(os.path.realpath(self._tree.absolute(path))) for path in paths}
+
+    def flush(self) -> None:
+        """Make everything that was captured, applied or loaded survive a power cut."""
+        paths = self._unsynced.union(map(parent_of, self._unsynced))
+        with self._reporting():
+            self._tree.sync([path for path in paths if not path or self._shadow.entry(path).kind in (FILE, DIRECTORY)])
+            if b"" in self._unsynced:
+                sync_directory(self._tree.root.resolve().parent)
+        self._unsynced.clear()
+
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return until_replaced(lambda: self._opened, check_files(self._tree, self._shadow, self._is_uncaptured))
+
+    def snapshot_records(self) -> Iterator[bytes]:
+        """Yield a record for each directory, symbolic link and MiB of a file."""
+        with self._reporting():
+            yield from map(encode_edit, self._tree.read_edits())
+
+    def take_state(self, records: Iterator[bytes]) -> None:
+        """Replace the content. Excluded paths stay."""
+        with self._replacing():
+            self._tree.replace(map(decode_edit, records))
+
+    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+        """Return the written bytes and the metadata of each changed path."""
+        return list(describe_edits(decode_update(update)))
+
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+        """Yield the content and the metadata of each path."""
+        return describe_edits(map(decode_edit, records))
+
+    def dump(self, path: Path) -> None:
+        """Copy the content to a directory that is empty or does not exist."""
+        with self._reporting():
+            path.mkdir(parents=True, exist_ok=True)
+            if any(path.iterdir()):
+                raise StoreError("store %r: %s is not empty; name a new directory" % (self.name, path))
+            shutil.copymode(self._tree.root, path)
+            FileTree(path, Exclusions(())).replace(self._tree.read_edits())
+
+    def load(self, path: Path) -> None:
+        """Replace the content by a copy of a directory.
+
+        User ids differ between machines, so a path keeps the owner that it has in the store, and a new path gets the
+        owner of its directory. Hard links become copies, and SQLite logs are merged into their databases.
+        """
+        source = FileTree(path, self._tree.exclusions, is_import=True)
+        with self._reporting():
+            for name, entry in source.walk():  # Refuse before anything is replaced.
+                if entry.kind == UNSUPPORTED:
+                    raise UndoneChange(source.describe_unsupported(name, entry))
+        with self._replacing():
+            self._tree.replace(self._with_local_owners(source.read_edits()))
+            for name, entry in source.walk():
+                database = name.removesuffix(WAL_SUFFIX)
+                has_log = entry.kind == FILE and database != name and self._tree.is_log(name)
+                if has_log and is_database(self._tree, database) and not merge_log(self._tree, database):
+                    raise StoreError("store %r: the log of %s cannot be merged" % (self.name, display(database)))
+
+    # ── capturing ──
+
+    def _take_doubts(self) -> Dict[bytes, int]:
+        doubts, self._doubts = self._doubts, {}
+        _merge(doubts, self._watch.read())
+        return doubts
+
+    def _is_uncaptured(self, path: bytes) -> bool:
+        self._doubts = self._take_doubts()
+        if self._doubts.get(path) == CLOSED and not is_database(self._tree, path):
+            return True
+        while path and self._doubts.get(path) != CONTENT:
+            path = parent_of(path)
+        return self._doubts.get(path) == CONTENT
+
+    def _compare(self, doubts: Mapping[bytes, int]) -> _Difference:
+        live, suspects = self._read_entries(doubts)
+        # The logs of new directories are known only now. A log that was merged earlier reads as absent.
+        logs = [path for path in (*doubts, *live) if path.endswith(WAL_SUFFIX)]
+        logs += [database + WAL_SUFFIX for database in self._tree.logged if database in live]
+        merged = self._merge_logs(sorted(set(logs)))
+        if merged:
+            live, suspects = self._read_entries({**doubts, **dict.fromkeys(merged, CONTENT)})
+        self._unsynced.update(live)  # Even a path that looks unchanged may be a new file.
+        difference = _Difference({}, {})
+        for path, entry in live.items():
+            old = self._shadow.entry(path)
+            if entry.kind == old.kind == FILE and path in suspects:
+                difference.ranges[path] = changed_ranges(self._shadow, self._tree, path, min(old.size, entry.size))
+            if entry != old or difference.ranges.get(path):
+                difference.entries[path] = entry
+        return difference
+
+    def _merge_logs(self, logs: Iterable[bytes]) -> List[bytes]:
+        """Merge the logs that SQLite has written into their databases; return the paths that this affects."""
+        tree, affected = self._tree, []
+        for log in logs:
+            database = log.removesuffix(WAL_SUFFIX)
+            index = database + INDEX_SUFFIX
+            was_logged = database in tree.logged
+            if was_logged and tree.is_empty(log):
+                continue
+            tree.logged.discard(database)
+            # An index in the shadow is an ordinary file, for example one that a client has uploaded.
+            is_live = tree.is_plain_file(log) and tree.is_plain_file(index) and self._shadow.entry(index) == NO_ENTRY
+            is_live = is_live and tree.is_log(log) and is_database(tree, database)
+            if is_live and merge_log(tree, database):
+                tree.logged.add(database)
+            if was_logged or is_live:
+                affected += [database, log, index]
+        return [path for path in affected if not tree.exclusions.matches(path)]
+
+    def _read_entries(self, doubts: Mapping[bytes, int]) -> Tuple[Dict[bytes, Entry], Set[bytes]]:
+        """Return the live entries of all paths that may have changed, and the paths whose content must be compared."""
+        live: Dict[bytes, Entry] = {}
+        suspects: Set[bytes] = set()
+        for path in sorted(doubts):
+            parent = parent_of(path)
+            if path in live or (parent and live.get(parent, self._shadow.entry(parent)).kind != DIRECTORY):
+                continue  # Already read with a directory that was created, moved or removed.
+            entry = self._tree.entry(path) if path else Entry(DIRECTORY)
+            if doubts[path] == CONTENT or entry.kind != self._shadow.entry(path).kind:
+                suspects.update(self._read_subtree(path, entry, live))
+            else:
+                live[path] = entry
+                # SQLite opens its files for writing even to read them, and never writes through a mapping, so skip
+                # them.
+                if doubts[path] == CLOSED and entry.kind == FILE and not is_database(self._tree, path):
+                    suspects.add(path)
+        live.pop(b"", None)
+        return live, suspects
+
+    def _read_subtree(self, top: bytes, top_entry: Entry, live: Dict[bytes, Entry]) -> List[bytes]:
+        """Add to `live` every path from `top` down that exists or existed; return these paths."""
+        live[top] = top_entry
+        paths = [top]
+        for path in paths:
+            children = dict.fromkeys(self._shadow.children(path), NO_ENTRY)
+            self._watch_path(path, live[path])
+            if live[path].kind == DIRECTORY:
+                children.update((child, self._tree.entry(child)) for child in self._tree.children(path))
+            live.update(children)
+            paths += children
+        return paths
+
+    def _accept(self, difference: _Difference) -> Change:
+        old = Version({path: self._shadow.entry(path) for path in difference.entries}, self._shadow)
+        new = Version(difference.entries, self._tree)
+        for path, entry in old.entries.items():
+            if entry.kind == UNSUPPORTED:
+                raise UnsupportedChange(self._tree.describe_unsupported(path, entry))
+        for path, entry in sorted(new.entries.items()):
+            if entry.kind == UNSUPPORTED:
+                self._reject(difference, self._tree.describe_unsupported(path, entry))
+        edits = edits_between(old, new, difference.ranges, self._change_bytes_max)
+        if edits is None:
+            largest = display(self._tree.absolute(max(sorted(new.entries), key=lambda path: new.entries[path].size)))
+            self._reject(difference, "one request wrote more than %d bytes: %s" % (self._change_bytes_max, largest))
+        undo = edits_between(new, old, difference.ranges, self._change_bytes_max)
+        self._shadow.apply(edits)
+        return Change(encode_update(edits), None if undo is None else encode_update(undo))
+
+    def _reject(self, difference: _Difference, reason: str) -> NoReturn:
+        """Restore the changed paths from the shadow, and raise."""
+        raise UndoneChange(reason) if self._revert(difference) else UnsupportedChange(reason)
+
+    def _revert(self, difference: _Difference) -> bool:
+        for _ in range(2):  # The content of an unsupported directory is read only after the directory is restored.
+            # Remove new files first, because restoring the others may need their space.
+            for path, entry in difference.entries.items():
+                is_log = entry.kind == UNSUPPORTED and path.endswith(WAL_SUFFIX) and self._tree.is_plain_file(path)
+                if (entry.kind == FILE or is_log) and self._shadow.entry(path) == NO_ENTRY:
+                    self._tree.write(Edit(path, NO_ENTRY))
+            for path in sorted(difference.entries):
+                parent = parent_of(path)
+                if not parent or self._shadow.entry(parent).kind == DIRECTORY:
+                    self._restore(path, self._shadow.entry(path), path)
+            difference = self._compare({**self._take_doubts(), **dict.fromkeys(difference.entries, CONTENT)})
+            if not difference.entries:
+                return True
+        return False
+
+    def _restore(self, path: bytes, entry: Entry, source: bytes) -> None:
+        """Create `path` again; a file gets the content that `source` has in the shadow."""
+        is_file = entry.kind == FILE
+        edits = content_edits(path, entry, self._shadow.open_file(source)) if is_file else [Edit(path, entry)]
+        for index, edit in enumerate(edits):
+            self._tree.write(edit, is_fresh=index == 0)
+
+    # ── importing ──
+
+    def _with_local_owners(self, edits: Iterable[Edit]) -> Iterator[Edit]:
+        status = self._tree.root.stat()
+        owners = {b"": (status.st_uid, status.st_gid)}
+        owners.update((path, (entry.uid, entry.gid)) for path, entry in self._tree.walk() if entry.kind != UNSUPPORTED)
+        for edit in edits:
+            uid, gid = owners.setdefault(edit.path, owners[parent_of(edit.path)])
+            yield edit._replace(entry=edit.entry._replace(uid=uid, gid=gid))
+
+    # ── internals ──
+
+    @property
+    def _watch(self) -> FileWatch:
+        assert self._opened is not None, "the store is not open"
+        return self._opened[0]
+
+    @property
+    def _shadow(self) -> Shadow:
+        assert self._opened is not None, "the store is not open"
+        return self._opened[1]
+
+    def _captured_header(self, path: bytes) -> bytes:
+        entry = self._shadow.entry(path)
+        if entry.kind != FILE or not entry.size or entry.size % PAGE_BYTES_MIN:  # This spares most other files.
+            return b""
+        with open(self._shadow.open_file(path), "rb", buffering=0) as file:
+            return file.read(HEADER_BYTES)
+
+    def _watch_path(self, path: bytes, entry: Entry) -> None:
+        if entry.kind in (FILE, SYMLINK):
+            self._watch.add_file(path)
+            return
+        self._watch.remove_file(path)
+        if entry.kind == DIRECTORY:
+            self._watch.add(path)
+
+    @contextmanager
+    def _replacing(self) -> Iterator[None]:
+        """Stop capturing during the block, and start again from whatever content it leaves."""
+        was_open = self._opened is not None
+        self.close()
+        try:
+            with self._reporting():
+                self._tree.root.mkdir(parents=True, exist_ok=True)
+                yield
+        finally:
+            if was_open:
+                self.open()
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            place = display(
+                os.fsencode(error.filename if isinstance(error.filename, (str, bytes)) else self._tree.root)
+            )
+            raise StoreError("store %r: %s: %s" % (self.name, place, error.strerror)) from error
+
+
+def _merge(doubts: Dict[bytes, int], more: Mapping[bytes, int]) -> None:
+    for path, doubt in more.items():
+        doubts[path] = max(doubt, doubts.get(path, 0))

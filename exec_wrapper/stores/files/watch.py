@@ -1,0 +1,159 @@
+"""Reports which paths of a directory tree may have changed, using inotify(7).
+
+The watch on a directory misses a write through another name of a file, such as a hard link outside the tree. So each
+file has a watch of its own. Watches are limited, and the files beyond the limit are checked with lstat(2) at each read.
+"""
+
+import ctypes
+import errno
+import logging
+import os
+import struct
+import time
+from pathlib import Path
+from typing import Dict, Optional, Tuple
+
+from exec_wrapper.stores.files.edits import display, join
+from exec_wrapper.stores.files.tree import FileTree
+from exec_wrapper.stores.store import StoreError, UnsupportedChange
+
+METADATA, CLOSED, CONTENT = 1, 2, 3
+"""Levels of doubt: how much of a path may have changed. Each level includes the lower ones.
+
+METADATA: the mode, owner or times.
+CLOSED: the file was open for writing. A write through a memory mapping causes no other event.
+CONTENT: the bytes of a file, or everything below a directory.
+"""
+
+_MODIFY, _ATTRIB, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x8, 0x40, 0x80, 0x100, 0x200
+_DELETE_SELF, _MOVE_SELF, _OVERFLOW, _IGNORED = 0x400, 0x800, 0x4000, 0x8000
+_ONLY_DIRECTORY, _DONT_FOLLOW, _EXCLUDE_UNLINKED = 0x1000000, 0x2000000, 0x4000000
+_NAME_EVENTS = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
+_CONTENT_EVENTS = _MODIFY | _NAME_EVENTS
+_MASK = _CONTENT_EVENTS | _ATTRIB | _CLOSE_WRITE | _ONLY_DIRECTORY | _DONT_FOLLOW | _EXCLUDE_UNLINKED
+_FILE_MASK = _MODIFY | _ATTRIB | _CLOSE_WRITE | _DONT_FOLLOW
+_EVENT = struct.Struct("iIII")
+_READ_BYTES = 1 << 16
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_WATCHES_MAX = Path("/proc/sys/fs/inotify/max_user_watches")
+_SHARE_OF_WATCHES = 8
+"""The files of one tree take this fraction of the user's watches, which all containers on a host share."""
+_CLOCK_TICK_NS = 2 * 10**9
+"""Two changes within this time may give a file the same change time."""
+
+_logger = logging.getLogger(__name__)
+
+
+class FileWatch:
+    """The inotify watches on the directories and files of one tree.
+
+    Reported paths are hints. A renamed directory reports under its old path until `add` is called with the new one; the
+    rename itself reports both paths as possibly changed.
+    """
+
+    def __init__(self, tree: FileTree, file_watches_max: Optional[int] = None) -> None:
+        """`file_watches_max` defaults to a share of the kernel's limit."""
+        self._tree = tree
+        if file_watches_max is None:
+            file_watches_max = int(_WATCHES_MAX.read_text()) // _SHARE_OF_WATCHES
+        self._file_watches_max = file_watches_max
+        self._files: Dict[int, bytes] = {}
+        self._file_watches: Dict[bytes, int] = {}
+        self._polled: Dict[bytes, Optional[Tuple[int, int]]] = {}
+        """The `_version` of each file that has no watch."""
+        self._directories: Dict[int, bytes] = {}
+        self._descriptor = _LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+        if self._descriptor < 0:
+            reason = os.strerror(ctypes.get_errno())
+            raise StoreError("cannot watch %s: %s; raise fs.inotify.max_user_instances" % (tree.root, reason))
+
+    def add(self, directory: bytes) -> None:
+        """Watch a directory. Call this before listing the directory, so that no change is missed."""
+        self._add_directory(directory, _MASK)
+
+    def add_names(self, directory: bytes) -> None:
+        """Watch only which names are created, renamed or removed in a directory."""
+        self._add_directory(directory, _NAME_EVENTS | _ONLY_DIRECTORY)
+
+    def add_file(self, path: bytes) -> None:
+        """Watch the file or symbolic link that is at a path, under all of its names."""
+        previous = self._file_watches.get(path)
+        watch = -1
+        if previous is not None or len(self._files) < self._file_watches_max:
+            watch = _LIBC.inotify_add_watch(self._descriptor, self._tree.absolute(path), _FILE_MASK)
+        if watch != previous:
+            self.remove_file(path)
+        if watch >= 0:
+            self._files[watch], self._file_watches[path] = path, watch
+            return
+        if not self._polled:
+            _logger.warning(
+                "%s has too many files to watch, which slows down each request; raise fs.inotify.max_user_watches",
+                self._tree.root,
+            )
+        self._polled[path] = self._version(path)
+
+    def remove_file(self, path: bytes) -> None:
+        """Stop watching the file that was at a path, unless it has been added under another one."""
+        self._polled.pop(path, None)
+        watch = self._file_watches.pop(path, -1)
+        if self._files.get(watch) == path:
+            del self._files[watch]
+            _LIBC.inotify_rm_watch(self._descriptor, watch)
+
+    def _version(self, path: bytes) -> Optional[Tuple[int, int]]:
+        """Return a value that each change of a file alters, or None if the last change is too recent for that."""
+        try:
+            status = os.lstat(self._tree.absolute(path))
+        except OSError:
+            return None
+        return (
+            (status.st_ino, status.st_ctime_ns) if abs(time.time_ns() - status.st_ctime_ns) > _CLOCK_TICK_NS else None
+        )
+
+    def _add_directory(self, directory: bytes, mask: int) -> None:
+        path = self._tree.absolute(directory)
+        watch = _LIBC.inotify_add_watch(self._descriptor, path, mask if directory else mask | _DELETE_SELF | _MOVE_SELF)
+        if watch < 0:
+            number = ctypes.get_errno()
+            reason = "raise fs.inotify.max_user_watches" if number == errno.ENOSPC else os.strerror(number)
+            raise StoreError("cannot watch %s: %s" % (display(path), reason))
+        self._directories[watch] = directory
+
+    def read(self) -> Dict[bytes, int]:
+        """Return the paths that may have changed since the last call, each with its level of doubt.
+
+        After an event queue overflow the result includes the empty path, which stands for the whole tree.
+        """
+        doubts = {path: CONTENT for path, known in self._polled.items() if not known or known != self._version(path)}
+        for path in doubts:
+            if not os.path.lexists(self._tree.absolute(path)):
+                del self._polled[path]
+        while True:
+            try:
+                events = os.read(self._descriptor, _READ_BYTES)
+            except BlockingIOError:
+                is_excluded = self._tree.exclusions.matches
+                return {path: doubt for path, doubt in doubts.items() if not (path and is_excluded(path))}
+            position = 0
+            while position < len(events):
+                watch, mask, _, length = _EVENT.unpack_from(events, position)
+                position += _EVENT.size + length
+                self._record(doubts, watch, mask, events[position - length : position].rstrip(b"\0"))
+
+    def close(self) -> None:
+        """Remove all watches."""
+        os.close(self._descriptor)
+
+    def _record(self, doubts: Dict[bytes, int], watch: int, mask: int, name: bytes) -> None:
+        directory = self._directories.get(watch)
+        if mask & _OVERFLOW:
+            doubts[b""] = CONTENT
+        elif mask & (_DELETE_SELF | _MOVE_SELF) and directory == b"":
+            raise UnsupportedChange("%s, the directory of a store, was moved or removed" % self._tree.root)
+        elif mask & _IGNORED:
+            self._directories.pop(watch, None)
+            self._files.pop(watch, None)
+        elif path := join(directory, name) if name and directory is not None else self._files.get(watch):
+            doubt = CONTENT if mask & _CONTENT_EVENTS else CLOSED if mask & _CLOSE_WRITE else METADATA
+            doubts[path] = max(doubt, doubts.get(path, 0))

@@ -1,0 +1,99 @@
+"""What has happened to a PostgreSQL database since each of its marks, in a form that survives a crash.
+
+Invariant: a row changes in the same transaction as its record. The triggers record the service's changes in
+`changed_rows`, from where a capture moves them to `history`. The store records its own changes there directly. After a
+crash, the net effect of the records since a mark is therefore exactly what separates the content from that mark.
+"""
+
+import json
+import os
+from typing import Any, Dict, List, NamedTuple, Tuple
+
+from exec_wrapper.stores.postgresql.session import Session
+from exec_wrapper.stores.store import CannotResume
+
+# Each row has the number of the latest mark. The mark itself is a row without a relation.
+_CREATE = """
+    CREATE TABLE IF NOT EXISTS spare_capture.history (mark bigint, relation oid, is_new boolean, image text);
+    SELECT coalesce(max(mark), 0) FROM spare_capture.history
+"""
+_TAKE_LOG = """
+    WITH taken AS (DELETE FROM spare_capture.changed_rows RETURNING *),
+    kept AS (INSERT INTO spare_capture.history SELECT %s, relation, is_new, image FROM taken WHERE %s)
+    TABLE taken
+"""
+_SINCE = "SELECT relation, is_new, image FROM spare_capture.history WHERE mark >= %s ORDER BY mark, 1 NULLS FIRST"
+_SIZE_SINCE = "SELECT coalesce(sum(octet_length(image) + 200), 0) FROM spare_capture.history WHERE mark >= %s"
+_UNDONE_BYTES_MAX = 64 * 1024 * 1024
+"""The way back to a mark is computed in memory. A rebuild needs less."""
+
+
+class Past(NamedTuple):
+    """The history from one mark on."""
+
+    sequences: Dict[str, str]
+    fingerprint: str
+    """Both as they were at the mark."""
+    rows: Dict[int, Tuple[List[bytes], List[bytes]]]
+    """The rows that were removed and those that were added, by the OID of their table."""
+
+
+class History:
+    """The table. It records nothing while it has no mark."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._mark = int(session.query(_CREATE)[0][0])
+
+    @property
+    def number(self) -> int:
+        """That of the latest mark; 0 without one."""
+        return self._mark
+
+    def mark(self, sequences: Dict[str, str], fingerprint: str) -> str:
+        """Add a mark. A random token tells it from the marks of other databases.
+
+        Release 0.3.0 rejects a mark with a version, and so rebuilds a database whose objects it could not use.
+        """
+        token, self._mark = os.urandom(16).hex(), self._mark + 1
+        insert = "INSERT INTO spare_capture.history (mark, image) VALUES (%s, %s)"
+        self._session.query(insert, [self._mark, json.dumps([token, sequences, fingerprint])])
+        return "%d %s %s" % (self._mark, token, self._session.version)
+
+    def take_log(self) -> List[Tuple[Any, ...]]:
+        """Empty the log of the triggers into the history, and return its rows."""
+        return self._session.query(_TAKE_LOG, [self._mark, self._mark > 0])
+
+    def add(self, relation: int, is_new: bool, rows: List[bytes]) -> None:
+        """Record rows that the store inserts or deletes in the current transaction."""
+        if self._mark:
+            insert = "INSERT INTO spare_capture.history SELECT %s, %s, %s, unnest(%s::text[])"
+            self._session.query(insert, [self._mark, relation, is_new, [row.decode() for row in rows]])
+
+    def release_before(self, mark: str) -> None:
+        """Forget the earlier marks."""
+        self._session.query("DELETE FROM spare_capture.history WHERE mark < %s", [int(mark.split()[0])])
+
+    def clear(self) -> None:
+        """Forget all marks. Call this outside a transaction, before a change that the history cannot describe."""
+        if self._mark:
+            self._session.query("DELETE FROM spare_capture.history")
+            self._mark = 0
+
+    def since(self, mark: str) -> Past:
+        """Read the history, including the changes that were never captured."""
+        number, token = mark.split()[:2]
+        self._session.query(_TAKE_LOG + "LIMIT 0", [self._mark, self._mark > 0])
+        if self._session.query(_SIZE_SINCE, [int(number)])[0][0] > _UNDONE_BYTES_MAX:
+            raise CannotResume("too many rows of PostgreSQL have changed since the last sync")
+        rows = self._session.query(_SINCE, [int(number)])
+        if not rows or rows[0][0] is not None or json.loads(rows[0][2])[0] != token:
+            raise CannotResume("PostgreSQL's tables were replaced after the last sync")
+        _, sequences, fingerprint = json.loads(rows[0][2])
+        past = Past(sequences, fingerprint, {})
+        for relation, is_new, image in rows:
+            if image is None:
+                raise CannotResume("a table of PostgreSQL was truncated after the last sync")
+            if relation is not None:
+                past.rows.setdefault(relation, ([], []))[is_new].append(image.encode())
+        return past

@@ -1,0 +1,93 @@
+"""Checks that a copy would compute the same index entries as the session that wrote the rows.
+
+Only rows are replicated. A copy calls the functions of an index again, without that session's role and settings; see
+`indexes.sql`. The executing replica therefore calls them in the same way before it acknowledges a row. They
+must succeed, and a B-tree must already contain the keys that they return.
+
+A function can still begin to fail later, for example when it is replaced. A copy then keeps the rows and marks the
+index as invalid, so that no query uses it. If it enforces a constraint, new rows are refused until it is rebuilt.
+"""
+
+# ruff: noqa: S608 - names and expressions are printed by the server
+
+from typing import Collection, List, Optional
+
+import psycopg2
+
+from exec_wrapper.stores.postgresql.catalog import CONVERTED_TYPES
+from exec_wrapper.stores.postgresql.session import CONFINE, Session, _is_operating_error
+from exec_wrapper.stores.sql_records import batches
+from exec_wrapper.stores.store import UnsupportedChange
+
+_INCOMPLETE = """
+    SELECT index::regclass::text FROM spare_capture.incomplete_indexes JOIN pg_index ON indexrelid = index
+    WHERE indrelid = %d AND (indisunique OR indisexclusion) AND file = pg_relation_filenode(index) ORDER BY 1
+"""
+# A key has no operator here if a query could not search the index for it.
+_KEYS = """
+    SELECT indexrelid::regclass::text, (SELECT quote_ident(relname) FROM pg_class WHERE oid = indrelid),
+        coalesce(pg_get_expr(indpred, indrelid), 'true'), ARRAY(
+            SELECT ARRAY[concat('(', pg_get_indexdef(indexrelid, attnum, false), ')',
+                ' COLLATE ' || nullif(indcollation[attnum - 1], 0)::regcollation), (
+                SELECT format('OPERATOR(%%s.%%s)', oprnamespace::regnamespace, oprname)
+                FROM pg_opclass c JOIN pg_am m ON m.oid = opcmethod JOIN pg_amop ON amopfamily = opcfamily
+                JOIN pg_operator o ON o.oid = amopopr JOIN pg_type t ON t.oid = atttypid
+                WHERE c.oid = indclass[attnum - 1] AND amname = 'btree' AND indisvalid AND typtype IN ('b', 'e', 'r')
+                AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)
+                AND t.oid NOT IN ({})
+            )] FROM pg_attribute WHERE attrelid = indexrelid AND attnum BETWEEN 1 AND indnkeyatts ORDER BY attnum
+        )
+    FROM pg_index WHERE indexrelid = ANY (%s::oid[]) AND num_nonnulls(indexprs, indpred) > 0
+    AND (indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes)) ORDER BY 1
+""".format(CONVERTED_TYPES)
+_REMEDY = "let its functions depend only on their arguments and be usable by the table's owner, then REINDEX it"
+
+
+def require_indexable(session: Session, name: str, rows: List[bytes], only: Optional[Collection[int]] = None) -> None:
+    """Raise `UnsupportedChange` unless a copy would index rows that a table has. `only` selects indexes."""
+    table = session.tables[name]
+    if not rows or not table.computed_indexes:
+        return
+    for (index,) in session.query(_INCOMPLETE % table.oid) if only is None else ():
+        raise UnsupportedChange("index %s fails for stored rows, and cannot check new ones; %s" % (index, _REMEDY))
+    if not table.calls_functions:
+        return
+    with session.transaction(), session.guarded(name):
+        for index, alias, predicate, keys in session.query(_KEYS, [list(only or table.computed_indexes)]):
+            try:
+                is_equal = all(_has_keys(session, name, batch, alias, predicate, keys) for batch in batches(rows))
+            except psycopg2.Error as error:
+                if _is_operating_error(error):
+                    raise
+                cause = type(error).__name__  # The message may quote a value.
+                raise UnsupportedChange("index %s fails on other replicas (%s); %s" % (index, cause, _REMEDY)) from None
+            if not is_equal:
+                raise UnsupportedChange("index %s would have other keys on other replicas; %s" % (index, _REMEDY))
+
+
+def _has_keys(
+    session: Session, name: str, rows: List[bytes], alias: str, predicate: str, keys: List[List[str]]
+) -> bool:
+    """An index is searched for NULL with another condition than for a value, so each pattern takes a query."""
+    values = ",".join("%s k%d" % (key, at) for at, (key, _) in enumerate(keys))
+    computed = "(SELECT %s FROM %s WHERE %s OFFSET 0) spare_keys" % (
+        values,
+        session.given(name, rows, alias),
+        predicate,
+    )
+    nulls = "ARRAY[%s]" % ",".join("num_nulls(k%d)" % at for at in range(len(keys)))
+    confine = CONFINE % session.tables[name].oid
+    session.query("SAVEPOINT search; SET LOCAL enable_seqscan = off; SET TRANSACTION READ ONLY;" + confine)
+    patterns = session.query("SELECT DISTINCT %s FROM %s" % (nulls, computed))
+    for (pattern,) in patterns if all(operator for _, operator in keys) else ():
+        conditions = (
+            key + (" IS NULL" if pattern[at] else " %s spare_keys.k%d" % (operator, at))
+            for at, (key, operator) in enumerate(keys)
+        )
+        search = "SELECT FROM ONLY %s WHERE %s AND %s OFFSET 0" % (name, predicate, " AND ".join(conditions))
+        if session.query(
+            "SELECT 1 FROM %s WHERE %s = ARRAY%s AND NOT EXISTS (%s)" % (computed, nulls, pattern, search)
+        ):
+            return False
+    session.query("ROLLBACK TO search; RELEASE search")
+    return True

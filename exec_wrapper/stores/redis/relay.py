@@ -1,0 +1,218 @@
+"""The process between the service and the server: `relay HOST SOCKET_DIRECTORY DATA_DIRECTORY RUN_DIRECTORY`.
+
+It serves the service's connections and the store's control connection in one thread. Any failure of the server ends it,
+so that the adapter restarts both and rebuilds the store.
+"""
+
+import hashlib
+import os
+import selectors
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Dict, List, NamedTuple, Optional
+
+from exec_wrapper.adapters.shim import LANES_MAX, NO_DATABASE, READ_WRITE, LanePage
+from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, encode, parse_command
+from exec_wrapper.stores.redis.recorder import Recorder
+from exec_wrapper.stores.redis.server import CONTROL_SOCKET, PORT
+from exec_wrapper.stores.redis.session import Session
+from exec_wrapper.stores.store import StoreError
+
+CONNECTIONS_MAX = 256
+UNREAD_BYTES_MAX = 256 << 20
+"""A connection with more replies that the service has not read is closed."""
+_DRAIN_ROUNDS_MAX = 1000
+"""A timer of the service may never stop sending."""
+_RECEIVE_BYTES = 1 << 18
+_HTTP_WORDS = (b"POST", b"HOST:")
+"""As Redis does, the relay closes a connection that speaks HTTP, since a user may have chosen the URL and the body."""
+
+
+class _OwnRequest(NamedTuple):
+    """The `Lane` of a command that the adapter runs itself."""
+
+    time_us: int
+    access: int = READ_WRITE
+
+    def draw(self) -> bytes:
+        return hashlib.sha256(b"%d" % self.time_us).digest()
+
+    def note_refusal(self) -> None:
+        raise AssertionError("no write of the adapter is refused")
+
+
+class _Peer:
+    """An accepted connection. That of the store has neither a page nor a session."""
+
+    def __init__(self, connection: socket.socket, page: Optional[LanePage], session: Optional[Session]) -> None:
+        self.socket, self.page, self.session = connection, page, session
+        self.received, self.unsent = bytearray(), bytearray()
+
+
+class Relay:
+    """The sockets of the relay."""
+
+    def __init__(self, host: str, socket_directory: Path, data_directory: Path, run_directory: Path) -> None:
+        """Listen. The control socket comes last, because it shows that the relay is ready."""
+        self._recorder = Recorder(socket_directory, data_directory)
+        self._run_directory = run_directory
+        self._scripts: Dict[bytes, bytes] = {}
+        self._pages: Dict[int, LanePage] = {}
+        self._peers: List[_Peer] = []
+        self._selector = selectors.DefaultSelector()
+        for listener in (
+            socket.create_server((host, PORT), backlog=CONNECTIONS_MAX),
+            socket.create_server(str(socket_directory / CONTROL_SOCKET), family=socket.AF_UNIX),
+        ):
+            listener.setblocking(False)
+            self._selector.register(listener, selectors.EVENT_READ, listener)
+
+    def serve(self) -> None:
+        """Serve until the server fails."""
+        while True:
+            for key, _ in self._selector.select():
+                self._handle(key.data)
+
+    def _drain(self) -> None:
+        """Run the commands that the service has sent without waiting for their replies."""
+        for _ in range(_DRAIN_ROUNDS_MAX):
+            ready = [key.data for key, _ in self._selector.select(0)]
+            ready = [one for one in ready if not isinstance(one, _Peer) or one.session is not None]
+            if not ready:
+                return
+            for one in ready:
+                self._handle(one)
+
+    def _handle(self, ready: Any) -> None:
+        """An event may be stale, because a control command handles other connections."""
+        if not isinstance(ready, _Peer):
+            with suppress(BlockingIOError):
+                self._accept(*ready.accept())
+        elif ready.socket.fileno() >= 0:
+            is_open = self._receive(ready)
+            self._send(ready)
+            if not is_open:
+                self._close(ready)
+
+    def _accept(self, connection: socket.socket, address: Any) -> None:
+        connection.setblocking(False)
+        page = session = None
+        if connection.family == socket.AF_INET:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            page = self._page(address[0])
+            if len(self._peers) > CONNECTIONS_MAX:
+                page.note_refusal()  # Other lanes may hold the connections.
+                with connection, suppress(OSError):
+                    connection.send(b"-ERR max number of clients reached\r\n")
+                return
+            session = Session(self._recorder, self._scripts, page)
+        self._peers.append(_Peer(connection, page, session))
+        self._selector.register(connection, selectors.EVENT_READ, self._peers[-1])
+
+    def _page(self, source: str) -> LanePage:
+        """The shim makes the connections of lane N come from 127.0.1.N."""
+        network, _, number = source.rpartition(".")
+        lane = int(number) if network == "127.0.1" and int(number) < LANES_MAX else 0
+        if lane not in self._pages:
+            self._pages[lane] = LanePage(self._run_directory, lane)
+        return self._pages[lane]
+
+    def _receive(self, peer: _Peer) -> bool:
+        """Answer the commands that have arrived. Return whether the connection stays open."""
+        try:
+            data = peer.socket.recv(_RECEIVE_BYTES)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        if peer.page is not None:
+            peer.page.note_message()
+            if data and peer.page.access == NO_DATABASE:
+                peer.page.note_refusal()
+                return False
+        peer.received += data
+        while True:
+            try:
+                parsed = parse_command(peer.received, 0)
+            except CommandFailed as error:
+                peer.unsent += encode(error)
+                return False
+            if parsed is None:
+                return bool(data)
+            command, end = parsed
+            del peer.received[:end]
+            if command and command[0].upper() in _HTTP_WORDS:
+                return False
+            if command:
+                peer.unsent += peer.session.answer(command) if peer.session else self._control(peer, command)
+            if peer.session and (peer.session.has_quit or len(peer.unsent) > UNREAD_BYTES_MAX):
+                return False
+
+    def _send(self, peer: _Peer) -> None:
+        """Send without blocking, because a client may send a whole pipeline before it reads."""
+        try:
+            if peer.unsent:
+                del peer.unsent[: peer.socket.send(peer.unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:
+            peer.unsent.clear()  # Commands that it has sent before it left are still to be read.
+        events = selectors.EVENT_READ | (selectors.EVENT_WRITE if peer.unsent else 0)
+        self._selector.modify(peer.socket, events, peer)
+
+    def _close(self, peer: _Peer) -> None:
+        if peer.session is not None:
+            peer.session.unwatch()
+        self._peers.remove(peer)
+        self._selector.unregister(peer.socket)
+        peer.socket.close()
+
+    def _control(self, store: _Peer, command: Command) -> bytes:
+        """Answer a command of `RedisStore`."""
+        self._drain()
+        name = command[0]
+        if name == b"CALL":
+            time_us, database = map(int, command[1:3])
+            return Session(self._recorder, self._scripts, _OwnRequest(time_us), database).answer(command[3:])
+        if name == b"CAPTURE":
+            return encode([self._end_transactions(), *self._recorder.take_change()])
+        if name == b"FLUSH":
+            self._recorder.flush()
+        elif name == b"DISCONNECT":
+            for peer in [peer for peer in self._peers if peer.session is not None]:
+                self._close(peer)
+        elif name == b"HOLD":  # Until the store sends anything, or leaves.
+            self._recorder.stand_aside()
+            store.socket.setblocking(True)
+            with suppress(OSError):
+                store.socket.sendall(OK)
+                store.socket.recv(1, socket.MSG_PEEK)
+            store.socket.setblocking(False)
+            self._recorder.skip_log()
+            return b""
+        return OK
+
+    def _end_transactions(self) -> int:
+        """No transaction or watch may outlast a request, since other replicas lack it. Count the transactions."""
+        count = 0
+        for peer in self._peers[:]:
+            if peer.session is not None:
+                peer.session.unwatch()
+                if peer.session.is_in_transaction:
+                    self._close(peer)
+                    count += 1
+        return count
+
+
+def main(host: str, *directories: str) -> None:
+    """Run the relay."""
+    try:
+        Relay(host, *map(Path, directories)).serve()
+    except (StoreError, OSError) as error:
+        sys.stderr.write("E: the relay of Redis stops: %s\n" % error)
+        sys.stderr.flush()
+        os._exit(1)  # The adapter must see the exit as soon as a connection closes.
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

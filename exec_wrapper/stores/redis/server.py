@@ -1,0 +1,79 @@
+"""How the server and the relay are started. The server starts empty every time."""
+
+import struct
+from typing import List, Tuple
+
+from exec_wrapper.protocol.description import Description, Directory, Process, StoreSpec
+from exec_wrapper.stores.sql_servers import reset_command
+
+NAME = "redis"
+"""The kind and the name of the store."""
+HOST, PORT = "127.0.0.1", 6379
+"""The shim recognizes a connection to Redis by this port."""
+DATABASES = 16
+SERVER_SOCKET, CONTROL_SOCKET, CLOCK_FILE = "server.sock", "control.sock", "clock"
+"""In the socket directory, which the service cannot enter."""
+DUMP_FILE, LOG_DIRECTORY = "dump.rdb", "appendonlydir"
+"""In the data directory."""
+EARLIEST_US = -1000
+"""At this time, no key has expired. With 1 ms, one could have, and with 0, the server aborts in a long operation."""
+EXPIRE = "SPARE.EXPIRE"
+"""The relay's command that deletes expired keys."""
+
+_SETTINGS = {
+    "port": "0",
+    "databases": str(DATABASES),
+    "save": "",
+    "appendonly": "yes",
+    # The relay reads the append-only file, so it also decides when that is synced and replaced.
+    "appendfsync": "no",
+    "auto-aof-rewrite-percentage": "0",
+    # To switch off active expiry, and to load a dump.
+    "enable-debug-command": "local",
+    # Trimming with ~ removes whole nodes, whose bounds would otherwise depend on a replica's history.
+    "stream-node-max-entries": "1",
+    "hz": "1",
+    "loglevel": "warning",
+    # A crash report would quote the last command, which may contain users' secrets.
+    "crash-log-enabled": "no",
+    "set-proc-title": "no",
+}
+
+
+def redis_server(
+    program: str = "/usr/bin/redis-server",
+    user: str = "redis",
+    directory: str = "/var/lib/spare-redis",
+    socket_directory: str = "/run/spare-redis",
+    run_directory: str = Description.run_directory,
+    code_directory: str = "/opt/spare",
+    host: str = HOST,
+) -> Tuple[List[Process], StoreSpec]:
+    """Return the server, the relay and the store. `code_directory` contains the package `exec_wrapper`."""
+    data, clock = directory + "/data", "%s/%s" % (socket_directory, CLOCK_FILE)
+    settings = {**_SETTINGS, "dir": data, "unixsocket": "%s/%s" % (socket_directory, SERVER_SOCKET)}
+    # The clock is set from the start, so that no key of a rescued data directory expires.
+    earliest = "".join("\\%o" % byte for byte in struct.pack("=q", EARLIEST_US))
+    set_clock = ["/bin/sh", "-ec", 'printf "%s" >"$0"; exec "$@"' % earliest, clock]
+    server = Process(
+        name=NAME,
+        command=[program, *(word for name, value in settings.items() for word in ("--" + name, value))],
+        user=user,
+        environment={"SPARE_SHIM_CLOCK": clock, "LC_ALL": "C"},  # Lua sorts by the locale.
+        directories=[Directory(directory, user, 0o700), Directory(socket_directory, user, 0o700)],
+        prepare_command=[*set_clock, *reset_command(directory, "mkdir new")],
+        ready_address="unix:" + settings["unixsocket"],
+        stop_signal="SIGKILL",
+        is_database=True,
+    )
+    relay = Process(
+        name="redis-relay",
+        command=["python3", "-BEs", "-m", __package__ + ".relay", host, socket_directory, data, run_directory],
+        user=user,
+        working_directory=code_directory,
+        ready_address="unix:%s/%s" % (socket_directory, CONTROL_SOCKET),
+        stop_signal="SIGKILL",
+        preload=False,
+        is_database=True,
+    )
+    return [server, relay], StoreSpec(NAME, NAME, {"socket_directory": socket_directory, "data_directory": data})

@@ -1,0 +1,287 @@
+"""How the MariaDB and PostgreSQL servers of a service are initialized and started.
+
+A server that resumes starts from its former data directory, so it writes its files such that it can recover from a
+power cut. Otherwise it starts from an empty database: its data directory is copied from a template, which the first
+start creates. The content then comes from the service's snapshot and journal.
+
+The servers listen only on a Unix socket and have no passwords. `root` administers them; `user` owns the database.
+"""
+
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+from typing import Dict, List, Mapping, Optional, Tuple
+
+from exec_wrapper.errors import UsageError
+from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Directory, Process, StoreSpec
+
+_DEBIAN_VERSION = Path("/etc/debian_version")
+OWN_RELEASE = "trixie" if _DEBIAN_VERSION.exists() and _DEBIAN_VERSION.read_bytes().startswith(b"13") else "bookworm"
+"""The Debian release whose servers this system has."""
+_POSTGRESQL_PROGRAMS = {"bookworm": "/usr/lib/postgresql/15/bin", "trixie": "/usr/lib/postgresql/17/bin"}
+POSTGRESQL_PROGRAMS = _POSTGRESQL_PROGRAMS[OWN_RELEASE]
+
+MARIADB_DEFAULTS = {
+    "character-set-server": "utf8mb4",
+    "collation-server": "utf8mb4_general_ci",
+    "default-time-zone": "+00:00",
+    "max-connections": "32",
+    "max-allowed-packet": "256M",
+    # A persistent connection must survive the time for which a passive replica is idle.
+    "wait-timeout": "31536000",
+    "performance-schema": "off",
+    "key-buffer-size": "1M",
+    "aria-pagecache-buffer-size": "2M",
+    "innodb-buffer-pool-size": "32M",
+    "innodb-log-file-size": "8M",
+    "innodb-log-buffer-size": "2M",
+    "innodb-data-file-path": "ibdata1:3M:autoextend",
+    "innodb-autoextend-increment": "4",
+    "innodb-temp-data-file-path": "ibtmp1:3M:autoextend",
+    "innodb-file-per-table": "off",
+    "innodb-buffer-pool-dump-at-shutdown": "off",
+    "innodb-buffer-pool-load-at-startup": "off",
+    "innodb-use-native-aio": "off",
+    "innodb-doublewrite": "on",
+    "innodb-flush-log-at-trx-commit": "0",
+    "innodb-flush-method": "fsync",
+    "innodb-fast-shutdown": "2",
+    "innodb-stats-persistent": "off",
+    # With another value, commits do not wait for the disk, and every start rebuilds; see `mariadb.history`.
+    "sync-binlog": "1",
+}
+_RAND_SEED = "CAST(CONV(HEX(RANDOM_BYTES(4)), 16, 10) AS UNSIGNED) % 1073741823"
+MARIADB_REQUIRED = {
+    # Seeds RAND() from the random stream of the request that opens the connection.
+    "init-connect": "SET rand_seed1 = {0}, rand_seed2 = {0}".format(_RAND_SEED),
+    "skip-networking": "on",
+    "event-scheduler": "off",
+    "query-cache-type": "0",
+    "server-id": "1",
+    "log-bin": "binlog",
+    "log-bin-compress": "off",
+    "log-bin-trust-function-creators": "on",
+    "binlog-format": "row",
+    "binlog-row-image": "full",
+    "binlog-row-metadata": "no_log",
+    "binlog-checksum": "none",
+    "binlog-annotate-row-events": "off",
+    "max-binlog-size": "8M",
+}
+_MARIADB_11_DEFAULTS = {
+    # Otherwise a column that names only its character set would not get that set's usual collation.
+    "character-set-collations": "",
+    # Each start would have to copy three more files of 10 MiB.
+    "innodb-undo-tablespaces": "0",
+}
+_MARIADB_11_REQUIRED = {
+    # The server would make a certificate at each start, and clients would check its dates against the request's time.
+    "ssl": "off",
+    "binlog-gtid-index": "off",
+    "binlog-large-commit-threshold": str(2**64 - 1),
+    "slave-connections-needed-for-purge": "0",
+}
+_MARIADB_LASTING = ("--innodb-", "--character-set-", "--collation-", "--lower-case-")
+"""The options that also apply when a data directory is initialized."""
+POSTGRESQL_DEFAULTS = {
+    "max_connections": "24",
+    "shared_buffers": "32MB",
+    "dynamic_shared_memory_type": "mmap",
+    "huge_pages": "off",
+    "jit": "off",
+    "timezone": "UTC",
+    # The server must recover from a power cut. A commit does not wait for the disk; the store's `flush` does.
+    "fsync": "on",
+    "synchronous_commit": "off",
+    "full_page_writes": "on",
+    # The store replaces all objects in one transaction, which locks each of them.
+    "max_locks_per_transaction": "512",
+    "wal_level": "minimal",
+    "max_wal_senders": "0",
+    "min_wal_size": "2MB",
+    "max_wal_size": "32MB",
+    "max_logical_replication_workers": "0",
+    "log_checkpoints": "off",
+    "checkpoint_warning": "0",
+    # Statements and their parameters may contain users' secrets.
+    "log_min_error_statement": "panic",
+    "log_error_verbosity": "terse",
+}
+POSTGRESQL_REQUIRED = {
+    "listen_addresses": "",
+    "max_prepared_transactions": "0",
+    # With their defaults, these three would make query plans, and thus the order of rows, depend on timing.
+    "autovacuum_analyze_threshold": "2000000000",
+    "max_parallel_workers_per_gather": "0",
+    "synchronize_seqscans": "off",
+}
+
+_PREPARE = """\
+cd {directory}
+if [ ! -d template ]; then
+  rm -rf new
+  {initialize}
+  mv new template
+fi
+if [ -z "${keeps_data}" ]; then
+  rm -rf data
+  cp -a template data
+fi
+"""
+
+
+def mariadb_server(
+    database: str,
+    user: str = "www-data",
+    settings: Optional[Mapping[str, str]] = None,
+    directory: str = "/var/lib/spare-mariadb",
+    socket_directory: str = "/run/mysqld",
+    release: str = OWN_RELEASE,
+) -> Tuple[Process, StoreSpec]:
+    """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
+
+    Raises:
+        UsageError: a name is invalid, or a setting would break the capture of changes.
+    """
+    _check_names(database, user)
+    custom = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
+    defaults, required = MARIADB_DEFAULTS, MARIADB_REQUIRED
+    if release != "bookworm":
+        defaults, required = {**defaults, **_MARIADB_11_DEFAULTS}, {**required, **_MARIADB_11_REQUIRED}
+    options = ["--%s=%s" % item for item in _merge(defaults, custom, required).items()]
+    socket = socket_directory + "/mysqld.sock"
+    account = "'%s'@localhost" % user
+    statements = [
+        "FLUSH PRIVILEGES;",
+        "CREATE DATABASE `%s`;" % database,
+        "CREATE USER %s IDENTIFIED VIA unix_socket OR mysql_native_password USING '';" % account,
+        "GRANT ALL ON `%s`.* TO %s;" % (database, account),
+        "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
+    ]
+    lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
+    # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
+    common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
+    common += ["--innodb-fast-shutdown=1", "--debug-no-sync=on"]
+    initialize = "%s >/dev/null\n  %s" % (
+        shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
+        _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
+    )
+    paths = ["--datadir=%s/data" % directory, "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
+    process = Process(
+        name="mariadb",
+        command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
+        user="mysql",
+        directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
+        prepare_command=reset_command(directory, initialize),
+        ready_address="unix:" + socket,
+        is_database=True,
+    )
+    store_options = {"socket": socket, "database": database, "user": user, "data_directory": directory + "/data"}
+    return process, StoreSpec("mariadb", "mariadb", store_options)
+
+
+def postgresql_server(
+    database: str,
+    user: str = "www-data",
+    settings: Optional[Mapping[str, str]] = None,
+    directory: str = "/var/lib/spare-postgresql",
+    socket_directory: str = "/run/postgresql",
+    release: str = OWN_RELEASE,
+    *,
+    authentication: str = "peer map=local",
+) -> Tuple[Process, StoreSpec]:
+    """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
+
+    Raises:
+        UsageError: a name is invalid, or a setting would break the capture of changes.
+    """
+    _check_names(database, user)
+    if database in ("postgres", "template0", "template1"):
+        raise UsageError("the database name %r is reserved by PostgreSQL; choose another name" % database)
+    required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
+    options = ["--%s=%s" % item for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
+    statements = [
+        "CREATE ROLE root SUPERUSER LOGIN",
+        'CREATE ROLE "%s" LOGIN' % user,
+        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
+        'ALTER DATABASE postgres RENAME TO "%s"' % database,
+        'ALTER DATABASE "%s" OWNER TO "%s"' % (database, user),
+    ]
+    programs = _POSTGRESQL_PROGRAMS[release]
+    postgres = programs + "/postgres"
+    initdb = [programs + "/initdb", "--no-sync", "--data-checksums"]
+    initdb += ["--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
+    single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
+    initialize = "\n  ".join(
+        [
+            shlex.join(initdb) + " >/dev/null",
+            _piped(statements, single_user) + " >/dev/null",
+            "echo 'local all all %s' >new/pg_hba.conf" % authentication,
+            _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
+        ]
+    )
+    locks = [socket_directory + "/.s.PGSQL.5432.lock", directory + "/data/postmaster.pid"]
+    process = Process(
+        name="postgresql",
+        command=[postgres, "-D", directory + "/data", *options],
+        user="postgres",
+        directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
+        prepare_command=reset_command(directory, initialize) + locks,
+        ready_command=[programs + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
+        # Immediate shutdown: the next start runs the crash recovery, as it does after a domain is destroyed.
+        stop_signal="SIGQUIT",
+        is_database=True,
+    )
+    store_options = {"socket_directory": socket_directory, "database": database, "user": user}
+    return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def replace_template(data_directory: Path, recovered: Path) -> None:
+    """Make the next start of a server recover a copy of a former data directory, instead of starting empty.
+
+    The copy may come from a faulty domain, so its links and its configuration files are not used.
+    """
+    template = data_directory.with_name("template")
+    owner, configuration = template.stat(), {path: path.read_bytes() for path in template.glob("*.conf")}
+    shutil.rmtree(template)
+
+    def unwanted(directory: str, names: List[str]) -> List[str]:
+        return [name for name in names if name.endswith((".conf", ".pid")) or Path(directory, name).is_symlink()]
+
+    shutil.copytree(recovered, template, ignore=unwanted)
+    for path, content in configuration.items():
+        path.write_bytes(content)
+    for path in (template, *template.rglob("*")):
+        os.chown(path, owner.st_uid, owner.st_gid)
+    template.chmod(0o700)
+
+
+def reset_command(directory: str, initialize: str) -> List[str]:
+    """Return the command that resets the data directory, unless `KEEPS_DATA_VARIABLE` is set.
+
+    It also deletes any files appended as arguments. These are stale lock files: after a restart, the process id in one
+    may belong to another process.
+    """
+    script = _PREPARE.format(directory=shlex.quote(directory), initialize=initialize, keeps_data=KEEPS_DATA_VARIABLE)
+    return ["/bin/sh", "-ec", script + 'rm -f "$@"\n', "prepare"]
+
+
+def _piped(lines: List[str], command: List[str]) -> str:
+    return "%s | %s" % (shlex.join(["printf", "%s\\n", *lines]), shlex.join(command))
+
+
+def _merge(defaults: Mapping[str, str], custom: Mapping[str, str], required: Mapping[str, str]) -> Dict[str, str]:
+    for name in custom:
+        if name in required:
+            raise UsageError("the database setting %s cannot be changed: replication depends on it" % name)
+    return {**defaults, **custom, **required}
+
+
+def _check_names(database: str, user: str) -> None:
+    for name in (database, user):
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", name):
+            raise UsageError("%r is not a valid database or user name: use up to 32 letters, digits, _ and -" % name)
+    if user in ("root", "mysql", "postgres"):
+        raise UsageError("the user %s administers the database server; run the service as another user" % user)

@@ -1,0 +1,245 @@
+"""Collects the evidence of disputed votes from all servers: the request, each result, and where the results differ.
+
+Every string in the results is masked and safe to display as text; see `hostile_text`. A server keeps the evidence of
+its recent disputes in memory, and release 0.1.0 keeps none.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Literal
+
+import msgspec
+
+from replica_manager.admin.disputes.differences import Excerpt, excerpts, first_differing_block
+from replica_manager.admin.disputes.evidence import BLOCK_BYTES, MaskedEvidence, MaskedResult, masked_request_line
+from replica_manager.admin.hostile_text import safe_text
+from replica_manager.admin.members import ask_members, servers_of
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
+
+TIMEOUT_S = 30.0
+REQUEST_LINE_CHARACTERS_MAX = 200
+PLACES_SHOWN = 3
+_HTTP_VERSION = re.compile(rb" HTTP/1\.[01]\Z")
+_UPDATE_DIGITS = 64
+"""Under best-effort determinism, a digest in hexadecimal ends with this many digits for the update."""
+
+Verdict = Literal["agreed", "outvoted", "undecided"]
+
+
+@dataclass(frozen=True, slots=True)
+class DisputeSummary:
+    """A request on which votes differ."""
+
+    sequence: int
+    at_us: int
+    """The request's agreed time."""
+    outcome: str
+    """`stable`, `open`, `diverged`, `exceeded` or `skipped`; with best-effort determinism, `void`, `reply_disputed`."""
+    request_line: str
+    """The method and target, or the first bytes of a request that is not HTTP. Empty if no server has the request."""
+    outvoted: tuple[str, ...]
+    """The domains that voted against the result."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """One reply and update, and the domains that voted for them."""
+
+    digest: str
+    domains: tuple[str, ...]
+    verdict: Verdict
+    reply: str | None
+    """The beginning of the decoded reply. None, as are the sizes, if no server that responded has this result."""
+    reply_bytes: int | None
+    update_bytes: int | None
+    is_reply_cut: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """The first place at which one part of a result differs from that of the first result."""
+
+    part: str
+    """`head` or `body` of an HTTP reply, `reply` for another protocol, or `update`."""
+    offset: int
+    """In the decoded and masked part."""
+    is_masked: bool
+    """Whether the difference is inside a credential. The excerpts then show two different markers."""
+    expected_domains: tuple[str, ...]
+    actual_domains: tuple[str, ...]
+    expected: Excerpt
+    actual: Excerpt
+    places: tuple[str, ...] = ()
+    """For an update of a wrapped service: the first few rows and files that differ, each with its store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dispute:
+    """The evidence of one disputed vote."""
+
+    summary: DisputeSummary
+    request: str | None
+    """The beginning of the decoded request; None if no server that responded has it."""
+    request_bytes: int
+    is_request_cut: bool
+    results: tuple[Result, ...]
+    """The agreed result, or else the one with the most votes, comes first."""
+    differences: tuple[Difference, ...]
+    """For each further result: in the body, the head and the update, as far as they differ."""
+    notes: tuple[str, ...]
+    """Why a result or a difference is not shown."""
+
+    @property
+    def is_update_only(self) -> bool:
+        """Whether the replies are equal and the updates are not."""
+        return {difference.part for difference in self.differences} == {"update"}
+
+
+class _Report(msgspec.Struct, frozen=True):
+    """One server's description of a dispute."""
+
+    sequence: int
+    timestamp_us: int
+    outcome: str
+    request_bytes: int
+    stable_digest: str | None
+    votes: dict[str, str]
+    request_line: bytes | None = None
+    evidence: MaskedEvidence = MaskedEvidence(None, {})
+
+
+def list_disputes(config: Config, limit: int = 50, timeout_s: float = TIMEOUT_S) -> list[DisputeSummary]:
+    """Return the newest `limit` disputes of which a server has evidence, newest first.
+
+    Raises:
+        ControlUnavailable: no server responds.
+    """
+    reports: dict[int, list[_Report]] = {}
+    for answer in _ask_servers(config, timeout_s, "disputes"):
+        for report in msgspec.convert(answer, list[_Report]):
+            reports.setdefault(report.sequence, []).append(report)
+    return [_summarize(_merge(reports[sequence])) for sequence in sorted(reports, reverse=True)[:limit]]
+
+
+def read_dispute(config: Config, sequence: int, timeout_s: float = TIMEOUT_S) -> Dispute | None:
+    """Return the evidence for `sequence`; None if its votes were equal or no server that responds has the evidence.
+
+    Raises:
+        ControlUnavailable: no server responds.
+    """
+    return assemble(lambda block: _ask_servers(config, timeout_s, "dispute", sequence=sequence, block=block))
+
+
+def assemble(ask: Callable[[int], Sequence[Any]]) -> Dispute | None:
+    """Build a dispute. `ask` returns the servers' responses to `dispute` for a block index."""
+
+    @cache
+    def report_for(block: int) -> _Report | None:
+        reports = msgspec.convert(ask(block), list[_Report])
+        return _merge(reports) if reports else None
+
+    def values_for(block: int) -> Mapping[str, MaskedResult]:
+        found = report_for(block)
+        return found.evidence.results if found else {}
+
+    report = report_for(0)
+    if report is None:
+        return None
+    results = _results(report)
+    notes = [f"no server that responded has the result of {_names(one)}" for one in results if one.reply is None]
+    held = [one for one in results if one.reply is not None]
+    differences: list[Difference] = []
+    for other in held[1:]:
+        found = list(_differences(held[0], other, values_for))
+        differences += found
+        if not found:
+            notes.append(f"the result of {_names(other)} differs only in its encoding, or beyond the compared part")
+    request = report.evidence.request
+    text = None if request is None else safe_text(request, multiline=True)
+    is_cut = len(request or b"") >= BLOCK_BYTES
+    return Dispute(_summarize(report), text, report.request_bytes, is_cut, results, tuple(differences), tuple(notes))
+
+
+def _ask_servers(config: Config, timeout_s: float, method: str, **params: int) -> list[Any]:
+    """Return the results of the servers that have one. A refusal means an older release, or no evidence."""
+    servers = servers_of(config)
+    answers = list(ask_members(config, servers, lambda _, client: client.call(method, **params), timeout_s).values())
+    if all(isinstance(answer, ControlUnavailable) for answer in answers):
+        raise answers[0]
+    results = [answer for answer in answers if not isinstance(answer, ControlError)]
+    for answer in answers if not results else ():
+        if isinstance(answer, RequestRefused) and answer.code not in ("not_found", "unknown_sequence"):
+            raise answer
+    return results
+
+
+def _merge(reports: Sequence[_Report]) -> _Report:
+    request = next((one.evidence.request for one in reports if one.evidence.request is not None), None)
+    # A server without the request does not know the credentials in it, so the texts of the others take precedence.
+    ordered = sorted(reports, key=lambda one: one.evidence.request is not None)
+    results = {digest: result for one in ordered for digest, result in one.evidence.results.items()}
+    return msgspec.structs.replace(
+        max(reports, key=lambda one: one.stable_digest is not None),
+        votes={domain: digest for one in reports for domain, digest in one.votes.items()},
+        request_line=next((one.request_line for one in reports if one.request_line), None),
+        evidence=MaskedEvidence(request, results),
+    )
+
+
+def _summarize(report: _Report) -> DisputeSummary:
+    line = report.request_line or masked_request_line(report.evidence.request or b"")
+    text = safe_text(_HTTP_VERSION.sub(b"", line))
+    if len(text) > REQUEST_LINE_CHARACTERS_MAX:
+        text = text[:REQUEST_LINE_CHARACTERS_MAX] + "..."
+    outvoted = sorted(domain for domain, digest in report.votes.items() if _verdict(report, digest) == "outvoted")
+    return DisputeSummary(report.sequence, report.timestamp_us, report.outcome, text, tuple(outvoted))
+
+
+def _verdict(report: _Report, digest: str) -> Verdict:
+    if report.outcome == "stable":
+        return "agreed" if digest == report.stable_digest else "outvoted"
+    if report.outcome == "reply_disputed" and not (report.stable_digest or "").endswith(digest[-_UPDATE_DIGITS:]):
+        return "outvoted"
+    return "undecided"
+
+
+def _results(report: _Report) -> tuple[Result, ...]:
+    results = []
+    for digest in set(report.votes.values()):
+        domains = tuple(sorted(domain for domain, vote in report.votes.items() if vote == digest))
+        verdict, value = _verdict(report, digest), report.evidence.results.get(digest)
+        if value is None:
+            results.append(Result(digest, domains, verdict, None, None, None, False))
+            continue
+        head, body = value.parts["head"], value.parts["body"]
+        reply = safe_text(head.window + body.window, multiline=True)
+        is_cut = len(head.window) < head.size or len(body.window) < body.size
+        results.append(Result(digest, domains, verdict, reply, value.reply_bytes, value.update_bytes, is_cut))
+    return tuple(sorted(results, key=lambda one: (one.verdict != "agreed", -len(one.domains), one.domains)))
+
+
+def _differences(
+    expected: Result, actual: Result, values_for: Callable[[int], Mapping[str, MaskedResult]]
+) -> Iterator[Difference]:
+    first = [values_for(0)[result.digest] for result in (expected, actual)]
+    is_http = any(value.parts["head"].size for value in first)
+    for part in ("body", "head", "update"):
+        block = first_differing_block(first[0].parts[part], first[1].parts[part])
+        values = {} if block is None else values_for(block)
+        if expected.digest in values and actual.digest in values:
+            offset, is_masked, *sides = excerpts(values[expected.digest].parts[part], values[actual.digest].parts[part])
+            name = "reply" if part == "body" and not is_http else part
+            places = _differing_places(first[0].places, first[1].places) if part == "update" else ()
+            yield Difference(name, offset, is_masked, expected.domains, actual.domains, sides[0], sides[1], places)
+
+
+def _differing_places(expected: Mapping[str, str], actual: Mapping[str, str]) -> tuple[str, ...]:
+    labels = [label for label in {**expected, **actual} if expected.get(label) != actual.get(label)]
+    return tuple(safe_text(label.encode()) for label in labels[:PLACES_SHOWN])
+
+
+def _names(result: Result) -> str:
+    return ", ".join(result.domains)

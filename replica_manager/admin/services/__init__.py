@@ -1,6 +1,0 @@
-"""Operator tools for wrapped services: checking, building, rehearsing and moving them.
-
-In: a service description, or the image that was built from it.
-Out: findings about the description, an image, a new site's files, or an instance that runs outside any cell.
-Never: takes part in a running cell.
-"""

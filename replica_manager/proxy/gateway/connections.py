@@ -1,0 +1,72 @@
+"""Opens the gateway's connections. No proxy is used, whatever the environment says."""
+
+import asyncio
+import os
+import socket
+import ssl
+
+from replica_manager.protocol.addresses import Address
+from replica_manager.proxy.gateway.guards import Refused, is_public
+
+ADDRESSES_MAX = 4
+"""How many addresses of one name are tried."""
+
+
+def tls_context(authorities: str | None) -> ssl.SSLContext:
+    """Return a context that verifies names and certificates, against `authorities` in PEM or else the system's."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # `create_default_context` would obey SSLKEYLOGFILE.
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if authorities is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(cadata=authorities)
+    return context
+
+
+async def connect(place: Address, timeout_s: float, *, must_be_public: bool) -> socket.socket:
+    """Resolve a name once, and connect to an address that was checked, so that no second look-up can change it.
+
+    Raises:
+        Refused: the name has no public address.
+        OSError: no address accepts the connection within its share of `timeout_s`.
+    """
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(*place, type=socket.SOCK_STREAM)
+    allowed = [one for one in found if not must_be_public or is_public(str(one[4][0]))]
+    if not allowed:
+        raise Refused(f"{place.host} has no public address; to allow another one, set `address`")
+    # A host whose IPv6 route is broken must get to an IPv4 address, so try the first of each family first.
+    firsts = [one for index, one in enumerate(allowed) if all(one[0] != earlier[0] for earlier in allowed[:index])]
+    tried = [*firsts, *(one for one in allowed if one not in firsts)][:ADDRESSES_MAX]
+    for family, _, _, _, address in tried[:-1]:
+        try:
+            async with asyncio.timeout(timeout_s / len(tried)):
+                return await _connect_to(family, address)
+        except OSError:
+            continue
+    return await _connect_to(tried[-1][0], tried[-1][4])
+
+
+async def _connect_to(family: int, address: tuple[object, ...]) -> socket.socket:
+    connection = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+    try:
+        await asyncio.get_running_loop().sock_connect(connection, address)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the cause of a failed connection. It quotes nothing that was sent or received."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not trusted ({error.verify_message.rstrip('.')})"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed ({error.reason})"
+    if isinstance(error, TimeoutError):
+        return "it did not answer in time"
+    if isinstance(error, socket.gaierror):
+        return f"its name cannot be resolved ({error.strerror})"
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno).lower()
+    return describe_error(error.__cause__) if error.__cause__ else "it closed the connection or broke the protocol"

@@ -1,0 +1,118 @@
+"""Sends the quick queries of several clients in one request, because a request costs more than such a query.
+
+A batch is one step, so its queries share their time and their connection, and cannot be canceled in the replicas. A
+query therefore joins one only if the last query of the same form was quick. If any query of a batch fails, or uses what
+belongs to its own session, each is sent again by itself.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import Reply, Request
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import SqlError
+from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.transcript import TAIL_BYTES, new_step
+
+QUICK_S = 0.02
+GATHER_S = 0.002
+"""A query waits at most this long for the request before it."""
+PAUSE_S = 1.0
+"""How long all queries are sent by themselves after a batch has failed."""
+_OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
+_FORMS_MAX = 4096
+_OVERLAP_MIN = 4
+"""A batch of at least this size is sent early if it is as large as the running ones, to keep all processors busy."""
+
+
+class _Member(NamedTuple):
+    data: bytearray
+    form: int
+    output: asyncio.Future[bytes | None]
+
+
+class Batches:
+    """The queries outside transactions of one front. A `form` is equal for queries that differ only in constants."""
+
+    def __init__(self, cell: Cell) -> None:
+        self._cell, self._loop = cell, asyncio.get_running_loop()
+        self._quick: set[int] = set()
+        self._waiting: dict[bytes, list[_Member]] = {}
+        """By the state of their sessions."""
+        self._waiting_bytes = 0
+        self._running_count = 0
+        """The quick queries that have been sent and not answered."""
+        self._paused_until_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def join(self, session: bytes, data: bytearray, form: int) -> asyncio.Future[bytes | None] | None:
+        """Add a query to the next batch, if that pays. The result is its output, or None if it must be sent alone."""
+        is_useful = self._running_count and form in self._quick and len(data) < TAIL_BYTES / 2
+        if not is_useful or time.monotonic() < self._paused_until_s:
+            return None
+        if self._waiting_bytes + len(data) > TAIL_BYTES:
+            self._send_all()
+        member = _Member(data, form, self._loop.create_future())
+        self._waiting.setdefault(session, []).append(member)
+        self._waiting_bytes += len(data)
+        self._timer = self._timer or self._loop.call_later(GATHER_S, self._send_all)
+        if len(self._waiting[session]) >= max(_OVERLAP_MIN, self._running_count):
+            self._send_all()
+        return member.output
+
+    async def execute(self, request: Request, form: int) -> tuple[Reply, Spool | None]:
+        """Like `Cell.execute`, for a query that is sent alone."""
+        started_s, is_quick = time.monotonic(), form in self._quick
+        self._running_count += is_quick
+        try:
+            reply, spool = await self._cell.execute(request)
+        finally:
+            self._quick.discard(form)
+            self._finish(is_quick)
+        is_plain = reply.status == requests.IDLE and not reply.facts and len(reply.output) <= _OUTPUT_BYTES_MAX
+        if is_plain and time.monotonic() - started_s < QUICK_S:
+            if len(self._quick) >= _FORMS_MAX:
+                self._quick.clear()
+            self._quick.add(form)
+        return reply, spool
+
+    def _finish(self, count: int) -> None:
+        self._running_count -= count
+        if self._waiting and not self._running_count:
+            self._send_all()
+
+    def _send_all(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._waiting, self._waiting_bytes, self._timer = self._waiting, {}, 0, None
+        for session, members in waiting.items():
+            if len(members) == 1:
+                _answer(members[0], None)
+            else:
+                self._running_count += len(members)
+                self._cell.in_background(self._send(session, members))
+
+    async def _send(self, session: bytes, members: list[_Member]) -> None:
+        started_s, reply = time.monotonic(), Reply()
+        tail = new_step() + b"".join(one.data for one in members)
+        with suppress(SqlError):
+            reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail))
+        ends, now_s = reply.facts.get("ends", ()), time.monotonic()
+        if len(ends) == len(members):
+            for member, start, end in zip(members, [0, *ends], ends, strict=False):
+                _answer(member, reply.output[start:end])
+        else:
+            self._paused_until_s = now_s + PAUSE_S
+            for member in members:
+                _answer(member, None)
+        if now_s - started_s >= QUICK_S:
+            self._quick.difference_update(one.form for one in members)
+        self._finish(len(members))
+
+
+def _answer(member: _Member, output: bytes | None) -> None:
+    if not member.output.done():  # Otherwise its client has canceled it, or has left.
+        member.output.set_result(output)

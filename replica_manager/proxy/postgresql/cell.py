@@ -1,0 +1,172 @@
+"""Sends the front's requests to the cell, including those that take several parts or pages."""
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, Reply, Request
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
+from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.proxy.postgresql.payloads import Signer
+
+LEASE_S, _POLL_S = 20.0, 0.2
+"""The hold of another front's large commit counts as abandoned when it has made no progress for `LEASE_S`."""
+_ATTEMPTS_MAX = 3
+_NOT_EXECUTED = {
+    Outcome.SKIPPED: ("58000", "the cell has skipped this statement, because it stops the replicas"),
+    Outcome.TOO_LARGE: ("54000", "the cell's [limits] request_bytes_max is too low; set it to at least 4194304"),
+}
+
+
+class Disagreement(SqlError):
+    """Raised if too few replicas have the same result, or the cell has restarted. The request has had no effect."""
+
+    def __init__(self) -> None:
+        text = "the replicas differ on this statement, so it has no effect; see `spare explain`. Does it need ORDER BY?"
+        super().__init__("0A000", text)
+
+
+class UnknownOutcome(SqlError):
+    """Raised if a transaction may or may not have committed. As after a server's crash, the connection must end."""
+
+    def __init__(self) -> None:
+        super().__init__("08007", "the cell has not confirmed the end of this transaction; it may have committed")
+
+
+class _Client:
+    """One client id of the cell, which has one request at a time."""
+
+    def __init__(self, port: IntakePort, idle: list["_Client"]) -> None:
+        self._port, self._idle = port, idle
+        self._id: ClientId | None = None
+        self._number = 0
+
+    def send(self, payload: bytes, answer: asyncio.Future[tuple[Outcome, bytes]]) -> None:
+        self._payload, self._answer = payload, answer
+        if self._id is None:
+            self._port.open_client(self, 0)
+        else:
+            self.client_opened(0, self._id)
+
+    def client_opened(self, token: int, client: ClientId | None) -> None:
+        self._id, self._number = client, self._number + 1
+        if client is None:
+            self.replied(ClientId(b""), 0, Outcome.UNAVAILABLE, b"")
+        else:
+            self._port.submit(self, Submission(client, self._number, self._payload))
+
+    def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
+        self._id, self._payload = None if outcome is Outcome.UNKNOWN_CLIENT else self._id, b""
+        self._idle.append(self)
+        if not self._answer.done():
+            self._answer.set_result((outcome, reply))
+
+
+class Cell:
+    """The cell, as the sessions of one front use it. The coroutines raise `SqlError`."""
+
+    def __init__(self, port: IntakePort, secret: bytes) -> None:
+        self._port, self._signer = port, Signer(secret)
+        self._idle: list[_Client] = []
+        self._committing = asyncio.Lock()
+        self._may_have_hold = False
+        """Whether the last commit of this front may have left its hold behind."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+
+    async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
+        """Return a reply, and its whole output if that has several pages."""
+        progress, since_s = None, 0.0
+        while True:
+            if request.action == COMMIT:
+                async with self._committing:
+                    reply, output = await self._complete(request)
+            else:
+                reply, output = await self._complete(request)
+            if reply.status != requests.BUSY:
+                return reply, output
+            if reply.facts != progress:
+                progress, since_s = reply.facts, self._loop.time()
+            has_expired = self._loop.time() - since_s >= LEASE_S
+            async with self._committing:  # Any hold that is left now was abandoned, or is that of another front.
+                if self._may_have_hold or has_expired:
+                    await self.unstage(HOLD)
+                    self._may_have_hold, progress = False, None
+                    continue
+            await asyncio.sleep(_POLL_S)
+
+    async def _complete(self, request: Request) -> tuple[Reply, Spool | None]:
+        reply, output = await self.ask(request, may_commit=request.action == COMMIT), None
+        if request.action == COMMIT and reply.status != requests.BUSY:
+            self._may_have_hold = bool(reply.facts.get("parts"))
+        if pages := reply.facts.get("pages"):
+            output = Spool()
+            output.write(reply.output)
+            for page in range(1, pages):
+                output.write(await self._continue(request._replace(page=page), reply))
+        if parts := reply.facts.get("parts"):
+            for part in range(1, parts + 2):
+                await self._continue(request._replace(part=part), reply, may_commit=part > parts)
+            self._may_have_hold = False
+        return reply, output
+
+    async def _continue(self, request: Request, first: Reply, *, may_commit: bool = False) -> bytes:
+        reply = await self.ask(request, may_commit=may_commit)
+        if reply.digest != first.digest:
+            raise CONFLICT()
+        return reply.output
+
+    async def unstage(self, key: bytes) -> None:
+        """Remove staged data."""
+        while (await self.ask(Request(requests.UNSTAGE, key))).facts["has_more"]:
+            pass
+
+    async def ask(self, request: Request, *, may_commit: bool = False) -> Reply:
+        """Send one request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
+        payload, local_name = self._signer.encode(request)
+        for attempt in range(_ATTEMPTS_MAX):
+            answer: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
+            (self._idle.pop() if self._idle else _Client(self._port, self._idle)).send(payload, answer)
+            outcome, data = await answer
+            if outcome is Outcome.ANSWERED:
+                return _decoded(data, local_name)
+            if may_commit and outcome in (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED):
+                raise UnknownOutcome
+            if outcome is Outcome.DISPUTED or (outcome is Outcome.VOID and attempt):
+                raise Disagreement
+            if outcome not in (Outcome.UNKNOWN_CLIENT, Outcome.REPLY_LOST, Outcome.VOID):
+                break
+        raise SqlError(*_NOT_EXECUTED.get(outcome, ("57P03", "the cell is not serving; see `spare status`")))
+
+    def in_background(self, work: Coroutine[Any, Any, object]) -> None:
+        """Send requests whose failure does not matter."""
+
+        def end(task: asyncio.Task[Any]) -> None:
+            self._tasks.remove(task)
+            with suppress(SqlError, asyncio.CancelledError):
+                task.result()
+
+        task: asyncio.Task[Any] = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(end)
+
+
+def _decoded(data: bytes, local_name: str) -> Reply:
+    reply = requests.decode_reply(data)
+    if reply is None and local_name:
+        text = (
+            "is not supported, because its result differs between replicas; if the name is your own, rebuild the image"
+        )
+        raise SqlError("0A000", f"{local_name} {text}")
+    if reply is None:
+        raise SqlError(
+            "08004", "the cell refuses this proxy: its image must have `serve = true` and the same front_key"
+        )
+    if reply.status == requests.FAILED:
+        raise decode_error(reply.output[HEAD.size :])
+    return reply

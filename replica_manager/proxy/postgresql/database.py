@@ -1,0 +1,161 @@
+"""Serves the connections that have logged in: reads their messages, and writes the answers."""
+
+import asyncio
+import itertools
+import os
+from collections.abc import Iterable
+from contextlib import closing
+from contextvars import ContextVar
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import Request
+from exec_wrapper.protocol.sql.wire import SqlError, message
+from replica_manager.intake.port import IntakePort
+from replica_manager.proxy.postgresql.batches import Batches
+from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.listener import STOPPING
+from replica_manager.proxy.postgresql.session import Session, Shared
+from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
+
+_BUFFER_BYTES = 1 << 16
+_role = ContextVar("role", default=0)
+"""The OID of the role whose password the task of a connection has checked. The name may pass to another role."""
+
+
+class Database:
+    """See `listener.Backend`."""
+
+    def __init__(self, port: IntakePort, key: bytes, idle_s: float) -> None:
+        """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
+        self._cell, self._turn = Cell(port, key), Turn()
+        self._shared = Shared(self._cell, Batches(self._cell), self._turn, AdvisoryLocks(), idle_s)
+        self._sessions: dict[bytes, Session] = {}
+        self._numbers = itertools.count()
+        self._stopping = asyncio.Event()
+        self._schemas: set[int] = set()
+        """The temporary schemas to examine. One has no session if that has ended, or its front has crashed."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a transaction is open."""
+        return self._turn.holder is not None or any(one.status != requests.IDLE for one in self._sessions.values())
+
+    def finish(self) -> None:
+        """End each session instead of beginning its next transaction."""
+        self._stopping.set()
+
+    async def verifier(self, role: str) -> str | None:
+        """Return the role's password as in `pg_authid`, or None if it cannot log in."""
+        reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
+        self._schemas.update(reply.facts["schemas"])
+        _role.set(reply.facts.get("role", 0))
+        return reply.output.decode() or None
+
+    def cancel(self, key: bytes) -> None:
+        """Cancel the statement of the session with this key, if there is one."""
+        if key in self._sessions:
+            self._sessions[key].cancel()
+
+    async def serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, parameters: dict[str, str]
+    ) -> None:
+        """Serve a client until it leaves."""
+        process_id = 1 + next(self._numbers) % (2**31 - 1)
+        key = process_id.to_bytes(4) + os.urandom(4)
+        session = Session(self._shared, process_id, parameters, _role.get())
+        self._sessions[key] = session
+        try:
+            greeting = await session.greet()
+            self._clean_up(parameters["database"])
+            await _Connection(reader, writer, session).serve(greeting + message(b"K", key), self._stopping)
+        finally:
+            self._sessions.pop(key).close()
+            if session.temporary_schema:
+                self._schemas.add(session.temporary_schema)
+                self._clean_up(parameters["database"])
+
+    def _clean_up(self, database: str) -> None:
+        schemas, self._schemas = self._schemas, set()
+        for schema in schemas:
+            if not self._is_in_use(schema):
+                self._cell.in_background(self._drop_schema(schema, database))
+
+    def _is_in_use(self, schema: int) -> bool:
+        return any(one.temporary_schema == schema for one in self._sessions.values())
+
+    async def _drop_schema(self, schema: int, database: str) -> None:
+        """If this fails, the next login repeats it."""
+        session = Session(self._shared, 0, {"user": "root", "database": database, "search_path": "pg_catalog"})
+        with closing(session):
+            await self._turn.take(session)  # By then, a session that was committing knows its schema.
+            if not self._is_in_use(schema):
+                await session.run(next(Steps().feed(b"Q", b"CALL spare_capture.drop_temporary('%d')\0" % schema)))
+
+
+class _Connection:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
+        self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
+        self._unread = bytearray()
+        self._is_writing = False
+
+    async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
+        try:
+            async with self._session.until_ended():
+                await self._serve(greeting, stopping)
+        finally:
+            if self._is_writing:  # The client could take an error for the rest of a row.
+                self._writer.transport.abort()
+
+    async def _serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
+        await self._write([greeting], is_ready=True)
+        while (received := await self._read())[0] != b"X":
+            self._session.timers.end_idle()
+            for step in self._steps.feed(*received):
+                if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
+                    raise STOPPING()
+                reply, output = await self._session.run(step)
+                while reply.status == requests.COPYING:
+                    await self._write(output, is_ready=False)
+                    self._steps.finish(step, reply)
+                    await self._copy(step)
+                    reply, output = await self._session.run(step)
+                self._steps.finish(step, reply)
+                await self._write(output, is_ready=step.is_final and reply.status != requests.UNSYNCED)
+
+    async def _copy(self, step: Step) -> None:
+        """Read the data of COPY FROM STDIN. In the extended protocol, the Sync after it is a step of its own."""
+        data = bytearray()
+        step.undo, step.inspected = [], []
+        while (received := await self._read())[0] in b"dHS":
+            data += received[1]
+            if len(data) > _BUFFER_BYTES or not self._unread:
+                await self._session.copy(message(b"d", bytes(data)))
+                data.clear()
+        if received[0] not in b"cf":
+            raise SqlError("08P01", f"unexpected message type {received[0][0]} during COPY from stdin")
+        await self._session.copy(message(b"d", bytes(data)) + message(*received))
+        if step.last_kind != b"Q":
+            await self._session.copy(message(b"H"))
+
+    async def _read(self) -> tuple[bytes, bytes]:
+        while (received := take_message(self._unread)) is None:
+            if not (data := await self._reader.read(_BUFFER_BYTES)):
+                raise ConnectionResetError
+            self._unread += data
+        return received
+
+    async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
+        pending, self._is_writing = bytearray(), True
+        for data in itertools.chain(output, [message(b"Z", self._session.status) if is_ready else b"", None]):
+            pending += data or b""
+            if len(pending) > (0 if data is None else _BUFFER_BYTES):
+                if self._writer.is_closing():
+                    raise ConnectionResetError
+                self._writer.write(pending)
+                pending = bytearray()
+                await self._writer.drain()
+                self._session.note_progress()
+        self._is_writing = False
+        if is_ready:
+            self._session.begin_idle()

@@ -1,0 +1,96 @@
+"""What the front must know about a statement before it sends it. No I/O."""
+
+import re
+from typing import NamedTuple
+
+from exec_wrapper.protocol.sql.statements import WORD, shape
+from exec_wrapper.protocol.sql.wire import SqlError
+
+_QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
+_HARMLESS = frozenset(
+    b"begin start commit end rollback abort savepoint release set reset prepare execute deallocate discard declare"
+    b" fetch move close explain unlisten copy".split()
+)
+_SIGNS_OF_WRITING = frozenset(
+    [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
+)
+_TABLE = rb"(?:only )?(?:\S+ \. )*\S+ (?:\* )?"
+_EXCLUDES_READERS = re.compile(
+    rb"(?:(?:alter|drop|refresh) (?:table|(?:materialized )?view)|(?:truncate|lock)(?: table)?|cluster) (?:if exists )?"
+    rb"(?P<tables>%s(?:, %s)*)(?P<weaker_mode>in (?!access exclusive ))?" % (_TABLE, _TABLE)
+)
+_LOCKS = re.compile(rb"^lock | for (?:no key |key )?(?:update|share) ")
+_DIFFERS = "is not supported, because its result differs between replicas"
+_COMMANDS = {
+    rb"listen ": "LISTEN is not supported; poll a table instead",
+    rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
+    rb"(commit|end|rollback|abort) (\w+ )?and chain ": "AND CHAIN is not supported; send BEGIN instead",
+    rb"(create|drop) (database|tablespace) ": "a cell has one database and one tablespace; use schemas instead",
+    rb"create (\w+ )?temp.* on commit delete rows ": "ON COMMIT DELETE ROWS is not supported; use ON COMMIT DROP",
+    rb"(create|alter) (publication|subscription) ": "logical replication is not supported",
+    rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
+    rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
+    rb"(vacuum|analy[sz]e|cluster|reindex) (\([^)]*|(full |freeze )*)\bverbose (?!false |off |0 )": (
+        f"VERBOSE {_DIFFERS}"
+    ),
+    rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the front seeds each statement",
+    rb"reindex (?=.*concurrently )(\([^)]*\) )?database ": "REINDEX DATABASE is supported only without CONCURRENTLY",
+    rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
+}
+_COMMAND = re.compile(b"|".join(b"(?P<n%d>%s)" % pair for pair in enumerate(_COMMANDS)))
+_MODE = rb"(isolation level (serializable|repeatable read|read (un)?committed)|read (only|write)|(not )?deferrable) "
+_BEGIN = re.compile(rb"(begin (work |transaction )?|start transaction )(%s((, )?%s){0,3})?" % (_MODE, _MODE))
+
+
+class Traits(NamedTuple):
+    """The properties of one statement."""
+
+    head: list[bytes]
+    """The first tokens."""
+    is_query: bool = False
+    may_write: bool = False
+    """Only a hint: a domain refuses the writes of a statement that was sent as a read."""
+    begins: bool = False
+    is_valid_begin: bool = False
+    ends: bool = False
+    awaits_data: bool = False
+    locked: frozenset[bytes] = frozenset()
+    """Words that may name a table which others cannot read until the transaction ends."""
+    form: int = 0
+    """For a query: a hash of all but its constants."""
+    refusal: SqlError | None = None
+    may_lock: bool = False
+    """Only for an image of release 0.3.0, which does not report locks."""
+
+
+NO_STATEMENT = Traits([b""], is_query=True)
+
+
+def traits_of(tokens: list[bytes]) -> Traits:
+    """Examine the tokens of a statement."""
+    first, outline, reason = tokens[0], shape(tokens), ""
+    if found := _COMMAND.match(outline):
+        reason = list(_COMMANDS.values())[int(str(found.lastgroup)[1:])]
+    if reason:
+        return Traits([b""], refusal=SqlError("0A000", reason))
+    is_query, begins = first in _QUERIES, first in (b"begin", b"start")
+    return Traits(
+        tokens[:6],
+        is_query,
+        may_write=not (is_query or first in _HARMLESS)
+        or not _SIGNS_OF_WRITING.isdisjoint(tokens)
+        or (outline.startswith(b"set transaction ") and b"write" in tokens),
+        form=hash(tuple(one for one in tokens if one[0] not in b"'0123456789")) if is_query else 0,
+        begins=begins,
+        is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
+        ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
+        awaits_data=first == b"copy" and b" from std" in outline,
+        locked=frozenset() if is_query else _excluded_tables(tokens),
+        may_lock=_LOCKS.search(outline) is not None,
+    )
+
+
+def _excluded_tables(tokens: list[bytes]) -> frozenset[bytes]:
+    found = _EXCLUDES_READERS.match(b" ".join([*tokens[:200], b""]))
+    names = found["tables"].lower().split(b" , ") if found and not found["weaker_mode"] else ()
+    return frozenset(word for name in names for word in WORD.findall(name)[-1:])

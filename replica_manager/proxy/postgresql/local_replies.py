@@ -1,0 +1,98 @@
+"""Answers the steps that need no replica, such as BEGIN, or FETCH from a cursor WITH HOLD whose rows were voted on."""
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.statements import name_of
+from exec_wrapper.protocol.sql.wire import SqlError, decode_error, message, read_messages
+from replica_manager.proxy.postgresql.steps import Step
+
+CURSORS_MAX = 64
+_ACKNOWLEDGEMENTS = {b"P": message(b"1"), b"B": message(b"2"), b"C": message(b"3")}
+_FORWARD = re.compile(rb"(?:next |(?:forward )?(all |[1-9]\d{0,17} )?)(?:from |in )?")
+
+
+def sole_statement(step: Step) -> list[bytes]:
+    """Return the first tokens of the only statement that a step parses and executes, if there is just one."""
+    is_sole = len(step.executed) == 1 and step.parse_count == (step.last_kind == b"S") and step.last_kind != b"H"
+    return step.executed[0].head if is_sole else [b""]
+
+
+def answer(step: Step, tag: bytes, description: bytes = b"", rows: Iterable[bytes] = ()) -> Iterator[bytes]:
+    """Yield the replies to a step with a sole statement. A `%d` in the tag becomes the number of rows."""
+    for kind, body in read_messages([bytes(step.data)]):
+        if kind == b"D":
+            yield (message(b"t", bytes(2)) if body.startswith(b"S") else b"") + (description or message(b"n"))
+        elif kind in b"QE":
+            yield description if kind == b"Q" else b""
+            count = 0
+            for row in rows:
+                count += 1
+                yield row
+            yield message(b"C", tag.replace(b"%d", b"%d" % count) + b"\0")
+        else:
+            yield _ACKNOWLEDGEMENTS.get(kind, b"")
+
+
+class HeldCursors:
+    """The cursors of a session that have outlived their transactions."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[bytes, tuple[bytes, Iterator[bytes]] | str] = {}
+        """The description and the remaining rows, or why the replicas could not read them."""
+
+    def add(self, cursors: list[tuple[str, int]], output: Spool, *, may_have_failed: bool = True) -> None:
+        """Keep the cursors that a reply lists."""
+        for (name, start), (_, end) in zip(cursors, [*cursors[1:], ("", output.size)], strict=True):
+            messages = (message(*one) for one in read_messages(output.pages(start, end)) if one[0] in b"TD")
+            error = error_in(output.pages(start, end)) if may_have_failed else None
+            self.by_name[name.encode()] = error.text if error else (next(messages, b""), messages)
+
+    def name_conflict(self, step: Step) -> SqlError | None:
+        """Return the error for a step that declares one of these cursors again. The server no longer knows them."""
+        for one in step.executed:
+            match one.head:
+                case [b"close" | b"discard", b"all"]:
+                    break
+                case [b"declare", name, *_] if name_of(name) in self.by_name:
+                    return SqlError("42P03", f'cursor "{name_of(name).decode(errors="replace")}" already exists')
+        return None
+
+    def answer(self, step: Step) -> Iterator[bytes] | None:
+        """Return the replies to a step that concerns such a cursor. Raises `SqlError` for an unsupported use."""
+        for name in self.by_name:
+            if step.data == message(b"D", b"P%s\0" % name) + message(b"S"):
+                return iter([self._readable(name)[0]])
+        command, *words = sole_statement(step)
+        if (
+            command not in (b"fetch", b"move", b"close")
+            or not words
+            or (name := name_of(words.pop())) not in self.by_name
+        ):
+            return None
+        if command == b"close":
+            del self.by_name[name]
+            return answer(step, b"CLOSE CURSOR")
+        direction = _FORWARD.fullmatch(b"".join(word + b" " for word in words))
+        binds = [body for kind, body in read_messages([bytes(step.data)]) if kind == b"B"]
+        if direction is None or step.keeps_portals or any(body.endswith(b"\1") for body in binds):
+            raise SqlError("0A000", "after its transaction, a cursor WITH HOLD supports only FETCH FORWARD, as text")
+        description, rows = self._readable(name)
+        rows = rows if direction[1] == b"all " else islice(rows, int(direction[1] or 1))
+        return (
+            answer(step, b"FETCH %d", description, rows)
+            if command == b"fetch"
+            else answer(step, b"MOVE %d", b"", (b"" for _ in rows))
+        )
+
+    def _readable(self, name: bytes) -> tuple[bytes, Iterator[bytes]]:
+        if isinstance(cursor := self.by_name[name], str):
+            raise SqlError("0A000", f"this cursor WITH HOLD could not be read at the end of its transaction: {cursor}")
+        return cursor
+
+
+def error_in(output: Iterable[bytes]) -> SqlError | None:
+    """Return the error among the server's messages, if there is one."""
+    return next((decode_error(body) for kind, body in read_messages(output) if kind == b"E"), None)

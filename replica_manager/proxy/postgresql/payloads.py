@@ -1,0 +1,85 @@
+"""Turns a request of the SQL front into a signed and labelled payload that images of every release accept. No I/O."""
+
+import json
+import re
+from base64 import b64encode
+from functools import lru_cache
+from typing import NamedTuple
+
+from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.requests import Request
+from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
+from exec_wrapper.protocol.sql.statements import shape, split
+from images.services.front_key import front_secrets, signing_key
+from replica_manager.protocol.requests import LABEL_HEADER
+
+_LABEL_BYTES_MAX = 120
+_BEFORE_VALUES = re.compile(
+    rb"""(?: \s | --[^\n\r]*+ | /\*[^*/]*\*/ )*
+    ( (?:select|with|table|insert|update|delete|merge|call)\b (?:[a-z_]\w*+ | "\w++" | [\s,.*()])* | [a-z]*+ )""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""The start of a statement, up to its first constant or operator. In other commands, a bare word can be a value."""
+_LOCAL_NAME = re.compile(
+    rb"\b(pg_stat(?:io)?_\w+|pg_stats(?:_\w+)?|pg_locks|txid_(?:current\w*|status)|pg_current_(?:xact_id|snapshot|wal)\w*"
+    rb"|pg_(?:postmaster_start_time|conf_load_time|export_snapshot|cancel_backend|terminate_backend|relation_file\w+)"
+    rb"|setseed)\b"
+)
+"""What `preload/queries.c` refuses. Images of release 0.3.0 lack that check, and would execute it."""
+
+
+class Payload(NamedTuple):
+    """An encoded request."""
+
+    data: bytes
+    local_name: str
+    """If not empty, images of release 0.3.0 refuse the request, because it has this name of `_LOCAL_NAME`."""
+
+
+class Signer:
+    """Has the front's private keys."""
+
+    def __init__(self, front_key: bytes) -> None:
+        self._secrets = front_secrets(front_key)
+        self._keys = [signing_key(one) for one in self._secrets]
+
+    def encode(self, request: Request) -> Payload:
+        """Images of release 0.3.0 ignore the headers, and check the authenticator in the body instead."""
+        texts = _last_texts(request.tail) if request.session else []
+        local_name = next(filter(None, map(_local_name, texts)), "")
+        plain = request.encode(b"" if local_name else self._secrets[-1])
+        data, (line, rest) = signed_data(plain), plain.split(b"\r\n", 1)
+        headers = [LABEL_HEADER + b": " + _label(request.session, texts)] if request.session else []
+        headers += [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
+        return Payload(b"\r\n".join([line, *headers, rest]), local_name)
+
+
+def _last_texts(transcript: bytes) -> list[bytes]:
+    """Return the SQL texts of the last step."""
+    texts: list[bytes] = []
+    for kind, body in wire.read_messages([transcript]):
+        if kind == requests.STEP:
+            texts = []
+        elif (index := (b"QP" + requests.REPARSE).find(kind)) >= 0:  # That many strings precede the text.
+            texts += body.split(b"\0", index + 1)[index : index + 1]
+    return texts
+
+
+def _local_name(text: bytes) -> str:
+    lowered = text.lower()
+    if not any(one in lowered for one in (b"pg_", b"txid_", b"setseed")) or not _LOCAL_NAME.search(lowered):
+        return ""
+    found = _LOCAL_NAME.search(b"".join(shape(one.tokens) for one in split(text)))
+    return found[1][:63].decode() if found else ""
+
+
+def _label(session: bytes, texts: list[bytes]) -> bytes:
+    """Events and the unauthenticated `/healthz` show this, so it has no values."""
+    found = _BEFORE_VALUES.match(texts[-1], 0, 1024) if texts else None
+    words = [_role(session) + b":", *(found[1].split() if found else ())]
+    return b" ".join(words)[:_LABEL_BYTES_MAX] + b"..."
+
+
+@lru_cache(16)
+def _role(session: bytes) -> bytes:
+    return re.sub(r"[^!-~]", "?", json.loads(session)[0].get("user", "")).encode()

@@ -1,0 +1,55 @@
+"""What a session keeps from one transaction to the next, in the form that requests carry. No I/O."""
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from exec_wrapper.protocol.sql.requests import OPTIONS, SESSION_BYTES_MAX, Options, Reservation, Timeouts
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
+
+
+class SessionState:
+    """It changes only as the cell reports; see docs/postgresql-rules.md, T1."""
+
+    def __init__(self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int) -> None:
+        """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""
+        assert OPTIONS not in parameters, "T6: no client chooses the role of its session"
+        self._locks, self._process_id, self.role = locks, process_id, role
+        self._parameters = dict(sorted(parameters.items()))
+        self._setup: list[object] = []
+        self._sequences: dict[str, object] = {}
+        self._context = (-1, b"")
+        self.temporary_schema = 0
+        self.timeouts = Timeouts()
+        self.encoded = self.encode()
+
+    def encode(self, reservations: Sequence[Reservation] = (), *, reserves: bool = False) -> bytes:
+        """Return `Request.session`."""
+        options = {OPTIONS: json.dumps(Options(self.role, reservations, reserves))} if self.role else {}
+        return json.dumps([self._parameters | options, self._setup, self.temporary_schema]).encode()
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether a request could not carry it."""
+        return len(self.encoded) + len(self._context[1]) > SESSION_BYTES_MAX
+
+    def context(self) -> bytes:
+        """Return the body of a step's `CONTEXT`."""
+        if self._context[0] != self._locks.version:
+            context = {"pid": self._process_id, "sequences": self._sequences, **self._locks.view(self._process_id)}
+            self._context = self._locks.version, json.dumps(context, separators=(",", ":")).encode()
+        return self._context[1]
+
+    def record(self, facts: dict[str, Any]) -> None:
+        """Take the facts of a reply that ends a transaction."""
+        if "setup" in facts:
+            self._setup, self.temporary_schema = facts["setup"], facts["schema"]
+            self.encoded = self.encode()
+        if "sequences" in facts:
+            self._sequences, self._context = self._sequences | facts["sequences"], (-1, b"")
+        if "timeouts" in facts:
+            self.timeouts = Timeouts(*facts["timeouts"])
+
+    def discard_sequences(self) -> None:
+        """Forget `currval` and `lastval`."""
+        self._sequences, self._context = {}, (-1, b"")

@@ -1,0 +1,242 @@
+"""Turns a client's messages into steps, and keeps its prepared statements. No I/O.
+
+A domain's connections serve many clients, so each step parses the statements that it uses again. A step ends at the
+latest with its transaction, because only the end of a request can commit.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.statements import name_of, split
+from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
+from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, traits_of
+
+MESSAGE_BYTES_MAX = 64 * 1024 * 1024
+TEXT_BYTES_MAX = 16 * 1024 * 1024
+STEP_BYTES = 1024 * 1024
+"""A pipeline without a Sync is cut into steps of this size."""
+PREPARED_MAX, PREPARED_BYTES_MAX = 16_384, 64 * 1024 * 1024
+_NAME_BYTES_MAX = 63
+_NO_PARAMETERS = bytes(2)
+
+
+@dataclass(slots=True)
+class _Prepared:
+    text: bytes
+    parameter_types: bytes
+    traits: Traits
+    signature: bytes = b""
+
+
+@dataclass(slots=True)
+class Step:
+    """Messages that one request executes."""
+
+    data: bytearray = field(default_factory=bytearray)
+    executed: list[Traits] = field(default_factory=list)
+    last_kind: bytes = b""
+    """Query, Sync or Flush."""
+    is_final: bool = True
+    """Whether the client expects ReadyForQuery."""
+    uses_portals: bool = False
+    keeps_portals: bool = False
+    """A later step may use a portal of this one."""
+    parse_count: int = 0
+    done_count: int = 0
+    inspected: list[_Prepared] = field(default_factory=list)
+    undo: list[tuple[int, bytes, _Prepared | None]] = field(default_factory=list)
+    """Each change of a prepared statement: the `done_count` before it, the name, and the former statement."""
+
+
+class Steps:
+    """The steps of one connection. The caller finishes each step before it asks for the next."""
+
+    def __init__(self) -> None:
+        self.is_skipping = False
+        """After an error, the rest of a query is dropped, and so are all messages until a Sync."""
+        self._step = Step()
+        self._prepared: dict[bytes, _Prepared] = {}
+        self._prepared_bytes = 0
+        self._portals: dict[bytes, Traits] = {}
+        self._loaded: _Prepared | None = None
+        """What the server's unnamed statement is at this point of the step."""
+
+    def feed(self, kind: bytes, body: bytes) -> Iterator[Step]:
+        """Yield the steps that a message completes.
+
+        Raises:
+            SqlError: the message is malformed, or exceeds a limit. The connection must end.
+        """
+        if kind not in b"QPBDECSHFdcf":
+            raise SqlError("08P01", f"invalid frontend message type {kind[0]}")
+        if kind == b"S":
+            self.is_skipping = False
+            yield self._cut(kind)
+        elif kind in b"dcf" or self.is_skipping:  # Data may follow a COPY that has failed.
+            return
+        elif kind == b"F":
+            yield from self._query(SqlError("0A000", "large objects and fast-path calls are not supported").statement())
+        elif kind == b"Q":
+            yield from self._query(_strings(body, 1)[0])
+        elif kind != b"H" and (last_kind := self._add(kind, body)):
+            yield self._cut(last_kind, is_final=False)
+        elif len(self._step.data) > (0 if kind == b"H" else STEP_BYTES):
+            yield self._cut(b"H", is_final=False)
+
+    def finish(self, step: Step, reply: Reply) -> None:
+        """Take note of a step's result."""
+        for prepared, (types, signature) in zip(step.inspected, reply.facts.get("inspected", ()), strict=False):
+            prepared.parameter_types, prepared.signature = bytes.fromhex(types), signature.encode()
+        if (failed_at := reply.facts.get("failed_at")) is not None:
+            self.is_skipping = not step.is_final
+            for done_count, name, former in reversed(step.undo):
+                if done_count >= failed_at:
+                    self._set(name, former)
+        if reply.status == requests.IDLE:
+            self._portals = {}
+
+    def _cut(self, kind: bytes, *, is_final: bool = True, body: bytes = b"") -> Step:
+        step, self._step, self._loaded = self._step, Step(), None
+        step.data += message(kind, body)
+        step.last_kind, step.is_final = kind, is_final
+        return step
+
+    def _query(self, text: bytes) -> Iterator[Step]:
+        statements, start = split(_limited(text)), 0
+        for one in statements:
+            traits, is_last = traits_of(one.tokens), one is statements[-1]
+            if traits.refusal:
+                text = text[: one.start] + traits.refusal.statement()
+                self._execute(NO_STATEMENT)
+                break
+            self._execute(traits)
+            if traits.ends and not is_last:
+                yield self._cut(b"Q", is_final=False, body=text[start : one.end] + b"\0")
+                if self.is_skipping:
+                    yield from self.feed(b"S", b"")
+                    return
+                start = one.end
+        yield self._cut(b"Q", body=text[start:] + b"\0")
+
+    def _add(self, kind: bytes, body: bytes) -> bytes | None:
+        """Add a message of the extended protocol. If the step must end here, return the kind of its last message."""
+        step = self._step
+        step.uses_portals |= kind in b"BE" or (kind in b"DC" and body.startswith(b"P"))
+        if kind == b"P":
+            self._parse(*_strings(body, 2))
+            return None
+        if kind == b"E":
+            portal, row_limit = _strings(body, 1)
+            traits = self._portals.get(portal, NO_STATEMENT)
+            step.keeps_portals |= row_limit != bytes(4)
+            if traits.refusal:
+                self._raise(traits.refusal)
+            self._execute(traits)
+            step.data += message(kind, body)
+            if traits.ends or (traits.is_valid_begin and len(step.executed) == 1):
+                return b"S"
+            return b"H" if traits.awaits_data else None  # A COPY that fails early would answer a Sync before its data.
+        if kind == b"B":
+            portal, name, rest = _strings(body, 2)
+            body = b"%s\0%s\0%s" % (portal, self._load(name), rest)
+            if len(self._portals) >= PREPARED_MAX or len(portal) > 4 * _NAME_BYTES_MAX:
+                raise SqlError("54000", "the transaction has too many portals, or one with too long a name")
+            self._portals[portal] = self._loaded.traits if self._loaded else NO_STATEMENT
+            step.keeps_portals |= bool(portal)
+        elif body.startswith(b"S") and kind == b"D":
+            body = b"S%s\0" % self._load(_strings(body[1:], 1)[0])
+        elif body.startswith(b"S"):
+            self._change(_strings(body[1:], 1)[0][:_NAME_BYTES_MAX], None)
+            body, self._loaded = b"S\0", None
+        elif kind == b"C":
+            self._portals.pop(body[1:-1], None)
+        step.done_count += kind == b"C"
+        step.data += message(kind, body)
+        return None
+
+    def _parse(self, name: bytes, text: bytes, parameter_types: bytes) -> None:
+        step, name, statements = self._step, name[:_NAME_BYTES_MAX], split(_limited(text))
+        prepared = _Prepared(text, parameter_types, traits_of(statements[0].tokens) if statements else NO_STATEMENT)
+        if name and name in self._prepared:
+            self._raise(SqlError("42P05", f'prepared statement "{name.decode(errors="replace")}" already exists'))
+        self._change(name, prepared)
+        if len(self._prepared) > PREPARED_MAX or self._prepared_bytes > PREPARED_BYTES_MAX:
+            limits = f"{PREPARED_MAX} prepared statements of {PREPARED_BYTES_MAX >> 20} MiB in all"
+            raise SqlError("54000", f"a session may have {limits}; close those that it no longer needs")
+        step.data += message(b"P", b"\0%s\0%s" % (text, parameter_types))
+        step.done_count += 1
+        step.parse_count += max(len(statements), 1)
+        self._loaded = prepared
+        if name:
+            step.data += message(requests.INSPECT)
+            step.inspected.append(prepared)
+
+    def _load(self, name: bytes) -> bytes:
+        """Return the name under which the server knows a statement. It may be one that PREPARE has created."""
+        prepared = self._prepared.get(name[:_NAME_BYTES_MAX])
+        if prepared is None and not name:
+            self._raise(SqlError("26000", "unnamed prepared statement does not exist"))
+        if prepared is not None and prepared is not self._loaded:
+            parse = b"%s\0\0%s\0%s" % (prepared.signature, prepared.text, prepared.parameter_types)
+            self._step.data += message(requests.REPARSE, parse)
+            self._step.parse_count += 1
+        self._loaded = prepared
+        return name if prepared is None else b""
+
+    def _execute(self, traits: Traits) -> None:
+        step, head = self._step, traits.head
+        if head[0] in (b"deallocate", b"discard") and head[-1] == b"all":
+            for name in [name for name in self._prepared if name]:
+                self._change(name, None)
+        elif head[0] == b"deallocate" and (name := name_of(head[-1])) and name in self._prepared:
+            step.data += message(requests.REPARSE, b"\0%s\0\0%s" % (name, _NO_PARAMETERS))
+            self._change(name, None)
+        step.executed.append(traits)
+        step.done_count += 1
+
+    def _raise(self, error: SqlError) -> None:
+        self._step.data += message(requests.RAISE, error.statement())
+        self._step.executed.append(NO_STATEMENT)
+
+    def _change(self, name: bytes, prepared: _Prepared | None) -> None:
+        self._step.undo.append((self._step.done_count, name, self._prepared.get(name) if name else None))
+        self._set(name, prepared)
+
+    def _set(self, name: bytes, prepared: _Prepared | None) -> None:
+        if (former := self._prepared.pop(name, None)) is not None:
+            self._prepared_bytes -= len(former.text)
+        if prepared is not None:
+            self._prepared[name] = prepared
+            self._prepared_bytes += len(prepared.text)
+
+
+def take_message(unread: bytearray) -> tuple[bytes, bytes] | None:
+    """Remove the first message, if it is complete, and return its kind and its body. Raises `SqlError`."""
+    if len(unread) < HEAD.size:
+        return None
+    kind, length = HEAD.unpack_from(unread)
+    if not 4 <= length <= MESSAGE_BYTES_MAX:
+        raise SqlError("08P01", f"invalid message length; the limit is {MESSAGE_BYTES_MAX >> 20} MiB")
+    if length >= len(unread):
+        return None
+    body = bytes(unread[HEAD.size : 1 + length])
+    del unread[: 1 + length]
+    return kind, body
+
+
+def _strings(body: bytes, count: int) -> list[bytes]:
+    """Return the strings at the start of a message, followed by the rest."""
+    fields = body.split(b"\0", count)
+    if len(fields) <= count:
+        raise SqlError("08P01", "invalid string in message")
+    return fields
+
+
+def _limited(text: bytes) -> bytes:
+    if len(text) > TEXT_BYTES_MAX:
+        raise SqlError(
+            "54000", f"a query may have {TEXT_BYTES_MAX >> 20} MiB; send the data with COPY or as parameters"
+        )
+    return text

@@ -1,0 +1,118 @@
+"""The transcript of an open transaction; see `exec_wrapper.adapters.sql`."""
+
+import asyncio
+import os
+import time
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import PART_BYTES, Request, Reservation
+from exec_wrapper.protocol.sql.wire import message
+from replica_manager.proxy.postgresql.cell import Cell
+
+TAIL_BYTES = 6 * 1024
+"""Earlier steps are staged once they exceed this, so that a request stays small enough for an unordered read."""
+_ESSENTIAL_BYTES_MAX = 256 * 1024
+_ROLLBACK = message(b"Q", b"ROLLBACK\0")
+_ROLLBACK_IN_ANY_STATE = message(b"f", b"\0") + _ROLLBACK + message(b"S") + _ROLLBACK
+"""The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
+
+
+def new_step() -> bytes:
+    """Return the message that begins a step, with the time and the seed that it has in every execution."""
+    return message(requests.STEP, (time.time_ns() // 1000).to_bytes(8) + os.urandom(16))
+
+
+class Transcript:
+    """Only the tail is in memory."""
+
+    def __init__(self, cell: Cell, steps: bytes = b"") -> None:
+        """Begin with complete `steps`."""
+        self.writes = False
+        self.has_begun = False
+        """Whether the cell has executed a step."""
+        self.essential: bytearray | None = bytearray(steps)
+        """The steps other than plain queries, while the transaction has only read at READ COMMITTED."""
+        self.attempt = self._key = os.urandom(8)
+        self._cell, self._tail = cell, bytearray(steps)
+        self._staged_bytes = self._step_start = 0
+        self._context = b""
+        self.reservations: list[Reservation] = []
+        self._reserved_bytes = 0
+        self._answered: tuple[int, bytes] | None = None
+        """The size of the staged part, and the tail, when the cell has last executed a step."""
+
+    def begin_step(self, context: bytes, data: bytes | bytearray) -> None:
+        """Append a step."""
+        self._step_start = len(self._tail)
+        self._tail += new_step()
+        if context != self._context or self.essential is not None:
+            self._tail += message(requests.CONTEXT, context)
+        self._context = context
+        self._tail += data
+
+    async def extend_step(self, data: bytes) -> None:
+        """Append to the last step."""
+        self._tail += data
+        while len(self._tail) > PART_BYTES:
+            await self._stage(PART_BYTES)
+
+    def end_step(self, digest: bytes = b"", *, is_essential: bool = True) -> None:
+        """Record the result that the client has seen."""
+        self._tail += message(requests.DIGEST, digest)
+        if digest:
+            self._answered = self._staged_bytes, bytes(self._tail)
+        if self.writes or self._step_start < 0 or len(self.essential or b"") > _ESSENTIAL_BYTES_MAX:
+            self.essential = None
+        if self.essential is not None and is_essential:
+            self.essential += self._tail[self._step_start :]
+
+    def drop_step(self, *, was_sent: bool = True) -> bool:
+        """Remove the last step, unless a part of it is staged. Return whether that was possible."""
+        if self._step_start >= 0:
+            del self._tail[self._step_start :]
+            self.attempt, self._context = os.urandom(8) if was_sent else self.attempt, b""
+        return self._step_start >= 0
+
+    async def request(self, action: bytes, session: bytes, *, has_turn: bool, reorders: bool) -> Request:
+        """Return the request that executes the last step."""
+        if len(self._tail) > PART_BYTES or self._step_start < 0:
+            while self._tail:
+                await self._stage(min(len(self._tail), PART_BYTES))
+        elif self._step_start > TAIL_BYTES:
+            await self._stage(self._step_start)
+        return Request(
+            action, self._key, self.attempt, self._staged_bytes, has_turn, reorders, 0, 0, session, bytes(self._tail)
+        )
+
+    def take_rollback(self) -> tuple[Request, int, int] | None:
+        """Return a request, without its session, that rolls back the steps whose results the client has seen.
+
+        Also return the start and the end of the steps since the last rollback. Without such steps, return None.
+        """
+        if self._answered is None:
+            return None
+        (staged_bytes, tail), self._answered = self._answered, None
+        start, self._reserved_bytes = self._reserved_bytes, staged_bytes + len(tail)
+        is_latest = self._reserved_bytes == self._staged_bytes + len(self._tail)
+        attempt, self.attempt = self.attempt if is_latest else os.urandom(8), os.urandom(8)
+        action, tail = requests.COMMIT if self.writes else requests.READ, tail + new_step() + _ROLLBACK_IN_ANY_STATE
+        return Request(action, self._key, attempt, staged_bytes, has_turn=True, tail=tail), start, self._reserved_bytes
+
+    def close(self, after: asyncio.Event | None = None) -> None:
+        """Have the cell forget what is staged."""
+
+        async def unstage() -> None:
+            if after is not None:
+                await after.wait()
+            await self._cell.unstage(self._key)
+
+        if self._staged_bytes:
+            self._cell.in_background(unstage())
+
+    async def _stage(self, size: int) -> None:
+        # If this is interrupted, the part may be staged or not, so the transcript can only be closed.
+        part, step_start, self._step_start = requests.pack_part(bytes(self._tail[:size])), self._step_start, -1
+        self._staged_bytes += size
+        await self._cell.ask(Request(requests.STAGE, self._key, staged_bytes=self._staged_bytes - size, tail=part))
+        del self._tail[:size]
+        self._step_start = step_start - size

@@ -1,0 +1,188 @@
+"""What the sessions of a front wait for: the turn to run a transaction, and advisory locks.
+
+Transactions are serializable without the turn, because a domain checks all results of a transaction against the state
+on which it commits. The turn spares them their conflicts, and stands for their locks on tables and rows.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Protocol
+
+from exec_wrapper.protocol.sql.requests import Reply, Timeouts
+from exec_wrapper.protocol.sql.statements import name_of
+from exec_wrapper.protocol.sql.wire import STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
+
+CHECK_S = 0.1
+LONG_TURN_S = 0.3
+"""A shorter turn is part of the cell's latency. A statement with NOWAIT waits for it."""
+SAVEPOINT_COMMANDS = (b"savepoint", b"release", b"rollback")
+_NAME_BYTES_MAX = 63
+
+
+class Holder(Protocol):
+    """A session."""
+
+    @property
+    def is_executing(self) -> bool:
+        """Whether a step of it may be taking advisory locks."""
+        ...
+
+    def maybe_give_way(self) -> None:
+        """Called every `CHECK_S` while another session waits."""
+        ...
+
+
+class Rollback:
+    """Holds the turn while the cell rolls back the transaction that has had it."""
+
+    is_executing = False
+
+    def maybe_give_way(self) -> None:
+        """See `Holder`."""
+
+
+class Wait:
+    """The limits on the waiting of one step; see docs/postgresql-rules.md, T7."""
+
+    def __init__(self, timeouts: Timeouts, *, is_limited: bool) -> None:
+        """COMMIT and ROLLBACK TO have no limits, because they would not wait in PostgreSQL."""
+        self._is_limited = is_limited
+        self.started_s, self._timeouts, self._is_nowait = time.monotonic(), timeouts, False
+
+    def record(self, reply: Reply, *, is_complete: bool = True) -> None:
+        """Take the limits at the place where the step waits. An incomplete reply lacks those of earlier steps."""
+        found = reply.facts.get("timeouts", self._timeouts)
+        pairs = zip(found, self._timeouts, strict=True)
+        self._timeouts = Timeouts(*(new if is_complete else old or new for new, old in pairs))
+        self._is_nowait = reply.facts.get("is_nowait", False)
+
+    def error(self, held_s: float) -> SqlError | None:
+        """Return the error of a limit that has passed. The awaited lock has had its holder for `held_s`."""
+        if not self._is_limited:
+            return None
+        waited_ms, statement_ms, lock_ms = 1000 * (time.monotonic() - self.started_s), *self._timeouts[:2]
+        if 0 < self._timeouts.transaction_ms <= waited_ms:
+            return TRANSACTION_TIMEOUT()
+        if self._is_nowait and held_s > LONG_TURN_S:
+            return SqlError("55P03", "could not obtain lock: another transaction is open")
+        if 0 < lock_ms <= min(waited_ms, 1000 * held_s) and not 0 < statement_ms <= lock_ms:
+            return SqlError("55P03", "canceling statement due to lock timeout")
+        return STATEMENT_TIMEOUT() if 0 < statement_ms <= waited_ms else None
+
+
+class Turn:
+    """Is given to one session at a time, in the order of arrival."""
+
+    def __init__(self) -> None:
+        self.holder: Holder | None = None
+        self.locked: set[bytes] = set()
+        """A query with one of these words waits too. Otherwise the domains would roll the holder back to answer it."""
+        self._waiting: dict[Holder, asyncio.Future[None]] = {}
+        self._loop = asyncio.get_running_loop()
+        self._is_checking = False
+        self._given_s = 0.0
+
+    @property
+    def held_s(self) -> float:
+        """For how long one transaction has had the turn."""
+        return 0 if self.holder is None or isinstance(self.holder, Rollback) else time.monotonic() - self._given_s
+
+    def take(self, session: Holder) -> asyncio.Future[None]:
+        """Return a future that is done when the session has the turn. `release` must follow, even if it is canceled."""
+        given = self._loop.create_future()
+        if self.holder is None:
+            self.holder, self._given_s = session, time.monotonic()
+        if self.holder is session:
+            given.set_result(None)
+            return given
+        self._waiting[session] = given
+        if not self._is_checking:
+            self._is_checking = True
+            self._loop.call_later(CHECK_S, self._check)
+        return given
+
+    def release(self, session: Holder) -> None:
+        """Pass the turn on, if the session has it."""
+        if self.holder is session:
+            self.holder, self.locked = None, set()
+        while self.holder is None and self._waiting:
+            following = next(iter(self._waiting))
+            if not (given := self._waiting.pop(following)).done():
+                self.holder, self._given_s = following, time.monotonic()
+                given.set_result(None)
+
+    def _check(self) -> None:
+        self._waiting = {session: given for session, given in self._waiting.items() if not given.done()}
+        if self._waiting and self.holder is not None:
+            self.holder.maybe_give_way()
+        self._is_checking = bool(self._waiting)
+        if self._is_checking:
+            self._loop.call_later(CHECK_S, self._check)
+
+
+class AdvisoryLocks:
+    """The locks of all sessions. The functions in `install.sql` decide from `view`, and report their calls."""
+
+    def __init__(self) -> None:
+        self.version = 0
+        self._held: dict[tuple[int, bool], Counter[str]] = {}
+        """By process id, and by whether the locks end with the transaction."""
+        self._savepoints: dict[int, list[tuple[bytes, Counter[str]]]] = {}
+        """By process id: the latest savepoints, each with the locks of the transaction that may precede it."""
+        self._changed = asyncio.Event()
+
+    def view(self, process_id: int) -> dict[str, object]:
+        """Return the part of a step's context."""
+        others = [lock for (holder, _), locks in self._held.items() if holder != process_id for lock in locks]
+        return {"own": self._held.get((process_id, False), {}), "others": others, "version": self.version}
+
+    def record(self, process_id: int, calls: Iterable[str], heads: Iterable[list[bytes]] = ()) -> None:
+        """Carry out the calls of a step, and its commands for savepoints. Their order is unknown, so the calls last."""
+        savepoints, added = self._savepoints.setdefault(process_id, []), Counter[str]()
+        for command, *words in heads:
+            name = name_of(words[-1])[:_NAME_BYTES_MAX] if words and b"&" not in words else b""
+            if command == b"savepoint" and name:
+                savepoints.append((name, added))
+                continue
+            while savepoints and savepoints[-1][0] != name:
+                savepoints.pop()
+            if command == b"release":
+                del savepoints[-1:]
+            elif savepoints and savepoints[-1][1] is not added and (process_id, True) in self._held:
+                self._held[process_id, True] &= savepoints[-1][1]
+                self._notify()
+        for function, _, lock in (call.partition(" ") for call in calls):
+            locks = self._held.setdefault((process_id, "xact" in function), Counter())
+            locks[lock] += -1 if "unlock" in function else 1
+            if locks[lock] <= 0:
+                del locks[lock]
+            if function == "unlock_all" or not locks:
+                del self._held[process_id, "xact" in function]
+            self._notify()
+        if savepoints and savepoints[-1][1] is added:
+            added.update(self._held.get((process_id, True), ()))
+
+    def forget_savepoints(self, process_id: int) -> None:
+        """Keep the locks that a transaction has until it ends."""
+        self._savepoints.pop(process_id, None)
+
+    def release(self, process_id: int, *, of_transaction: bool) -> None:
+        """Release the locks of a transaction, or the other locks of its session."""
+        self.forget_savepoints(process_id)
+        if self._held.pop((process_id, of_transaction), None):
+            self._notify()
+
+    async def change_after(self, version: int) -> None:
+        """Wait until the locks are no longer those of `version`, but at most `CHECK_S`."""
+        if version == self.version:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    await self._changed.wait()
+
+    def _notify(self) -> None:
+        self.version += 1
+        self._changed.set()
+        self._changed.clear()

@@ -1,0 +1,86 @@
+"""`spare proxy` for `mode = "spare"`: an HTTP listener in front of a failover client."""
+
+import random
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from replica_manager.client.failover_client import Dial, FailoverClient
+from replica_manager.client.failover_values import FailoverSettings
+from replica_manager.intake.front_door import FrontDoor
+from replica_manager.protocol.addresses import Address
+from replica_manager.proxy.http.port import LargeUploads, ProxyPort
+from replica_manager.proxy.link import dial_plain
+from replica_manager.proxy.listeners import GatewayHooks, Listener, PostgresSettings, ProxyFront
+from replica_manager.proxy.server_finder import ServerFinder
+
+if TYPE_CHECKING:
+    from replica_manager.proxy.monitor import ProxyMonitor
+
+
+@dataclass(frozen=True, slots=True)
+class ProxySettings:
+    """The configuration of a proxy."""
+
+    addresses: Sequence[Address]
+    """The framed-protocol address of each server."""
+    request_bytes_max: int
+    """The cell's size limit for one request, including its headers."""
+    connections_max: int = 8192
+    failover: FailoverSettings = field(default_factory=FailoverSettings)
+    door: FrontDoor = field(default_factory=FrontDoor)
+    finder: ServerFinder | None = None
+    """Follows servers that move. Without it, `addresses` are fixed."""
+    gateway: GatewayHooks | None = None
+    dial: Dial = dial_plain
+    monitor: "ProxyMonitor | None" = None
+    postgres: PostgresSettings | None = None
+
+
+class FailoverProxy(ProxyFront):
+    """An HTTP proxy for one cell. Run it with `serve`."""
+
+    port: ProxyPort
+
+    def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
+        """Create the proxy. `tell` receives log lines for the operator."""
+        super().__init__(settings.door, tell, settings.gateway, settings.monitor, settings.postgres)
+        self._finder, self._server_count = settings.finder, len(settings.addresses)
+        self._client = FailoverClient(
+            settings.addresses,
+            settings.failover,
+            generator=random.Random(),
+            on_note=self._on_note,
+            new_buffer=self._door.new_buffer,
+            dial=settings.dial,
+            on_ordered=self._on_ordered,
+        )
+        sender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
+        self.port = ProxyPort(sender, self._loop.call_soon)
+        self._listen(settings.request_bytes_max, settings.connections_max)
+
+    async def serve(self, listening: socket.socket | None) -> None:
+        """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
+        self._confine(*([] if self._finder is None else [self._finder.path]))
+        sockets: dict[Listener, socket.socket] = {} if listening is None else {self.listener: listening}
+        async with self._client:
+            following = [] if self._finder is None else [self._finder.follow(self._client)]
+            await self._serve(sockets, *following)
+
+    def _links(self) -> tuple[int, str]:
+        connected = set(filter(self._client.is_connected, range(self._server_count)))
+        if self._finder is not None and connected and connected <= self._finder.useless:
+            return len(connected), "every connected server is silent, or cut off from the other members"
+        return len(connected), "" if connected else "no server is connected"
+
+    def _summary(self) -> str:
+        return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids"
+
+
+async def run_proxy(settings: ProxySettings, listening: socket.socket | None, tell: Callable[[str], None]) -> None:
+    """Serve HTTP on a bound socket until a signal stops the proxy.
+
+    The socket must not be listening yet; a gateway needs none. `tell` receives log lines for the operator.
+    """
+    await FailoverProxy(settings, tell).serve(listening)

@@ -1,0 +1,145 @@
+"""`spare proxy` for `mode = "pbft"` and `"rebft"`: the listeners in front of a voting client.
+
+Servers accept only signed requests in these modes, so this is also where clients of the framed protocol connect.
+"""
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from replica_manager.client.voting_client import VotingClient, client_ports, settings_of
+from replica_manager.client.voting_core import Noted
+from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
+from replica_manager.config.loader import FileWatch
+from replica_manager.config.paths import key_directory
+from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import party_directory
+from replica_manager.intake.client_payloads import ClientPayloads
+from replica_manager.intake.framed_listener import FramedListener, Untrusted
+from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
+from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
+from replica_manager.proxy.http.voting_ports import FramedClients, VotingPort
+from replica_manager.proxy.listeners import GatewayHooks, Listener, PostgresSettings, ProxyFront
+from replica_manager.system.clock import monotonic_ms
+
+if TYPE_CHECKING:
+    from replica_manager.proxy.monitor import ProxyMonitor
+
+LOOK_S = 1.0
+"""The interval between two looks at the configuration file, for servers that were added or have moved."""
+FRAMED_CLIENTS_MAX = 65_536
+
+
+@dataclass(frozen=True, slots=True)
+class VotingProxySettings:
+    """The configuration of a proxy, apart from its sockets."""
+
+    config: Config
+    client: str = ""
+    """The name under which the cell knows this proxy; by default the first of the cell's clients."""
+    deadline_ms: int = 30_000
+    requests_max: int = 2048
+    connections_max: int = 8192
+    state_dir: Path | None = None
+    keys: Path | None = None
+    """The key directory, if it is not the cell's."""
+    gateway: GatewayHooks | None = None
+    monitor: "ProxyMonitor | None" = None
+    postgres: PostgresSettings | None = None
+
+
+class VotingProxy(ProxyFront):
+    """A proxy for one Byzantine cell. Run it with `serve`."""
+
+    port: VotingPort
+
+    def __init__(self, settings: VotingProxySettings, tell: Callable[[str], None]) -> None:
+        """Create the proxy. `tell` receives log lines for the operator.
+
+        Raises:
+            SigningFileError, CertificateUnusable: a key file is missing or damaged.
+        """
+        self._settings, config = settings, settings.config
+        super().__init__(FrontDoor.of(config), tell, settings.gateway, settings.monitor, settings.postgres)
+        voting = settings_of(config, settings.deadline_ms, settings.requests_max)
+        self._client = VotingClient.of(
+            config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
+        )
+        self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
+        if settings.monitor is not None:
+            reads = self._client.core.reads
+            settings.monitor.read_counts = lambda: {"answered": reads.answered_count, "ordered": reads.ordered_count}
+
+    async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
+        """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""
+        limit = min(self._settings.config.limits.request_bytes_max, REQUEST_BYTES_LIMIT)
+        self._listen(limit, self._settings.connections_max, 2 if http and framed else 1)
+        sockets: dict[Listener, socket.socket] = {} if http is None else {self.listener: http}
+        if framed is not None:
+            sockets[self._framed_listener(limit)] = framed
+        self._check_membership()
+        self._confine(self._settings.config.path)
+        async with self._client:
+            await self._serve(sockets, self._follow_file())
+
+    def _framed_listener(self, limit: int) -> FramedListener:
+        clients = FramedClients(self._gateway or self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
+        door, is_http = self._door, self._settings.config.service.listen == "http"
+        checked = HttpPayloads(clients, limit, door.head_limits) if is_http else ClientPayloads(clients)
+        untrusted = None
+        if is_http and door.forwards_headers:
+            untrusted = Untrusted(UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits), door.trusts)
+        parts = (checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
+        return FramedListener(*parts, untrusted=untrusted, is_running=clients.is_running)
+
+    async def _follow_file(self) -> None:
+        watch = FileWatch(self._settings.config)
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self._client.look_for_key()
+            if config := await asyncio.to_thread(watch.read_if_changed):
+                self._client.move(client_ports(config))
+
+    def _links(self) -> tuple[int, str]:
+        count, needed = len(self._client.core.connected), self._client.membership.f + 1
+        if not self._client.core.is_member:
+            return count, "the cell does not admit this proxy's key"
+        return count, "" if count >= needed else f"fewer than {needed} servers are connected"
+
+    def _is_busy(self) -> bool:
+        return super()._is_busy() or self.port.open_count > 0
+
+    def _on_cell_note(self, note: Noted) -> None:
+        if note.server >= 0:
+            self._on_note(note)
+        elif note.kind == "epoch":
+            self._log(f"the cell is in epoch {note.detail}")
+            self._check_membership()
+        else:
+            self._log(note.detail)
+
+    def _check_membership(self) -> None:
+        if not self._client.core.is_member:
+            self._log(
+                f"epoch {self._client.membership.epoch} does not admit the client {self._client.core.name} with its "
+                "key; requests are refused until it has its current key"
+            )
+            config, name = self._settings.config, self._client.core.name
+            own = party_directory(self._settings.keys or key_directory(config), name)
+            if self._gateway is not None and not os.access(own, os.R_OK):
+                self._fail(f"the gateway has given up root, and must restart to read its new key in {own}")
+
+    def _summary(self) -> str:
+        return f"{super()._summary()}; {self._client.core.repeated} retries"
+
+
+async def run_voting_proxy(
+    settings: VotingProxySettings, http: socket.socket | None, framed: socket.socket | None, tell: Callable[[str], None]
+) -> None:
+    """Serve HTTP clients, framed clients or both on bound sockets, until a signal stops the proxy."""
+    await VotingProxy(settings, tell).serve(http, framed)

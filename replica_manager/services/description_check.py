@@ -1,0 +1,369 @@
+"""Loads a service description and reports all of its errors at once, each with its line number.
+
+Syntax and individual values are checked in the same way as a cell's configuration. The rules in this module involve
+several keys, or the files next to the description.
+"""
+
+import os
+import re
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from exec_wrapper.adapters import shim
+from exec_wrapper.errors import UsageError
+from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
+from exec_wrapper.stores.redis import server as redis
+from images.errors import BuildFailed
+from images.npm import read_lock
+from images.services.compiler import REDIS_COMMAND, database_server, read_prefixes, source_files, split_refusal
+from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
+from images.services.secrets import SECRETS_DIRECTORY_NAME
+from images.services.web_presets import WEB_SECTIONS
+from images.typed_text import decode_text
+from replica_manager.config.decode import decode_as
+from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
+from replica_manager.config.loader import read_text
+from replica_manager.config.positions import KeyPath, find_positions
+from replica_manager.config.syntax import parse
+from replica_manager.services.outside_check import check_outside
+
+CELL_FILE: Final = "spare.toml"
+_DIGEST: Final = "[0-9a-f]{6,64}"
+_PRESET_PROCESSES: Final = {
+    "nginx": ("php", "gunicorn", "rack"),
+    "php-fpm": ("php",),
+    "unicorn": ("rack",),
+    **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql", "redis")},
+    "redis-relay": ("redis",),
+}
+"""The sections that start each process."""
+_VOLATILE: Final = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/var/tmp")  # noqa: S108 - in the guest
+"""Directories that are empty whenever a domain starts."""
+_NOT_STATE: Final = (
+    *("/etc/spare", "/opt/spare", "/usr/bin", "/usr/lib", "/var/lib/nginx"),
+    *("/var/lib/spare", "/var/lib/spare-mariadb", "/var/lib/spare-postgresql"),
+)
+_DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "postgresql"}
+_SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
+_NOT_WITH_SERVE: Final = (
+    *WEB_SECTIONS,
+    *("mariadb", "redis", "process", "worker", "mail", "outside", "replies"),
+    *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
+)
+_ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
+_SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
+
+
+def check_description(path: Path) -> list[Finding]:
+    """Return all errors and warnings for the description at `path`, in line order."""
+    return _examine(path)[1]
+
+
+def load_description(path: Path) -> ServiceDescription:
+    """Return the description in the file `path`.
+
+    Raises:
+        ConfigError: the file cannot be read or has errors; `findings` lists all of them.
+    """
+    service, findings = _examine(path)
+    if service is None or any(finding.severity == "error" for finding in findings):
+        raise ConfigError(str(path), findings)
+    return service
+
+
+def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
+    if not os.path.exists(path):
+        return None, [Finding("error", 0, "", "there is no such file", "create one with `spare service new`")]
+    text = read_text(path)
+    if isinstance(text, Finding):
+        return None, [text]
+    parsed = parse(text, ServiceDescription)
+    report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
+    service = decode_as(ServiceDescription, parsed.values, report)
+    check_server = _check_web if service.served_database is None else _check_served
+    for rule in (
+        check_server,
+        _check_databases,
+        _check_state,
+        _check_patterns,
+        _check_names,
+        _check_work,
+        _check_reads,
+    ):
+        rule(service, report)
+    _check_redis(service, report)
+    _check_workers(service, report)
+    _check_files(service, path.parent, report)
+    _check_programs(service, path.parent, report)
+    check_outside(service, path.parent, report)
+    if path.name == DESCRIPTION_FILE:
+        _check_cell_file(service, path.with_name(CELL_FILE), report)
+    return service, report.in_file_order()
+
+
+def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
+    try:
+        image = tomllib.loads(decode_text(path.read_bytes()))["service"]["image"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return  # The cell file is optional, and `spare cell check` reports its errors.
+    if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
+        message = f"this description builds the image `{service.name}`, but {path.name} names the image {image!r}"
+        report.warning(("name",), message, f'write image = "{service.name}" under [service] in {path.name}')
+
+
+def _check_web(service: ServiceDescription, report: Report) -> None:
+    given = [name for name in WEB_SECTIONS if getattr(service, name) is not None]
+    if service.mariadb is not None and service.mariadb.serve:
+        report.error(("mariadb", "serve"), "only PostgreSQL can be served", "remove this key, or use [postgresql]")
+    elif not given and not report.is_partial:
+        hint = "add [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]"
+        hint += "; to serve the database itself, write serve = true under [postgresql]" if service.postgresql else ""
+        report.error(
+            (), "no section defines a server that answers HTTP requests", hint, uses=(("postgresql", "serve"),)
+        )
+    for name in given[1:]:
+        report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
+    if given == ["http"] and not service.process and not report.is_partial:
+        report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
+    if given in (["http"], ["node"]) and report.is_given(("body_mib_max",)):
+        report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
+    port = service.url.rpartition(":")[2]
+    if port.isdigit() and not 0 < int(port) < 65536:
+        report.error(("url",), f"the port {port} is not between 1 and 65535")
+
+
+def _check_served(service: ServiceDescription, report: Report) -> None:
+    default = ServiceDescription(service.name)
+    unfit: list[KeyPath] = [(key,) for key in _NOT_WITH_SERVE if getattr(service, key) != getattr(default, key)]
+    unfit += [("periodic", index, "path") for index, one in enumerate(service.periodic) if one.path is not None]
+    for path in unfit:
+        report.error(path, "does not apply with serve = true, where the cell runs only PostgreSQL", "remove it")
+    if not {OWNER_PASSWORD, FRONT_KEY} <= set(service.secrets) and not report.is_partial:
+        hint = f'write secrets = ["{OWNER_PASSWORD}", "{FRONT_KEY}"] at the top of the file'
+        report.error(("postgresql", "serve"), "needs two secrets", hint, uses=(("secrets",),))
+
+
+def _check_databases(service: ServiceDescription, report: Report) -> None:
+    for kind, database in (("mariadb", service.mariadb), ("postgresql", service.postgresql)):
+        if database is None:
+            continue
+        serve = database.serve and kind == "postgresql"
+        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database, {}, serve)}
+        for key, value in database.settings.items():
+            trials[kind, "settings", key] = Database("site", {key: value}, serve)
+        for path, trial in trials.items():
+            try:
+                database_server(kind, trial, service.release)
+            except UsageError as error:
+                report.error(path, str(error))
+
+
+def _check_redis(service: ServiceDescription, report: Report) -> None:
+    if service.redis is None:
+        return
+    if "/redis" in service.state:
+        report.error(("state", service.state.index("/redis")), "/redis maps to the store name of [redis]", "rename it")
+    for index, command in enumerate(service.command):
+        if command.name == REDIS_COMMAND:
+            report.error(("command", index, "name"), f"[redis] already has a command `{REDIS_COMMAND}`", "remove it")
+    for index, process in enumerate(service.process):
+        if process.ready == f"{redis.HOST}:{redis.PORT}":
+            report.error(("process", index, "ready"), "[redis] already listens there", "remove this [[process]]")
+
+
+def _check_state(service: ServiceDescription, report: Report) -> None:
+    reserved = _VOLATILE + _NOT_STATE + (() if service.redis is None else ("/var/lib/spare-redis",))
+    for index, directory in enumerate(service.state):
+        path: KeyPath = ("state", index)
+        if other := _overlap(directory, service.state[:index]):
+            report.error(path, f"{directory} overlaps {other}", "keep the outer directory only")
+        elif other := _overlap(directory, reserved):
+            report.error(
+                path,
+                f"{directory} overlaps {other}, which cannot be state",
+                "list only directories with the service's own data",
+            )
+        elif other := _overlap(directory, _DATABASE_FILES):
+            report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
+        elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
+            report.error(path, f"{directory} maps to the same store name as an earlier directory", "rename one")
+    has_store = service.state or any(one is not None for one in (service.mariadb, service.postgresql, service.redis))
+    if not has_store and not report.is_partial and not report.findings:
+        report.warning(
+            ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
+        )
+
+
+def _overlap(directory: str, others: Iterable[str]) -> str | None:
+    path = PurePosixPath(directory)
+    return next((one for one in others if path.is_relative_to(one) or PurePosixPath(one).is_relative_to(path)), None)
+
+
+def _check_patterns(service: ServiceDescription, report: Report) -> None:
+    patterns: dict[KeyPath, str] = {("refuse", at): split_refusal(rule)[1] for at, rule in enumerate(service.refuse)}
+    for name, preset in (("php", service.php), ("gunicorn", service.gunicorn), ("rack", service.rack)):
+        if preset is not None:
+            patterns |= {(name, "deny", index): pattern for index, pattern in enumerate(preset.deny)}
+    for path, pattern in patterns.items():
+        try:
+            compiled = re.compile(pattern)
+        except (re.error, OverflowError, RecursionError) as error:
+            report.error(path, f"not a regular expression: {error}")
+            continue
+        if path[0] == "refuse" and re.match(r"\^\(?[A-Z]{3}", compiled.pattern):
+            report.error(path, "the expression is matched against the path", "write the method first: 'POST ^/path'")
+
+
+def _check_names(service: ServiceDescription, report: Report) -> None:
+    lists: dict[str, list[str]] = {
+        "secrets": service.secrets,
+        "process": [process.name for process in service.process],
+        "command": [command.name for command in service.command],
+        "worker": [worker.name for worker in service.worker],
+    }
+    for key, names in lists.items():
+        for index in _repeated(names):
+            report.error((key, index) if key == "secrets" else (key, index, "name"), f"`{names[index]}` is used twice")
+    for index, process in enumerate(service.process):
+        if any(getattr(service, section) is not None for section in _PRESET_PROCESSES.get(process.name, ())):
+            report.error(
+                ("process", index, "name"), f"a preset already has a process `{process.name}`", "choose another name"
+            )
+    for index, name in enumerate(service.secrets):
+        if name.upper() in (*_SHELL_VARIABLES, *service.environment):
+            report.error(
+                ("secrets", index), f"build steps already have a variable {name.upper()}", "choose another name"
+            )
+    for name, value in service.environment.items():
+        if name in _ADAPTER_VARIABLES:
+            report.error(("environment", name), "the adapter sets this variable")
+        if "\0" in value:
+            report.error(("environment", name), "a variable cannot contain a NUL character")
+
+
+def _repeated(names: list[str]) -> Iterator[int]:
+    return (index for index, name in enumerate(names) if name in names[:index])
+
+
+def _check_work(service: ServiceDescription, report: Report) -> None:
+    commands = [command.name for command in service.command] + ([] if service.redis is None else [REDIS_COMMAND])
+    lines = {"process": [one.command for one in service.process], "command": [one.command for one in service.command]}
+    for key, command_lines in lines.items():
+        for index, line in enumerate(command_lines):
+            if not line:
+                report.error((key, index, "command"), "the command is empty", 'write ["PROGRAM", "ARGUMENT"]')
+    for index, periodic in enumerate(service.periodic):
+        path: KeyPath = ("periodic", index)
+        if (periodic.path, periodic.command) in [(one.path, one.command) for one in service.periodic[:index]]:
+            report.error(path, "an earlier [[periodic]] does the same work", uses=((*path, "path"), (*path, "command")))
+        elif (periodic.path is None) == (not periodic.command):
+            report.error(path, "needs either `path` or `command`", uses=((*path, "path"), (*path, "command")))
+        elif periodic.command and periodic.command[0] not in commands and not report.is_partial:
+            name = periodic.command[0]
+            report.error((*path, "command"), f"there is no [[command]] `{name}`", did_you_mean(name, commands))
+
+
+def _check_workers(service: ServiceDescription, report: Report) -> None:
+    if service.worker and service.redis is None and not report.is_partial:
+        report.error(("worker", 0), "a worker takes its jobs from Redis", "add [redis]")
+    watched: set[tuple[str | None, str]] = set()
+    for index, worker in enumerate(service.worker):
+        path: KeyPath = ("worker", index)
+        uses = tuple((*path, key) for key in ("preset", "command", "queues", "app"))
+        if (worker.preset is None) == (not worker.command):
+            report.error(path, "needs either `preset` or `command`", uses=uses)
+        elif worker.command and not worker.queues:
+            report.error(path, "needs `queues`", "list the keys of the Redis lists that hold the jobs", uses=uses)
+        elif worker.preset == "celery" and worker.app is None:
+            report.error(path, "needs `app`", "write what you pass to `celery --app`", uses=uses)
+        elif report.is_given((*path, unused := "app" if worker.command else "take_from")):
+            report.error((*path, unused), f"has no effect with `{'command' if worker.command else 'preset'}`")
+        for queue in worker.queue_names:
+            if (worker.preset, queue) in watched:
+                report.error(path, f"the queue `{queue}` is listed twice", "give each queue to one worker", uses=uses)
+            watched.add((worker.preset, queue))
+
+
+def _check_reads(service: ServiceDescription, report: Report) -> None:
+    if not service.reads:
+        return
+    if len(read_prefixes(service)) > READ_PREFIXES_MAX:
+        message = f"has more than {READ_PREFIXES_MAX // 2} prefixes; one with a method counts half"
+        report.error(("reads",), message, "use shorter prefixes, which cover more paths")
+    for name in ("node", "apache"):
+        if getattr(service, name) is not None:
+            message = f"cannot be combined with [{name}], because lanes cannot share its TCP port"
+            report.error(("reads",), message, "remove `reads`")
+    if service.restart_after != "never":
+        report.error(("restart_after",), "cannot be combined with `reads`", "remove one of the two settings")
+    restarted: list[KeyPath] = [("process", at) for at, one in enumerate(service.process) if one.restart_on_rewind]
+    if service.gunicorn is not None and service.gunicorn.restart_on_rewind:
+        restarted.append(("gunicorn",))
+    for path in restarted:
+        message = "cannot be combined with `reads`: every write would restart every lane"
+        report.error((*path, "restart_on_rewind"), message, "remove one of the two settings")
+    sockets: dict[KeyPath, str] = {("process", at, "ready"): one.ready for at, one in enumerate(service.process)}
+    for path, socket in sockets.items():
+        directory = os.path.dirname(socket)
+        if not directory.startswith("/run/") or _overlap(directory, _SHARED_BY_LANES):
+            message = f"with `reads`, each lane needs its own copy of the socket {socket}"
+            report.error(path, message, "use a Unix socket in a directory of its own, such as /run/app/http.sock")
+    if service.http is not None and os.path.dirname(service.http.socket) not in map(os.path.dirname, sockets.values()):
+        message = "with `reads`, this socket must be in the directory of a process's `ready` socket"
+        report.error(("http", "socket"), message, uses=(("process",),))
+
+
+def _check_files(service: ServiceDescription, directory: Path, report: Report) -> None:
+    if service.requirements is not None and not os.path.isfile(directory / service.requirements):
+        report.error(("requirements",), f"there is no file {directory / service.requirements}")
+    if service.node is not None and service.node.lock is not None:
+        try:
+            read_lock((directory / service.node.lock).read_bytes())
+        except OSError as error:
+            report.error(("node", "lock"), f"{error.filename} cannot be read: {error.strerror}")
+        except BuildFailed as error:
+            report.error(("node", "lock"), str(error).rstrip("."), error.hint)
+    for index in _repeated([file.path for file in service.file]):
+        report.error(("file", index, "path"), f"{service.file[index].path} is used twice")
+    for index, file in enumerate(service.file):
+        _check_file(file, ("file", index), directory, report)
+
+
+def _check_programs(service: ServiceDescription, directory: Path, report: Report) -> None:
+    """Examine the programs that come from a [[file]]. The build examines those from packages."""
+    for index, process in enumerate(service.process):
+        program = PurePosixPath(process.directory or "/", *process.command[:1])
+        for file in service.file if process.preload else ():
+            source = directory / (file.source or "") / os.path.relpath(program, file.path)
+            if file.source and program.is_relative_to(file.path) and shim.is_unsupported(str(source)):
+                is_server = service.http is not None and process.ready == service.http.socket
+                complain = report.error if is_server else report.warning
+                complain(("process", index, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
+
+
+def _check_file(file: File, path: KeyPath, directory: Path, report: Report) -> None:
+    if any(map(PurePosixPath(file.path).is_relative_to, _VOLATILE)):
+        report.error((*path, "path"), f"{file.path} is in a directory that is empty when a domain starts")
+    if (file.content is None) == (file.source is None):
+        report.error(path, "needs either `content` or `source`", uses=((*path, "content"), (*path, "source")))
+    elif file.source is not None:
+        try:
+            problem = _source_problem(directory / file.source, directory)
+        except OSError as error:
+            problem = f"{error.filename} cannot be read: {error.strerror}"
+        if problem:
+            report.error((*path, "source"), problem)
+
+
+def _source_problem(source: Path, directory: Path) -> str:
+    if not source.exists():
+        return f"there is no file or directory {source}"
+    if (directory / SECRETS_DIRECTORY_NAME).resolve().is_relative_to(source.resolve()):
+        return f"{source} contains the site's secrets; move the code into a subdirectory"
+    files = list(source_files(source)) if source.is_dir() else [source]
+    if not files:
+        return f"the directory {source} has no files"
+    other = next((file for file in files if not file.is_file()), None)
+    return f"{other} is not a regular file; create links to directories in a [[step]]" if other else ""

@@ -1,0 +1,40 @@
+"""Refuses a roll-out between images that are known to vote differently.
+
+An image for SQL clients of release 0.3.0 answers logins and `SET` differently from later ones. Clients with open
+connections may prove the new image nevertheless, and the difference would then be a tie.
+"""
+
+import tarfile
+from collections.abc import Collection
+
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from images.catalog import Catalog, Image
+from images.errors import ImageCorrupt, ImageRefused
+from images.services.schema import SECRETS_DIRECTORY
+
+
+def require_equal_votes(catalog: Catalog, running: Collection[str], wanted: Collection[str]) -> None:
+    """Raise `ImageRefused` if a wanted image can vote with no running one. Ignores ids that the catalog lacks."""
+    images = [one for one in catalog.list() if one.manifest.has_generic_adapter]
+    former = [one for one in images if one.image_id in running]
+    for image in images:
+        if image.image_id in wanted and former and all(_vote_differently(image, one) for one in former):
+            raise ImageRefused(
+                f"{image.image_id} cannot vote beside {former[0].image_id}: images of release 0.3.0 answer "
+                "SQL clients differently from later ones.",
+                "Stop the front, and run `spare service upgrade`; see docs/tasks/upgrade.md.",
+            )
+
+
+def _vote_differently(one: Image, other: Image) -> bool:
+    has_other_code = one.manifest.project_packages != other.manifest.project_packages
+    return has_other_code and _has_public_front_key(one) != _has_public_front_key(other)
+
+
+def _has_public_front_key(image: Image) -> bool:
+    """The manifest does not name the release, but only images after 0.3.0 have this file."""
+    try:
+        with tarfile.open(image.rootfs_tar, "r:") as archive:
+            return any(member.name == f".{SECRETS_DIRECTORY}/{PUBLIC_KEY}" for member in archive)
+    except (OSError, tarfile.TarError) as error:
+        raise ImageCorrupt(f"{image.rootfs_tar} cannot be read: {error}.", "Run `spare image verify`.") from error

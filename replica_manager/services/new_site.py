@@ -1,0 +1,208 @@
+"""Creates the files of a new site from a shipped description."""
+
+import os
+import re
+import tomllib
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from images.services.compiler import source_files
+from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
+from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, TEMPLATES
+from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
+from replica_manager.config.byzantine_rules import POSTGRES_CLIENT, REQUEST_BYTES_LIMIT
+from replica_manager.services.description_check import CELL_FILE, load_description
+from replica_manager.services.errors import ServiceError
+
+_CELL_NAME_CHARACTERS_MAX: Final = 24
+POSTGRES_PORT: Final = 6432
+"""In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
+
+RECOVERY_SECTION: Final = """
+[recovery]
+# Replace domains from a clean image every day; see docs/tasks/run-a-recovery.md.
+interval_s = 86400
+"""
+_CELL: Final = f"""\
+# A cell on this machine: two servers and a witness, which tolerate one fault.
+# docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
+[cell]
+name = "{{cell}}"
+
+[service]
+# Built from service.toml by `spare image build .`
+image = "{{image}}"
+listen = "http"
+# Correct replicas of an unmodified service may differ now and then.
+determinism = "best-effort"
+
+[http]
+# Tell the service each client's address and scheme, and remove forged ones.
+forwarded_headers = true
+# List the machines that run `spare proxy` or a load balancer.
+# trusted_proxies = ["192.0.2.0/24"]
+# For HTTPS, see docs/front-door.md.
+# tls_certificate = "certificate.pem"
+# tls_key = "key.pem"
+{RECOVERY_SECTION}
+[hypervisor]
+# "libvirt": virtual machines. "lxc": containers, faster and less isolated.
+driver = "{{driver}}"
+{{isolation}}
+[limits]
+# The largest upload: 64 MiB.
+request_bytes_max = 67108864
+
+[timeouts]
+# A replica that is this much slower than another one is suspected.
+stall_start_ms = 2000
+"""
+_DATABASE_CELL: Final = f"""\
+# A cell on this machine: two servers and a witness, which tolerate one fault.
+# docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
+[cell]
+name = "{{cell}}"
+
+[service]
+# Built from service.toml by `spare image build .`
+image = "{{image}}"
+# The proxy wraps its clients' statements in HTTP requests.
+listen = "http"
+# If correct replicas disagree on a statement, only its transaction fails.
+determinism = "best-effort"
+# Queries that a replica executes at the same time.
+lanes = 4
+# As in service.toml, for a proxy on a host that lacks the image.
+request_timeout_s = {{timeout_s}}
+{RECOVERY_SECTION}
+[hypervisor]
+# "libvirt": virtual machines. "lxc": containers, faster and less isolated.
+driver = "{{driver}}"
+{{isolation}}
+[limits]
+# Large transactions and results travel in parts of up to 4 MiB.
+request_bytes_max = {REQUEST_BYTES_LIMIT}
+
+[updates]
+# A passive replica may need minutes for a bulk load or a new index.
+applied_timeout_ms = {{timeout_s}}000
+
+[timeouts]
+# A replica that is this much slower than another one is suspected. The limit grows after slow statements.
+stall_start_ms = 5000
+stall_max_ms = 300000
+# A replica that loads a snapshot builds its indexes at the end.
+state_ms = {{timeout_s}}000
+"""
+_DATABASE_CLIENTS: Final = f"""
+[byzantine]
+# `spare cell up` starts a proxy as the first client. `spare proxy --postgres-listen` is the second.
+clients = ["proxy", "{POSTGRES_CLIENT}"]
+"""
+_GATEWAY: Final = """
+[gateway]
+# Clients connect here. The gateway also sends the service's mail and makes its outside calls.
+address = "{address}"
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class NewSite:
+    """The files of a new site, and the URL at which clients will reach it."""
+
+    files: tuple[Path, ...]
+    url: str
+    missing_secrets: tuple[Path, ...] = ()
+    """The API keys and passwords that the operator must provide for the gateway."""
+    has_gateway: bool = False
+    """Whether `spare cell up` starts a gateway at `url`, so that `proxy_command` is not needed."""
+
+    @property
+    def proxy_command(self) -> str:
+        """The command that serves the cell at `url`."""
+        return f"spare proxy --listen {urlsplit(self.url).netloc}"
+
+
+def create_site(
+    directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str, url: str = ""
+) -> NewSite:
+    """Write the shipped description `template`, its files, a cell file and secrets into `directory`.
+
+    `adapt` may change the text of the cell file, which describes a cell on this machine. `url` replaces that of the
+    description.
+
+    Raises:
+        ServiceError: one of these files exists; nothing was written.
+        OSError: the directory cannot be written.
+    """
+    source = TEMPLATES / template
+    service = load_description(source / DESCRIPTION_FILE)
+    isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
+    cell = (_DATABASE_CELL if service.served_database else _CELL).format(
+        cell=cell_name(directory, template),
+        image=service.name,
+        driver=driver,
+        isolation=isolation,
+        timeout_s=service.request_timeout_s,
+    )
+    contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
+    cell = adapt(cell)
+    if url and not service.served_database:
+        contents[directory / DESCRIPTION_FILE] = _with_url(
+            contents[directory / DESCRIPTION_FILE].decode(), url
+        ).encode()
+    given = tomllib.loads(cell)["cell"]
+    has_gateway = service.has_rules and "kind" not in given  # hosts have another default
+    cell += _DATABASE_CLIENTS if service.served_database and "mode" in given and "kind" not in given else ""
+    cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
+    contents[directory / CELL_FILE] = cell.encode()
+    existing = [str(path) for path in contents if os.path.lexists(path)]
+    if existing:
+        verb = "exists" if len(existing) == 1 else "exist"
+        raise ServiceError(f"{', '.join(existing)} already {verb}; nothing was written.", "Name another directory.")
+    for path in contents:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    for path, content in contents.items():
+        with path.open("xb") as file:
+            file.write(content)
+    secrets = directory / SECRETS_DIRECTORY_NAME
+    own = secrets / GATEWAY_DIRECTORY_NAME
+    wanted = [*(secrets / name for name in service.secrets), *[own / SIGNING_KEY] * service.has_rules]
+    generated = [path for path in wanted if not path.exists()]
+    ensure_secrets(secrets, service.secrets)
+    if service.has_rules:
+        public_keys(secrets)
+    missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
+    return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+
+
+def database_steps(template: str, domain: str = "") -> list[str]:
+    """Return the commands that lead from a running cell to a `psql` prompt; none if `template` serves no database.
+
+    `domain` is the name of the cell's front, if it has one.
+    """
+    if (name := load_description(TEMPLATES / template / DESCRIPTION_FILE).served_database) is None:
+        return []
+    psql = f"PGPASSWORD=$(cat {SECRETS_DIRECTORY_NAME}/{OWNER_PASSWORD}) psql"
+    if domain:
+        tls = "sslmode=verify-full sslrootcert=/etc/ssl/certs/ca-certificates.crt"
+        return [f"{psql} 'host={domain} user={name} {tls}'"]
+    return [
+        f"spare proxy --postgres-listen 127.0.0.1:{POSTGRES_PORT}  # keeps running; continue in another terminal",
+        f"{psql} -h 127.0.0.1 -p {POSTGRES_PORT} -U {name}",
+    ]
+
+
+def _with_url(description: str, url: str) -> str:
+    if "url" in tomllib.loads(description):  # top-level keys come first
+        return re.sub(r"(?m)^url = .*", f'url = "{url}"', description, count=1)
+    return re.sub(r"(?m)^name = .*", f'\\g<0>\nurl = "{url}"', description, count=1)
+
+
+def cell_name(directory: Path, fallback: str) -> str:
+    """Name the cell after its directory, so that two sites on one machine have different cells."""
+    name = re.sub(r"[^a-z0-9]+", "-", directory.resolve().name.lower()).lstrip("-0123456789")
+    return name[:_CELL_NAME_CHARACTERS_MAX].rstrip("-") or fallback

@@ -1,0 +1,121 @@
+"""Watches an instance from the host: which programs it runs, which files it uses, and whether it calls other hosts.
+
+Files and programs come from fanotify(7); on a kernel without it, they are not observed. Calls come from the counters
+of the instance's network namespace, which has only a loopback interface.
+"""
+
+import ctypes
+import os
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
+from exec_wrapper.protocol.description import Description
+from replica_manager.hypervisor.process_tree import read_children
+from replica_manager.services.rehearsal.diagnosis import Observation
+
+_ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
+_INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK
+_MARK_FLAGS: Final = 0x1 | 0x10  # FAN_MARK_ADD | FAN_MARK_MOUNT
+_EVENT: Final = struct.Struct("=IBBHQii")
+_EVENTS_PER_READ: Final = 128
+"""Kept small, because every event that is read holds an open file descriptor."""
+_MOUNTS: Final = ("", "tmp", "run", "dev/shm")
+_LOGS: Final = "/var/log"
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+
+
+class Observer:
+    """Observes one run of an instance. Call `begin` before a request and `end` after it."""
+
+    def __init__(self, init_pid: int, description: Description) -> None:
+        self._init_pid = init_pid
+        self._process = Path("/proc", str(init_pid))
+        directories = [description.state_directory, description.run_directory, _LOGS]
+        directories += [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        directories += [directory.path for process in description.processes for directory in process.directories]
+        self._ignored = tuple(directory.rstrip("/") + "/" for directory in directories)
+        self._written: set[str] = set()
+        self._start_s, self._call_count = 0.0, 0
+        self._servers = frozenset(self._static_servers())
+        self._events = _LIBC.fanotify_init(_INIT_FLAGS, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        mask = ctypes.c_uint64(_ACCESS | _MODIFY | _OPEN_EXEC)
+        for mount in _MOUNTS if self._events >= 0 else ():
+            _LIBC.fanotify_mark(self._events, _MARK_FLAGS, mask, -1, bytes(self._process / "root" / mount))
+
+    def begin(self) -> None:
+        """Start observing a request, and discard the events since the previous one."""
+        for _ in self._read_events():
+            pass
+        self._start_s, self._call_count = time.time(), self._count_calls()
+
+    def end(self) -> Observation:
+        """Return what has happened since `begin`."""
+        end_s = time.time()
+        programs, written, read = set(self._servers), set(), set()
+        for mask, path, descriptor in self._read_events():
+            if mask & _OPEN_EXEC and ignores_preloading(path, os.pread(descriptor, ELF_HEAD_BYTES, 0)):
+                programs.add(path)
+            if mask & _ACCESS and path in self._written:
+                read.add(path)
+            if mask & _MODIFY and not path.startswith(self._ignored) and self._is_kept(path):
+                written.add(path)
+        self._written |= written
+        has_called = self._count_calls() > self._call_count
+        return Observation(self._start_s, end_s, frozenset(programs), frozenset(written), frozenset(read), has_called)
+
+    def close(self) -> None:
+        """Stop observing."""
+        if self._events >= 0:
+            os.close(self._events)
+
+    def _is_kept(self, path: str) -> bool:
+        return path.startswith("/") and os.path.isfile(f"{self._process}/root{path}")
+
+    def _read_events(self) -> Iterator[tuple[int, str, int]]:
+        """Yield the mask, the path in the instance, and a descriptor that is valid until the next event."""
+        while self._events >= 0:
+            try:
+                data = os.read(self._events, _EVENT.size * _EVENTS_PER_READ)
+            except BlockingIOError:
+                return
+            except OSError:  # The kernel could not open the file of one event, and has dropped that event.
+                continue
+            for *_, mask, descriptor, _ in _EVENT.iter_unpack(data):
+                if descriptor >= 0:
+                    yield mask, os.readlink(f"/proc/self/fd/{descriptor}"), descriptor
+                    os.close(descriptor)
+
+    def _static_servers(self) -> Iterator[str]:
+        children = read_children()
+        processes = list(children.get(self._init_pid, ()))
+        for pid in processes:
+            processes += children.get(pid, ())
+            with suppress(OSError), open(f"/proc/{pid}/exe", "rb") as program:
+                path = os.readlink(f"/proc/{pid}/exe")
+                if ignores_preloading(path, program.read(ELF_HEAD_BYTES)):
+                    yield path
+
+    def _count_calls(self) -> int:
+        try:
+            return count_outside_calls((self._process / "net/snmp").read_text())
+        except OSError:  # The instance has exited.
+            return 0
+
+
+def count_outside_calls(snmp: str) -> int:
+    """Count failed attempts to reach other hosts: unroutable packets, and UDP datagrams to closed ports (DNS).
+
+    `snmp` is the content of /proc/net/snmp.
+    """
+    rows = [line.split() for line in snmp.splitlines()]
+    counters = {
+        names[0] + name: int(value)
+        for names, values in zip(rows[::2], rows[1::2], strict=True)
+        for name, value in zip(names[1:], values[1:], strict=True)
+    }
+    return counters["Ip:OutNoRoutes"] + counters["Udp:NoPorts"]

@@ -1,0 +1,240 @@
+"""No behaviour of a service stops its domain: late work, daemons, timers, deadlocks and full disks."""
+
+import subprocess
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from exec_wrapper.adapter_contract import make_context, state_parts
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.protocol.description import Description, Request
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
+from exec_wrapper.service_adapter import SequencedUpdate
+from tests.exec_wrapper.adapters.http.test_adapter import Sites, execute, get, sites
+
+__all__ = ["sites"]
+pytestmark = pytest.mark.slow
+
+
+def unruly(sites: Sites, variables: dict[str, str] | None = None, **changes: Any) -> Description:
+    description = sites.describe(**changes)
+    process = description.processes[0]
+    process = replace(process, command=[*process.command[:-1], "unruly_site:application"])
+    return replace(description, processes=[process], environment=description.environment | (variables or {}))
+
+
+@pytest.fixture(scope="module")
+def adapter(shim_library: str) -> Iterator[GenericAdapter]:
+    sites = Sites(shim_library)
+    yield sites.start(unruly(sites, request_timeout_ms=60_000))
+    sites.close()
+
+
+def processes_with(word: str) -> list[int]:
+    found = subprocess.run(["pgrep", "--full", word], capture_output=True, check=False).stdout.split()
+    return [one for one in map(int, found) if process_table.inspect(one)]
+
+
+def notices(adapter: GenericAdapter, kind: str) -> list[str]:
+    return [notice.text for notice in adapter.take_notices() if notice.kind == kind]
+
+
+@pytest.mark.parametrize("page", ["child", "detached", "thread", "pool", "short-timer"])
+def test_work_after_the_reply_belongs_to_the_request(adapter: GenericAdapter, page: str) -> None:
+    sequence = adapter.cursor()
+    first = execute(adapter, get(f"/{page}?by-{page}"))
+    assert f"by-{page}".encode() in first.update
+    adapter.rewind(sequence)
+    assert execute(adapter, get(f"/{page}?by-{page}")) == first
+    assert execute(adapter, get("/")).update == b""
+    assert notices(adapter, STRAY_CHANGE) == []
+
+
+@pytest.mark.parametrize("page", ["daemon", "half-thread"])
+def test_work_that_cannot_end_in_time_is_stopped_and_undone(adapter: GenericAdapter, page: str) -> None:
+    before = state_parts(adapter)
+    reply, update = execute(adapter, get(f"/{page}?left-by-{page}"))
+    assert b"X-Spare-Error: work-not-finished" in reply
+    assert (update, state_parts(adapter), processes_with(f"left-by-{page}")) == (b"", before, [])
+    assert execute(adapter, get(f"/write?after-{page}")).update
+
+
+def test_a_daemon_that_only_waits_is_killed_and_the_request_succeeds(adapter: GenericAdapter) -> None:
+    assert execute(adapter, get("/idle-daemon?only-waiting")).reply.startswith(b"HTTP/1.1 200 ")
+    assert processes_with("only-waiting") == []
+
+
+@pytest.mark.long
+def test_a_thread_that_only_polls_is_left_running(sites: Sites) -> None:
+    adapter = sites.start(unruly(sites))
+    for path in ("/poller", "/write?one", "/write?two"):
+        assert execute(adapter, get(path)).reply.startswith(b"HTTP/1.1 200 ")
+
+
+def test_the_job_of_a_worker_thread_belongs_to_the_request_even_while_timers_are_held(sites: Sites) -> None:
+    description = unruly(sites, {"WORKERS": "1"})
+    adapter = sites.start(description)
+    Path(description.environment["NOTES"], "stray").touch()
+    for number in range(2):
+        for page in ("job", "polled-job"):
+            assert f"{page}-{number}".encode() in execute(adapter, get(f"/{page}?{page}-{number}")).update
+    assert len(notices(adapter, STRAY_CHANGE)) == 1
+
+
+def test_a_helper_process_stays_and_its_writes_belong_to_the_request(adapter: GenericAdapter, caplog: Any) -> None:
+    caplog.set_level("INFO")
+    assert execute(adapter, get("/helper")).reply.startswith(b"HTTP/1.1 200 ")
+    assert b"by-helper" in execute(adapter, get("/helper?by-helper")).update
+    assert "repeating" not in caplog.text
+
+
+def test_a_sync_during_a_snapshot_does_not_let_a_timer_run(sites: Sites) -> None:
+    ticking, quiet = sites.start(unruly(sites, {"TICKING": "1"})), sites.start(unruly(sites))
+    parts = ticking.take_state(1, 1, 1 << 20)
+    ticking.sync()
+    ticking.prepare_next_request()
+    execute(quiet, get("/slow-write?takes-longer-than-a-tick"))
+    quiet.rewind(1)
+    assert b"".join(parts) == b"".join(state_parts(quiet))
+    ticking.take_state(1, 1, 1 << 20)  # Abandoned.
+    assert execute(ticking, get("/")).reply.startswith(b"HTTP/1.1 200 ")
+
+
+def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None:
+    description = sites.describe()
+    script = """
+    const fs = require("fs").promises, { setTimeout: sleep } = require("timers/promises");
+    require("http").createServer(async (request, reply) => {
+      reply.end();
+      await fs.readdir("/"), await sleep(100), await fs.writeFile(process.env.NOTES + request.url, `${Math.random()}`);
+    }).listen(process.argv[1]);"""
+    command = ["node", "-e", script, description.http_address.removeprefix("unix:")]
+    adapter = sites.start(replace(description, processes=[replace(description.processes[0], command=command)]))
+    first = execute(adapter, get("/by-node"))
+    adapter.rewind(1)
+    assert (b"by-node" in first.update, execute(adapter, get("/by-node"))) == (True, first)
+
+
+def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> None:
+    adapter = sites.start(unruly(sites, request_timeout_ms=1500))
+    for page, cause in (("deadlock", b"service-timeout"), ("busy-daemon", b"work-not-finished")):
+        reply, update = execute(adapter, get(f"/{page}?left-by-{page}"))
+        assert (cause in reply, update, processes_with(f"left-by-{page}")) == (True, b"", [])
+        assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
+
+
+def test_a_timer_that_keeps_writing_reaches_no_update_and_no_snapshot(sites: Sites) -> None:
+    description = unruly(sites, {"TICKING": "1"})
+    ticking, passive, quiet = (
+        sites.start(description),
+        sites.start(unruly(sites, {"TICKING": "1"})),
+        sites.start(unruly(sites)),
+    )
+    for number in range(6):
+        request, context = get(f"/slow-write?note-{number}"), make_context(quiet.cursor())
+        outcome = quiet.execute(request, context)
+        assert ticking.execute(request, context) == outcome
+        passive.apply_updates([SequencedUpdate(context.sequence, outcome.update)], context.sequence)
+        ticking.sync()
+    assert state_parts(ticking) == state_parts(passive) == state_parts(quiet)
+    (text,) = notices(ticking, STRAY_CHANGE)
+    assert text.startswith("python")
+    assert text.endswith("changed notes: file ticks")
+
+
+def test_an_idle_adapter_undoes_a_stray_change(sites: Sites) -> None:
+    description = unruly(sites)
+    adapter, stray = sites.start(description), Path(description.environment["NOTES"], "stray")
+    stray.write_text("x")
+    adapter.prepare_next_request()
+    assert not stray.exists()
+    assert notices(adapter, STRAY_CHANGE) == ["a process without the shim changed notes: file stray"]
+
+
+@pytest.mark.long
+def test_a_late_timer_is_a_stray(sites: Sites) -> None:
+    description = unruly(sites)
+    adapter, late = sites.start(description), Path(description.environment["NOTES"], "late")
+    assert execute(adapter, get("/timer?late")).update == b""
+    deadline_s = time.monotonic() + 60
+    while not (late.exists() and late.read_text()) and time.monotonic() < deadline_s:
+        time.sleep(0.05)
+    assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
+    assert [text.rpartition(": ")[2] for text in notices(adapter, STRAY_CHANGE)] == ["file late"]
+
+
+@pytest.fixture
+def small_disk(sites: Sites) -> Iterator[Path]:
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", sites.root], check=True)
+    yield sites.root
+    subprocess.run(["umount", "--lazy", sites.root], check=True)
+
+
+@pytest.mark.disk
+@pytest.mark.parametrize("page", ["fill-store", "fill-scratch"])
+def test_a_request_that_fills_the_disk_is_undone(sites: Sites, small_disk: Path, page: str) -> None:
+    scratch = small_disk / "scratch"
+    scratch.mkdir()
+    adapter = sites.start(unruly(sites, {"SCRATCH": str(scratch)}, scratch_directories=[str(scratch)]))
+    execute(adapter, get("/write?kept"))
+    before = state_parts(adapter)
+    for name in ("new", "kept"):
+        reply, update = execute(adapter, get(f"/{page}?{name}"))
+        assert (b"X-Spare-Error: disk-full" in reply, update, state_parts(adapter)) == (True, b"", before)
+    assert list(scratch.iterdir()) == []
+    assert execute(adapter, get("/write?more")).update
+    assert adapter.sync() == adapter.cursor()
+
+
+def test_a_request_may_not_write_more_than_the_disk_of_a_domain_holds(sites: Sites) -> None:
+    adapter = sites.start(unruly(sites, disk_mib=8))
+    assert b"X-Spare-Error: disk-full" in execute(adapter, get("/fill-store?large")).reply
+    assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
+
+
+@pytest.mark.parametrize(("setting", "counts"), [("never", "013"), ("write", "001"), ("request", "000")])
+def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts: str) -> None:
+    description = unruly(sites, restart_after=setting)
+    adapter = sites.start(replace(description, processes=[replace(description.processes[0], restart_on_rewind=True)]))
+    for name in ("a", "b", "", "c"):
+        execute(adapter, get(f"/count?{name}"))
+        if name != "a":  # The restart must also happen if the adapter is never idle.
+            adapter.prepare_next_request()
+    assert "".join(Path(description.environment["NOTES"], name).read_text() for name in "abc") == counts
+
+
+def test_a_write_to_a_file_whose_creation_was_undone_is_not_acknowledged(sites: Sites, caplog: Any) -> None:
+    adapter = sites.start(unruly(sites, {"KEPT": "1"}))
+    statuses = [execute(adapter, get(page)).reply.split()[1] for page in ("/", "/append?a", "/", "/append?b")]
+    assert (statuses, "create it in a step" in caplog.text) == ([b"200", b"502", b"200", b"502"], True)
+
+
+def test_the_application_is_restarted_if_an_undo_replaces_a_file_that_it_has_open(sites: Sites) -> None:
+    description = unruly(sites, {"KEPT": "1"})
+    kept = Path(description.environment["NOTES"], "kept")
+    kept.parent.mkdir(exist_ok=True)
+    kept.touch()
+    adapter = sites.start(description)
+    kept.unlink()
+    assert b"appended" in execute(adapter, get("/append?appended")).update
+
+
+def test_a_failed_warm_up_is_reported_and_the_service_still_runs(sites: Sites) -> None:
+    adapter = sites.start(unruly(sites, warm_up=[Request("/broken"), Request("/")]))
+    assert adapter.take_notices() == [Notice(WARM_UP_FAILED, "the warm-up request for /broken returned status 500")]
+    assert execute(adapter, get("/")).reply.startswith(b"HTTP/1.1 200 ")
+
+
+def test_a_high_share_of_failures_is_reported_until_it_ends(sites: Sites) -> None:
+    adapter = sites.start()
+    for count in range(1, 7):
+        execute(adapter, get("/fifo"))
+        assert notices(adapter, REQUESTS_FAILING) == ["unsupported-change"] * (count >= 5)
+    for _ in range(20):
+        execute(adapter, get("/"))
+    assert notices(adapter, REQUESTS_FAILING) == [""]

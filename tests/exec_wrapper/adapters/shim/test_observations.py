@@ -1,0 +1,239 @@
+"""What a process can observe is the same in two domains with different histories."""
+
+import ast
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from exec_wrapper.adapters.shim import Shim
+from tests.exec_wrapper.adapters.shim.test_shim import NOW_S, SEED, Run, run, shim
+
+__all__ = ["run", "shim"]
+pytestmark = pytest.mark.slow
+
+PYTHON_SERVER = """
+import socket, sys
+listener = socket.socket(fileno=int(sys.argv[1]))
+exec(sys.argv[2])
+print(flush=True)
+while True:
+    with listener.accept()[0] as connection:
+        connection.sendall(repr(observe()).encode())
+"""
+NODE_SERVER = """
+const observe = eval(process.argv[2]);
+require("net").createServer(async (connection) => connection.end(JSON.stringify(await observe())))
+  .listen({ fd: Number(process.argv[1]) }, () => console.log());
+"""
+RUBY_SERVER = """
+require "json"
+listener = UNIXServer.for_fd(ARGV[0].to_i)
+eval(ARGV[1])
+$stdout.syswrite(10.chr)
+loop { listener.accept.then { |connection| connection.write(observe.to_json); connection.close } }
+"""
+SERVERS = {
+    "python": ([sys.executable, "-c", PYTHON_SERVER], ast.literal_eval),
+    "node": (["node", "-e", NODE_SERVER], json.loads),
+    "ruby": (["ruby", "-e", RUBY_SERVER], json.loads),
+}
+
+
+class Server:
+    """A process that outlives its requests, and answers each with the result of its function `observe`."""
+
+    def __init__(self, shim: Shim, address: str, language: str) -> None:
+        self._shim, self._address, self._parse = shim, address, SERVERS[language][1]
+
+    def ask(self, seed: bytes = SEED) -> Any:
+        with self._shim.request(NOW_S * 1_000_000, seed), socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(60)
+            connection.connect(self._address)
+            return self._parse(connection.makefile().read())
+
+
+@contextmanager
+def serving(shim: Shim, directory: Path, language: str, code: str) -> Iterator[Server]:
+    with closing(socket.socket(socket.AF_UNIX)) as listener:
+        listener.bind(address := "\0spare-test-" + os.urandom(8).hex())
+        listener.listen()
+        command = [*SERVERS[language][0], str(listener.fileno()), code]
+        environment = shim.preloaded(dict(os.environ))
+        options: dict[str, Any] = {"env": environment, "cwd": directory, "pass_fds": [listener.fileno()]}
+        with subprocess.Popen(command, stdout=subprocess.PIPE, **options) as process:
+            try:
+                assert process.stdout.readline() == b"\n", "it must have started before the first request"
+                yield Server(shim, address, language)
+            finally:
+                process.kill()
+
+
+def in_two_histories(shim: Shim, tmp_path: Path, language: str, code: str) -> Any:
+    """Return the answer of a new process, if an old one with a much-used copy of the files gives the same."""
+    answers = []
+    for use_count in (0, 3):
+        (site := tmp_path / "site").mkdir()
+        for number in range(500 * use_count):
+            (site / f"a-file-that-makes-the-directory-grow-{number}").mkdir()
+        (site / "file").write_bytes(b"x" * 5000 + bytes(100_000))
+        if use_count:
+            os.truncate(site / "file", 5000)
+            os.truncate(site / "file", 105_000)  # The same content, as a sparse file.
+        os.utime(site / "file", (5, 5))
+        (site / "link").symlink_to("file")
+        for path in site.glob("a-file-*"):
+            path.rmdir()
+        with serving(shim, site, language, code) as server:
+            others = [server.ask(bytes([number]) * 32) for number in range(use_count)]
+            answers.append(server.ask())
+        site.rename(tmp_path / f"former-{use_count}")
+    assert answers[0] == answers[1]
+    return answers[0], others[0]
+
+
+def test_files_file_systems_and_the_machine(shim: Shim, tmp_path: Path) -> None:
+    code = """
+import os
+def observe():
+    with open("file") as file:
+        found = [os.stat("file"), os.fstat(file.fileno()), os.stat("link"), os.lstat("link"), os.stat(".")]
+    return (
+        [(*one, one.st_blocks, one.st_blksize) for one in found], [entry.inode() for entry in os.scandir()],
+        tuple(os.statvfs(".")), os.statvfs(".").f_fsid, tuple(os.uname()), os.getloadavg(), os.cpu_count(),
+        len(os.sched_getaffinity(0)), os.sysconf("SC_AVPHYS_PAGES"), os.getpid(),
+    )
+"""
+    (statuses, listed, *_), _ = in_two_histories(shim, tmp_path, "python", code)
+    by_name, by_descriptor, through_link, link, directory = statuses
+    assert by_name == by_descriptor == through_link
+    assert listed == [by_name[1], link[1]]
+    assert len({by_name[1], link[1], directory[1]}) == 3
+
+
+def test_generators_of_c_libraries(shim: Shim, tmp_path: Path) -> None:
+    code = """
+import ctypes, ssl, uuid, _hashlib
+c, crypto = ctypes.CDLL(None), ctypes.CDLL(_hashlib.__file__)
+def filled(fill):
+    data = ctypes.create_string_buffer(16)
+    fill(data)
+    return data.raw
+def observe():
+    return (
+        c.rand(), c.lrand48(), filled(lambda data: crypto.RAND_priv_bytes_ex(None, data, 16, 0)),
+        filled(c.uuid_generate), str(uuid.uuid1()),
+    )
+"""
+    answer, other = in_two_histories(shim, tmp_path, "python", code)
+    assert not set(answer) & set(other)
+
+
+def test_node(shim: Shim, tmp_path: Path) -> None:
+    code = """
+const crypto = require("crypto"), fs = require("fs");
+setInterval(() => {}, 20);
+async () => {
+  const key = crypto.generateKeyPairSync("ec", { namedCurve: "P-256" }).privateKey;
+  const pooled = await new Promise((resolve) => crypto.randomBytes(8, (_, bytes) => resolve(bytes.toString("hex"))));
+  await new Promise((resolve) => setTimeout(resolve, 50));
+  const signature = crypto.sign("sha256", Buffer.from("text"), key).toString("hex");
+  return [[Math.random(), crypto.randomUUID(), crypto.randomInt(1e12), pooled, signature],
+          Date.now(), await fs.promises.stat("file"), fs.statSync(".")];
+}
+"""
+    (random, now_ms, *_), (other, *_) = in_two_histories(shim, tmp_path, "node", code)
+    assert (now_ms, set(random) & set(other)) == (1000 * NOW_S, set())
+
+
+def test_ruby(shim: Shim, tmp_path: Path) -> None:
+    code = """
+require "securerandom"
+require "timeout"
+Thread.new { sleep 1000 }
+def observe
+  system("sleep", "0.05") # A sleeping thread receives the signal, and must wake this one.
+  sleep 0.01
+  Thread.new { sleep 0.01 }.join
+  (Timeout.timeout(0.02) { sleep 30 } rescue nil)
+  [[rand, (1..20).to_a.shuffle.join, Random.new.rand, Random.new_seed.to_s, SecureRandom.uuid], Time.now.to_i]
+end
+"""
+    (random, now_s), (other, _) = in_two_histories(shim, tmp_path, "ruby", code)
+    assert (now_s, set(random) & set(other)) == (NOW_S, set())
+
+
+def test_asyncio_finds_its_loop_during_a_request(shim: Shim, tmp_path: Path) -> None:
+    code = """
+import asyncio
+async def answer(_reader, writer):
+    writer.write(repr(await asyncio.wait_for(asyncio.sleep(0.01, "woken"), 30)).encode())
+    writer.close()
+async def main():
+    server = await asyncio.start_unix_server(answer, sock=listener)
+    print(flush=True)
+    await server.serve_forever()
+asyncio.run(main())
+"""
+    with serving(shim, tmp_path, "python", code) as server:
+        assert [server.ask(), server.ask(bytes(32))] == ["woken"] * 2
+
+
+def test_the_monotonic_clock_never_goes_back_and_other_threads_wake_up(shim: Shim, tmp_path: Path) -> None:
+    code = """
+import queue, threading, time
+lock, seen, deadlines, woken = threading.Lock(), [], queue.Queue(), queue.Queue()
+def look():
+    with lock:
+        seen.append(time.monotonic())
+def keep_looking():
+    while True:
+        look(), time.sleep(0.001)
+def wait_for_deadlines():
+    for deadline in iter(deadlines.get, None):
+        while (left := deadline - time.monotonic()) > 0:
+            threading.Event().wait(left)
+        woken.put(time.monotonic() >= deadline)
+for work in (keep_looking, wait_for_deadlines):
+    threading.Thread(target=work).start()
+def observe():
+    look(), deadlines.put(time.monotonic() + 0.02), look()
+    has_woken = woken.get(timeout=30)
+    with lock:
+        return has_woken, seen == sorted(seen)
+"""
+    with serving(shim, tmp_path, "python", code) as server:
+        assert {server.ask() for _ in range(10)} == {(True, True)}
+
+
+def test_sqlite_writes_to_a_database_that_it_opened_before_the_request(shim: Shim, tmp_path: Path) -> None:
+    code = """
+import sqlite3
+database = sqlite3.connect("data", isolation_level=None)
+database.execute("CREATE TABLE t (n)")
+def observe():
+    return database.execute("INSERT INTO t VALUES (1)").lastrowid, *database.execute("SELECT random()").fetchone()
+"""
+    with serving(shim, tmp_path, "python", code) as server:
+        first, second = server.ask(), server.ask()
+    assert (first[0], second[0], first[1]) == (1, 2, second[1])
+
+
+def test_tools_that_compare_inode_numbers_work(run: Run) -> None:
+    script = (
+        "mkdir -p a/b/c; echo x >a/f; ln a/f a/b/g; cp -a a d; test d/f -ef d/b/g; mv d e; find e -type f; rm -r a e"
+    )
+    assert run(f"result = sorted(subprocess.check_output(['sh', '-ec', {script!r}]).split())") == [b"e/b/g", b"e/f"]
+
+
+def test_libm_gives_the_results_of_a_processor_without_fused_multiply_add(run: Run) -> None:
+    code = "import math; result = hash(tuple(f(n / 7) for n in range(1, 4000) for f in (math.sin, math.exp, math.log)))"
+    plain = {"GLIBC_TUNABLES": "glibc.cpu.hwcaps=-FMA,-FMA4,-AVX2,-AVX"}
+    assert run(code) == int(subprocess.check_output([sys.executable, "-c", f"{code}; print(result)"], env=plain))

@@ -1,0 +1,20 @@
+"""A small real disk for power cuts and for running out of space."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, _make, mount_state_disk, unmount_state_disk
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    """The mount point of an ext4 file system on a loop device."""
+    directory = tmp_path / "disk"
+    image = Path(f"{directory}{STATE_DISK_SUFFIX}")
+    _make(image, 64)
+    mount_state_disk(image, directory)
+    yield directory
+    unmount_state_disk(directory)
+    image.unlink()

@@ -1,0 +1,27 @@
+"""Generated schemas and statements give the same content with and without the MariaDB store."""
+
+import pytest
+
+from exec_wrapper.stores.store import Change
+from tests.exec_wrapper.stores.differential.comparison import Difference, comparison
+from tests.exec_wrapper.stores.differential.mariadb import LowerCaseWorkload, MariaDbWorkload
+
+pytestmark = [pytest.mark.db, pytest.mark.slow]
+
+
+def test_generated_requests_show_no_difference_and_a_lost_update_does() -> None:
+    with comparison("mariadb") as servers:
+        servers.run(1, request_count=30)
+        assert servers.counts["updates"] > 20
+        for subject in servers.replicated:
+            subject.store.capture = lambda: Change(b"", b"")
+        with pytest.raises(Difference, match="differs"):
+            servers.run(1, request_count=3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workload", [MariaDbWorkload, LowerCaseWorkload])
+def test_many_generated_requests_show_no_difference(workload: type[MariaDbWorkload]) -> None:
+    with comparison("mariadb", workload) as servers:
+        for seed in range(1, 7):
+            servers.run(seed)

@@ -1,0 +1,74 @@
+"""The presets for Rack, Node.js and Apache: a new and a used instance give the same result for a request."""
+
+from pathlib import Path
+
+import pytest
+
+from replica_manager.services.instance import Instance
+from replica_manager.services.site import open_site
+from tests.replica_manager.services.test_site_image import CATALOG
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+# With the packages of all three presets, the sites share one package layer.
+COMMON = """
+packages = ["apache2-bin", "media-types", "nginx-light", "nodejs", "node-uuid", "unicorn"]
+state = ["/var/lib/probe"]
+"""
+SITES = {
+    "rack": """
+restart_after = "request"
+[rack]
+directory = "/srv"
+[[file]]
+path = "/srv/config.ru"
+content = '''
+require "securerandom"
+run(lambda do |_|
+  File.write("/var/lib/probe/last", text = "#{Time.now.to_i} #{$count = $count.to_i + 1} #{rand} #{SecureRandom.uuid}")
+  [200, {}, [text]]
+end)
+'''
+""",
+    "node": """
+[node]
+directory = "/srv"
+script = "main.js"
+[[file]]
+path = "/srv/main.js"
+content = '''
+const uuid = require("uuid");
+require("http").createServer((_, reply) => {
+  const text = `${Math.floor(Date.now() / 1000)} ${Math.random()} ${uuid.v4()}`;
+  reply.end(text);
+  setTimeout(() => require("fs").writeFileSync("/var/lib/probe/last", text), 50);
+}).listen(process.env.PORT, "127.0.0.1");
+'''
+""",
+    "apache": """
+restart_after = "request"
+[apache]
+cgi = { "/page" = "/srv/page" }
+[[file]]
+path = "/srv/page"
+mode = "0755"
+content = '''#!/bin/sh
+printf 'Content-Type: text/plain\\n\\n'
+echo "$(date +%s) $$ $(od -An -N8 -tx8 /dev/urandom)" | tee /var/lib/probe/last
+'''
+""",
+}
+REQUEST = b"GET /page HTTP/1.1\r\nHost: localhost\r\n\r\n"
+TIME_S = 1_900_000_000
+
+
+@pytest.mark.parametrize("preset", SITES)
+def test_the_result_depends_only_on_the_request(tmp_path: Path, preset: str) -> None:
+    (tmp_path / "service.toml").write_text(f'name = "{preset}-probe"{COMMON}{SITES[preset]}')
+    with Instance(CATALOG, open_site(tmp_path, CATALOG).build(CATALOG)) as instance:
+        wrapper = instance.start().connect()
+        first, other, again = (wrapper.execute(REQUEST, TIME_S * 10**6, bytes([seed]) * 32) for seed in (1, 2, 1))
+    text = first.reply.partition(b"\r\n\r\n")[2]
+    assert (text.split()[0], text in first.update) == (b"%d" % TIME_S, True), first.reply
+    assert (again.reply, again.update) == (first.reply, first.update)
+    assert other.reply.split()[-1] != first.reply.split()[-1]
