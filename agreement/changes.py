@@ -1,6 +1,6 @@
 """The value of a slot: a batch of entries, followed by at most one membership change.
 
-Source: docs/protocol.md, A2: each entry at most once, and A3: membership changes are log entries.
+Source: docs/internals/rules.md, A2: each entry at most once, and A3: membership changes are log entries.
 """
 
 from typing import cast

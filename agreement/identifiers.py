@@ -1,6 +1,6 @@
 """The identifiers of agreement: members, incarnations, slots, ballots and entry numbers.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/protocol.md, S4: no vote from an incomplete log.
+Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/internals/rules.md, S4: no vote from an incomplete log.
 """
 
 from enum import IntEnum

@@ -4,7 +4,7 @@ The caller must keep this order: queue `writes` for storage, send `sends`, deliv
 the timer. Writes may run in a worker thread, and waiting batches may be merged in order. Messages that depend on
 `writes` are not in `sends`; they appear in a later output, after `on_persisted(token)`.
 
-Source: SPARE §4.2.4; docs/protocol.md, A4: store before sending.
+Source: SPARE §4.2.4; docs/internals/rules.md, A4: store before sending.
 """
 
 from collections import deque

@@ -35,14 +35,14 @@ This page shows each key with its default. Unless its entry gives another range,
 
 {ranges}
 
-Each entry ends with what a [change of the key](../tasks/change-a-setting.md) takes:
+Each entry ends with what a [change of the key](../operate/settings-and-images.md#change-a-setting) takes:
 
 - *Reload:* the running members apply it.
 - *Restart:* the members are restarted one at a time, while the cell serves.
 - *Reconfigure:* `spare cell reconfigure` applies it.
 - *Stop:* the whole cell must be stopped and started again.
 - *Fixed:* it cannot change once the cell has served, apart from the \
-[exceptions](../tasks/change-a-setting.md#settings-that-need-another-procedure).
+[exceptions](../operate/settings-and-images.md#settings-that-need-another-procedure).
 - *Not read by members:* `spare deploy`, or the command that reads the key, applies it when it next runs.
 
 `spare cell check` reports all errors at once, including violations of these rules:
@@ -66,7 +66,7 @@ COMMANDS = """\
 # Commands
 
 `spare COMMAND --help` has the details. Data goes to standard output and messages to standard error; `NO_COLOR` \
-disables colour. The runbook lists the [exit codes](../runbook.md#exit-codes).
+disables colour. The runbook lists the [exit codes](../operate/runbook.md#exit-codes).
 
 - `-c FILE` or `SPARE_CONFIG` names the cell file; the default is `spare.toml`.
 - `--debug` shows the traceback of an error.
@@ -88,8 +88,8 @@ EVENTS = """\
 `spare events` shows what happened to the cell. It prints one line per change, even if several members have reported \
 that change. To see each member's own events instead, pass `--all`.
 
-Events that raise [alarms](../runbook.md) have the severity `warning` or `error`. The intermediate steps of a change \
-have the severity `debug`. Each event has these fields:
+Events that raise [alarms](../operate/runbook.md) have the severity `warning` or `error`. The intermediate steps of a \
+change have the severity `debug`. Each event has these fields:
 
 - `id` is a number that counts up on each member.
 - `at_us` is the time, in microseconds since 1970.
@@ -108,14 +108,14 @@ METRICS = """\
 # Metrics
 
 Each member serves its metrics at `/metrics` on its `admin_address`. Prometheus can scrape them there, and \
-[alert on them](../tasks/set-up-monitoring.md). A witness has only the first eight metrics in the list below.
+[alert on them](../operate/monitor.md#set-up-alarms). A witness has only the first eight metrics in the list below.
 
 Metrics whose names end in `_total` are counters, except for the deprecated `spare_log_write_ms_p50_total`.
 
 A server also exports its internal counters, which are not listed here. `spare status -o json` shows them under \
 `counters`. The counter `NAME` becomes the metric `spare_NAME_total`.
 
-The proxy has [metrics of its own](../access-log.md#metrics)."""
+The proxy has [metrics of its own](../operate/monitor.md#the-proxys-metrics)."""
 
 
 def configuration() -> Iterator[str]:
@@ -278,7 +278,13 @@ def _in_parentheses(notes: Sequence[str]) -> str:
 
 def _linked(text: str) -> str:
     """Return a docstring as one line, with its citations of pages as links."""
-    return re.sub(r"docs/([\w/-]+)\.md", r"[\1](../\1.md)", " ".join(text.split()))
+    return re.sub(r"docs/([\w/-]+\.md)(#[\w-]+)?", _link, " ".join(text.split()))
+
+
+def _link(citation: re.Match[str]) -> str:
+    page, anchor = citation.groups("")
+    title = (REFERENCE.parent / page).read_text().partition("\n")[0].removeprefix("# ")
+    return f"[{title}](../{page}{anchor})"
 
 
 PAGES: Sequence[Callable[[], Iterator[str]]] = (configuration, commands, events, metrics)

@@ -7,7 +7,7 @@ Owns:   what host and guest exchange (`protocol`), the session with its read lan
         the example services (`examples`).
 Never:  interprets a payload outside an adapter, or needs more than Python 3.9 and its standard library. The database
         stores are the exception: they import the image's database drivers.
-Source: SPARE §4.3.1, §4.8; docs/reference/wrapper-protocol.md.
+Source: SPARE §4.3.1, §4.8; docs/internals/formats/wrapper-protocol.md.
 """
 
 from exec_wrapper.import_aliases import install_on_demand

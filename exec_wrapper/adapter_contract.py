@@ -3,7 +3,7 @@
 `check_adapter(make_adapter, requests)` runs all checks; each can also be called separately. They need no cell and no
 virtual machine. A running cell detects most of the same bugs, but later, and reports them as a faulty domain.
 
-See docs/write-an-adapter.md for an example.
+See docs/serve/adapter.md for an example.
 """
 
 import hashlib

@@ -1,6 +1,6 @@
 """The guest's part in saving a virtual machine and in restoring domains from it.
 
-Source: random(4); docs/reference/saved-machines.md.
+Source: random(4); docs/internals/design/saved-machines.md.
 """
 
 import fcntl

@@ -9,7 +9,7 @@ of their own: the cursor skips them with the next call that names a later number
 The cursor is committed together with the state. After a crash the two must match; both may have lost whatever was not
 made durable with `sync()`.
 
-Source: SPARE Fig. 4.2; docs/write-an-adapter.md.
+Source: SPARE Fig. 4.2; docs/serve/adapter.md.
 """
 
 import os

@@ -7,7 +7,7 @@ Out:    an image: a root file system archive, kernel, initrd and disk, and a man
 Owns:   the catalog directory, and the init scripts of a domain (`guest/`).
 Never:  mounts anything on the host, leaves a process or a half-built image behind, trusts a file whose digest it has
         not checked, or hard-codes a mirror.
-Source: docs/images.md; `build` gives the reasons for the format.
+Source: docs/operate/settings-and-images.md; `build` gives the reasons for the format.
 """
 
 from agreement.import_aliases import install_on_demand

@@ -6,7 +6,7 @@ request like any other, and all domains return the same reply, including those t
 A read reaches only the active replicas. A write also reaches the passive replicas, through its update, so use a write
 to inject a fault into a passive replica.
 
-Source: docs/contributing.md.
+Source: docs/internals/contributing.md.
 
 `FaultKind` documents each fault. Commands survive a domain's restart, but do not travel in snapshots.
 """

@@ -161,10 +161,16 @@ def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         place = re.search(r"at line (\d+)", str(error))
         hint = character_hint(text.split("\n")[int(place[1]) - 1]) if place else ""
-        raise RecipeInvalid(f"{path.name}: {error}", hint or "docs/images.md lists the keys of a recipe.") from error
+        raise RecipeInvalid(
+            f"{path.name}: {error}",
+            hint or "docs/internals/design/images.md#recipes lists the keys of a recipe.",
+        ) from error
     mistakes = list(_mistakes(recipe, path))
     if mistakes:
-        raise RecipeInvalid(f"{path.name}: " + "; ".join(mistakes) + ".", "docs/images.md lists the keys.")
+        raise RecipeInvalid(
+            f"{path.name}: " + "; ".join(mistakes) + ".",
+            "docs/internals/design/images.md#recipes lists the keys.",
+        )
     return recipe
 
 

@@ -1,7 +1,7 @@
 """Compiles the modules on a server's request path with mypyc, unless the build is up to date.
 
 `replica_manager.system.compiled` loads the result. CC selects the C compiler, and CFLAGS adds to its options.
-See docs/contributing.md, "Compiled modules".
+See docs/internals/contributing.md, "Compiled modules".
 """
 
 import argparse

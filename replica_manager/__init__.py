@@ -1,6 +1,6 @@
 """The replica manager, which is the trusted process of each server, and the tools around it.
 
-The packages are layers; each imports only from the lines below it (docs/architecture.md):
+The packages are layers; each imports only from the lines below it (docs/internals/architecture.md):
 
     cli                                 the `spare` command
     api, hosts, lab                     dashboard; deployment to hosts; a cell on one machine

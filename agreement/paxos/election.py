@@ -120,7 +120,8 @@ class Election:
         """Enter a new configuration, which has no leader yet.
 
         The leader of the previous configuration campaigns at once. If that leader has left, the first server does. The
-        other servers wait for their election timeout. See docs/protocol.md, Q2: a departing leader has a successor.
+        other servers wait for their election timeout. See docs/internals/rules.md, Q2: a departing leader has a
+        successor.
         """
         context = self._context
         servers = context.configuration.server_ids

@@ -36,7 +36,7 @@ class Departure:
 
     The departing server therefore does not deliver its own `ServerLeft` on the strength of votes. It goes on as an
     acceptor and repeats the decision, which a server in a later configuration answers with `Superseded`. This cannot
-    harm safety: to the others, it is a server that has yet to hear of a decision. See docs/protocol.md, S9.
+    harm safety: to the others, it is a server that has yet to hear of a decision. See docs/internals/rules.md, S9.
     """
 
     def __init__(self, context: Context, has_stopped: Callable[[MemberId], bool]) -> None:

@@ -4,8 +4,8 @@ Each configuration has its own log of slots, which ends at its first change. `fo
 state and the decided batch, and every server applies it to the same batches in the same order. So all servers deliver
 the same entries and changes with the same sequence numbers.
 
-Rules: docs/protocol.md, A1: one order on all servers; A2: each entry at most once; A3: membership changes are log
-entries.
+Rules: docs/internals/rules.md, A1: one order on all servers; A2: each entry at most once; A3: membership changes are
+log entries.
 """
 
 from collections import OrderedDict, deque

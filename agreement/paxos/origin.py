@@ -1,7 +1,7 @@
 """Tracks the entries submitted on this server, from `propose` until this server delivers them.
 
 The origin forwards each entry to every new leader until it has delivered the entry itself, so a leader change loses
-none. `log.fold` drops the duplicates that this causes. See docs/protocol.md, A2: each entry at most once.
+none. `log.fold` drops the duplicates that this causes. See docs/internals/rules.md, A2: each entry at most once.
 """
 
 from collections import deque

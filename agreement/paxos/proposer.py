@@ -1,7 +1,7 @@
 """The proposer's state: the promises of phase 1 (`Campaign`) and the proposals of phase 2 (`Proposer`).
 
 The leader proposes each origin's entries in the order of their numbers, in batches of limited size, with a limited
-number of slots in flight. See docs/protocol.md, A2: each entry at most once.
+number of slots in flight. See docs/internals/rules.md, A2: each entry at most once.
 
 Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 (phases 1 and 2) and 3 (gaps are filled with no-ops).
 """

@@ -1,7 +1,7 @@
 """The acceptor role of a server: answers `Prepare`, `Accept` and `Heartbeat`.
 
 Every promise and vote is written to storage, and the reply is held back until the write is durable. A crash therefore
-cannot revoke a promise or vote that another member has counted. See docs/protocol.md, A4: store before sending.
+cannot revoke a promise or vote that another member has counted. See docs/internals/rules.md, A4: store before sending.
 
 Source: Lamport, "Paxos Made Simple" (2001), sections 2.2 and 2.4.
 """

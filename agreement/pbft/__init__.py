@@ -9,7 +9,7 @@ Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Re
         for the Masses" (2017), §5.3.2 for weights.
 
 `replica.Replica` is a server. A client needs only `membership`, `messages`, `certificates` and `epochs`.
-`docs/byzantine-protocol.md` has the rules.
+`docs/internals/rules.md` has the rules.
 
 | Module | Job |
 | --- | --- |

@@ -3,7 +3,7 @@
 Any peer's claim starts a fetch, but only a proof delivers a slot. Each peer has a budget of answers, so that none can
 keep this server busy.
 
-Rules: `docs/byzantine-protocol.md`, P9.
+Rules: `docs/internals/rules.md`, P9.
 Source: Berger, Reiser and Bessani, "Making Reads in BFT State Machine Replication Fast, Linearizable, and Live" (2021),
 for why every correct server must be able to learn each decision.
 """

@@ -1,6 +1,6 @@
 """Makes and checks signatures and certificates. Each signature is verified only once.
 
-Rules: `docs/byzantine-protocol.md`, P1 and P2.
+Rules: `docs/internals/rules.md`, P1 and P2.
 """
 
 import struct

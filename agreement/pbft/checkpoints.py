@@ -3,7 +3,7 @@
 A server signs a checkpoint only if it could rebuild the service state there from its own disk. Every stable checkpoint
 is therefore backed by at least `f + 1` correct copies when `n` is `3f + 1`, which is what a state transfer needs.
 
-Rules: `docs/byzantine-protocol.md`, P8.
+Rules: `docs/internals/rules.md`, P8.
 """
 
 from collections import deque

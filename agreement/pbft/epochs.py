@@ -4,7 +4,7 @@ The certificate of a handover is only as good as the keys of an epoch that may h
 have stolen these one after the other. A handover therefore also needs the operator's signature, whose key no server
 holds.
 
-Rules: `docs/byzantine-protocol.md`, P11 and K1.
+Rules: `docs/internals/rules.md`, P11 and K1.
 """
 
 from collections.abc import Sequence

@@ -4,7 +4,7 @@ Such a log looks complete. But a vote is sent only once it is durable, so a vote
 log lacks proves the loss, and no other server can forge one. After a restart, the server therefore asks its peers for
 its last votes. If one is missing, it bars its key and follows without voting. It discards nothing.
 
-Rules: `docs/byzantine-protocol.md`, K4.
+Rules: `docs/internals/rules.md`, K4.
 """
 
 from collections.abc import Iterator

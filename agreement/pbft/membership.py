@@ -1,6 +1,6 @@
 """Who belongs to a cell in one epoch, and which sets of servers may be believed.
 
-Rules: `docs/byzantine-protocol.md`, P1 and P11.
+Rules: `docs/internals/rules.md`, P1 and P11.
 """
 
 from collections.abc import Collection, Iterable

@@ -7,7 +7,7 @@ Such *waste* costs time. After a short burst, the session of a server rests for 
 its next command, and no view timer runs for it. All servers compute this from the log, so they rest together. A backup
 that sees twice as much waste as that allows wants another leader. No batch is invalid because of waste.
 
-Rules: `docs/byzantine-protocol.md`, B3.
+Rules: `docs/internals/rules.md`, B3.
 """
 
 from collections.abc import Mapping

@@ -4,7 +4,7 @@ A large request takes time to send and to sync, and delays those behind it. So t
 requests that are under way while a request waits. Each session counts once, because a correct leader serves the
 sessions in turn. That also bounds the time for which a faulty one can censor.
 
-Rules: `docs/byzantine-protocol.md`, P7 and B4.
+Rules: `docs/internals/rules.md`, P7 and B4.
 """
 
 from dataclasses import dataclass, field

@@ -1,6 +1,6 @@
 """Delivery: turns decided batches into numbered operations. The result depends on the heads alone.
 
-Rules: `docs/byzantine-protocol.md`, P2 and P11.
+Rules: `docs/internals/rules.md`, P2 and P11.
 """
 
 from hashlib import sha256

@@ -14,7 +14,7 @@ Safety: a slot was decided only if a quorum had its prepared certificate on disk
 `ViewChange` of a correct server from that quorum, with this certificate, a later one for the same batch, or a
 checkpoint beyond the slot. `bindings` then leaves the new leader no other choice.
 
-Rules: `docs/byzantine-protocol.md`, P5, P6 and P7.
+Rules: `docs/internals/rules.md`, P5, P6 and P7.
 Source: Castro and Liskov, §4.5; Sousa, §3.5.4.
 """
 

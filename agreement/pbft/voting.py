@@ -15,7 +15,7 @@ In ReBFT, the leader's `Roles` names passive servers in each batch, and the othe
 If a slot stalls, `Voting.on_timer` sends them to the passive servers too. Safety never depends on who is passive,
 because every certificate needs an ordinary quorum.
 
-Rules: `docs/byzantine-protocol.md`, P3, P4 and P10.
+Rules: `docs/internals/rules.md`, P3, P4 and P10.
 Source: Castro and Liskov, §4.3; Distler, "Resource-efficient Fault and Intrusion Tolerance", §5.3.
 Deviates: there is no `PANIC` message and no abort history, and a checkpoint does not need all servers. Neither a client
 nor a silent passive server can therefore force the switch.

@@ -23,7 +23,7 @@ The sizes of updates and replies do not appear, because servers exchange only th
 while all servers respond. The formulas omit progress reports (one per server and second) and the entries that open
 clients.
 
-Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/protocol.md.
+Source: Lamport, "Paxos Made Simple" (2001), section 2; docs/internals/rules.md.
 """
 
 from dataclasses import dataclass

@@ -47,7 +47,7 @@ def measure_fresh_machine(
             try:
                 return pool.submit(_start_s, directory, source).result()
             except (DomainFailed, HypervisorError) as error:
-                raise ProcessError(f"{image}: {error}", "see docs/reference/saved-machines.md") from error
+                raise ProcessError(f"{image}: {error}", "see docs/internals/design/saved-machines.md") from error
 
         report(f"the first domain, which saves a machine if there is none, took {start_s(True):.1f} s")
         for number in range(settings.rounds):

@@ -1,4 +1,4 @@
-"""The cell that `spare init --service postgresql` creates, its front, and a way to tamper with one of its replicas."""
+"""The cell that `spare init --service postgresql` creates, its proxy, and a way to tamper with one of its replicas."""
 
 import subprocess
 import tempfile

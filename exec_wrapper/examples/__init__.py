@@ -1,4 +1,4 @@
-"""Example adapters. docs/write-an-adapter.md explains how to write one.
+"""Example adapters. docs/serve/adapter.md explains how to write one.
 
 In:     requests, updates and snapshot parts, through the `ServiceAdapter` interface.
 Out:    outcomes and snapshot parts.

@@ -1,6 +1,6 @@
 """A key-value store that implements `ServiceAdapter`. Use it as a template for your own adapter.
 
-docs/write-an-adapter.md explains the interface. `key_value_commands` defines the client protocol.
+docs/serve/adapter.md explains the interface. `key_value_commands` defines the client protocol.
 """
 
 import argparse

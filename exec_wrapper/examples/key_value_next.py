@@ -1,6 +1,6 @@
 """Version 2 of the key-value store: identical for clients, but with a new state format.
 
-It is an example of a change that `spare image roll` deploys to a running cell; see docs/write-an-adapter.md. Format 2
+It is an example of a change that `spare image roll` deploys to a running cell; see docs/serve/adapter.md. Format 2
 starts with a header line and sorts the entries by value length, longest first. Format 1 is byte for byte that of
 `key_value`.
 """

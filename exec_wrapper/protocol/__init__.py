@@ -6,5 +6,5 @@ Owns:   the messages of the link (`wire`, `identity`) and their bytes (`framing`
         (`http_messages`, `operator_requests`, `outside_messages`, `mail_text`, `sql`); what a host puts into an image
         and expects of it (`description`, `image_interface`).
 Never:  trusts a length that it received, or uses a socket or a clock. Only `description` and `sql.spool` open files.
-Source: docs/reference/wrapper-protocol.md.
+Source: docs/internals/formats/wrapper-protocol.md.
 """

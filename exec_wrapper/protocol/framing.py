@@ -7,7 +7,7 @@ directions use different kind codes, so a frame that is echoed back to its sende
 A wrapper reads with `decode_to_wrapper`, a replica manager with `decode_from_wrapper`. This is a hot path: each encoder
 is straight-line code around `struct`, and decoding a frame costs one call and one slice per variable-size field.
 
-Source: docs/reference/wrapper-protocol.md.
+Source: docs/internals/formats/wrapper-protocol.md.
 """
 
 import struct

@@ -1,6 +1,6 @@
 """The messages between a replica manager and the wrapper in a domain.
 
-docs/reference/wrapper-protocol.md specifies their encoding, for wrappers written in other languages.
+docs/internals/formats/wrapper-protocol.md specifies their encoding, for wrappers written in other languages.
 
 Sequence numbers start at 1. A wrapper's *cursor* is the first sequence number that it has not yet received. A `point`
 is a snapshot position: the snapshot includes every sequence number below it.

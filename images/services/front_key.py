@@ -1,6 +1,6 @@
-"""The secret `front_key`, from which the SQL front derives its Ed25519 key. An image gets only the public half.
+"""The secret `front_key`, from which the proxy derives its Ed25519 key. An image gets only the public half.
 
-During a rotation, the one line of the file also has the former secret. The front then signs with both, so that the
+During a rotation, the one line of the file also has the former secret. The proxy then signs with both, so that the
 images before and after the rotation accept the same request.
 """
 

@@ -18,7 +18,7 @@ SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 """In the guest: one file for each secret, without a newline, readable by root and `SERVICE_USER`."""
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
-"""The secrets that `serve = true` needs: the owner's first password, and the key that signs the front's requests."""
+"""The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
 
 
 def _text(pattern: str, description: str) -> Meta:

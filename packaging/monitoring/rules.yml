@@ -17,7 +17,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No server of cell {{ $labels.cell }} is known to answer clients.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#below_threshold'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#below_threshold'
 
       # A server needs minutes to rejoin if its domains boot slowly.
       - alert: SpareServerNotServing
@@ -28,7 +28,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Server {{ $labels.instance }} runs but answers no clients.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#not_serving'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#not_serving'
 
       - alert: SpareMemberDown
         expr: |
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Member {{ $labels.instance }} of cell {{ $labels.cell }} cannot be scraped.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#degraded'
 
       # A process that is killed raises no alarm, and may be back before it counts as down.
       - alert: SpareServerKeepsRestarting
@@ -46,7 +46,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Server {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#member_keeps_ending'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#member_keeps_ending'
 
       # Repairs normally end sooner. Maintenance counts as soon as something else is missing too.
       # One serving server is enough, so that another one cannot silence the alert. One that does not serve reports 0.
@@ -61,7 +61,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Cell {{ $labels.cell }} tolerates {{ $value }} further faults, fewer than configured.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#degraded'
 
       - alert: SpareWitnessMissing
         expr: max by (cell) (spare_conditions{kind="witness_missing"}) > 0
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A witness of cell {{ $labels.cell }} does not answer or cannot vote.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#degraded'
 
       - alert: SpareLinkMissing
         expr: max by (cell) (spare_conditions{kind="link_missing"}) > 0
@@ -77,7 +77,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Two running members of cell {{ $labels.cell }} cannot reach each other.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#degraded'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#degraded'
 
       # The counter spare_alarms_total misses an alarm that ends the process or comes before the server serves, and only
       # servers of mode spare have it. The age survives a restart, but members of release 0.2.0 lack it. Drills raise no
@@ -91,7 +91,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A domain of cell {{ $labels.cell }} was proven faulty.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#domain_convicted'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#domain_convicted'
 
       # The condition lasts until the data is safe. The alarm also comes from a server that cannot start.
       - alert: SpareUpdateNotApplied
@@ -103,7 +103,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'A replica of cell {{ $labels.cell }} cannot apply an acknowledged update; dump the data.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#update_not_applied'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#update_not_applied'
 
       - alert: SpareCriticalAlarm
         expr: |
@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#{{ $labels.alarm }}'
 
       # Every alarm that no other rule covers.
       - alert: SpareAlarm
@@ -136,7 +136,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Cell {{ $labels.cell }} raised the alarm {{ $labels.alarm }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#{{ $labels.alarm }}'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#{{ $labels.alarm }}'
 
       - alert: SpareGatewayMissing
         expr: max by (cell) (spare_conditions{kind="no_gateway"}) > 0
@@ -144,7 +144,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No gateway polls cell {{ $labels.cell }}, so mail, outside calls and jobs wait.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#mail_waits'
 
       # Browsers do not notice the loss of one front host of two.
       - alert: SpareFrontDown
@@ -153,7 +153,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The proxy on the front host {{ $labels.instance }} is down, or reaches no server.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#front_down'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#front_down'
 
       # The servers do not notice the loss of one gateway of two.
       - alert: SpareGatewayDown
@@ -162,7 +162,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Gateway {{ $labels.instance }} is down, or cell {{ $labels.cell }} does not accept it.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#mail_waits'
 
       - alert: SpareMailWaits
         expr: max by (cell, kind) (spare_conditions{kind=~"no_relay|mail_delayed"}) > 0
@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Mail or webhooks of cell {{ $labels.cell }} are not delivered: {{ $labels.kind }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_waits'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#mail_waits'
 
       # These two last until an operator has acted, unlike the alarms of the same names.
       - alert: SpareMailFailed
@@ -178,14 +178,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The outbox of cell {{ $labels.cell }} has items that could not be delivered.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#mail_failed'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#mail_failed'
 
       - alert: SpareOutboxFull
         expr: max by (cell) (spare_conditions{kind="outbox_full"}) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The outbox of cell {{ $labels.cell }} is full or nearly full.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#outbox_full'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#outbox_full'
 
       # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected
@@ -196,14 +196,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Cell {{ $labels.cell }} refuses or fails more than 5% of its requests.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#not_serving'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#not_serving'
 
       - alert: SpareFrequentStalls
         expr: max by (cell) (increase(spare_stalls_total[15m])) > 20
         labels: {severity: warning}
         annotations:
           summary: 'Requests in cell {{ $labels.cell }} keep waiting for votes.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#slow_requests'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#slow_requests'
 
       - alert: SpareSlowLogWrites
         expr: histogram_quantile(0.99, rate(spare_log_write_duration_seconds_bucket[5m])) > 0.25
@@ -211,7 +211,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'More than 1% of the log writes on {{ $labels.instance }} take over 250 ms.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#slow_requests'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#slow_requests'
 
       - alert: SpareRecoveriesFailing
         expr: max by (cell) (spare_recoveries_incomplete_in_a_row) >= 3
@@ -219,7 +219,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The last {{ $value }} recoveries of cell {{ $labels.cell }} were incomplete.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#recovery_incomplete'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#recovery_incomplete'
 
       # Certificates are renewed 30 days ahead.
       - alert: SpareCertificateExpires
@@ -230,7 +230,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A certificate of {{ $labels.instance }} expires within three weeks.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#certificate_expires'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#certificate_expires'
 
       # With ACME, a certificate is renewed when a third of its lifetime is left.
       - alert: SpareSiteCertificateExpires
@@ -243,7 +243,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The HTTPS certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#site_certificate'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#site_certificate'
 
       # With two front hosts, a failed order has been repeated once by then.
       - alert: SpareSiteCertificateFailing
@@ -252,7 +252,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} cannot get or use a new HTTPS certificate.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#site_certificate'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#site_certificate'
 
       - alert: SpareClockWrong
         expr: max by (cell, kind) (spare_conditions{kind=~"clock_skew|clock_jumped|service_time_ahead"}) > 0
@@ -260,7 +260,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A clock of cell {{ $labels.cell }} is or was wrong: {{ $labels.kind }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#clock_wrong'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#clock_wrong'
 
       # Hosts that have all booted with the same wrong time cannot find that out by themselves.
       - alert: SpareClockDiffersFromPrometheus
@@ -269,7 +269,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clocks of {{ $labels.instance }} and Prometheus differ by {{ $value | humanizeDuration }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#clock_wrong'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#clock_wrong'
 
       - alert: SpareDiskLow
         expr: spare_disk_free_bytes < 0.1 * spare_disk_size_bytes
@@ -277,7 +277,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Less than 10% is free for {{ $labels.use }} on {{ $labels.instance }}.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#disk_low'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#disk_low'
 
       # Also fires if there has never been a backup. The timer checks once an hour. A date in the future is
       # from a wrong clock, and does not count.
@@ -290,7 +290,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Cell {{ $labels.cell }} has no backup within its interval.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#backup_overdue'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#backup_overdue'
 
       # An interval counts from the end of the last run, which can take hours. These also fire if there was none.
       - alert: SpareScrubOverdue
@@ -301,7 +301,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has completed no scrub for two intervals.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#scrub_overdue'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#scrub_overdue'
 
       - alert: SpareRecoveryOverdue
         expr: |
@@ -311,7 +311,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} of cell {{ $labels.cell }} has completed no recovery for two intervals.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#recovery_overdue'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#recovery_overdue'
 
       - alert: SpareArchiveOverdue
         expr: |
@@ -322,11 +322,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The newest writes of cell {{ $labels.cell }} do not reach its repository.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#archive_overdue'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#archive_overdue'
 
       - alert: SpareArchiveGap
         expr: time() - max by (cell) (spare_archive_gap_timestamp_seconds < time() + 300) < 3600
         labels: {severity: warning}
         annotations:
           summary: 'The archive of cell {{ $labels.cell }} lacks some updates.'
-          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/runbook.md" }}#archive_gap'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#archive_gap'

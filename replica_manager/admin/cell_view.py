@@ -33,6 +33,7 @@ from replica_manager.protocol.maintenance import in_maintenance
 from replica_manager.records.events.wording import without_error_codes
 from replica_manager.records.processes import ProcessRecords, find_supervisor
 from replica_manager.records.replacement import Replacement
+from replica_manager.system.manual import locate_pages
 
 if TYPE_CHECKING:
     from replica_manager.admin.byzantine.verdict import Verdict
@@ -167,7 +168,7 @@ class CellView:
         shown = dict([*(pair for pair in errors if isinstance(pair[1], MemberReplaced)), *self.unreachable()])
         for name, error in shown.items():
             names.setdefault(without_error_codes(str(error)), []).append(name)
-        hints = dict.fromkeys(error.hint for error in shown.values() if error.hint)
+        hints = dict.fromkeys(locate_pages(error.hint) for error in shown.values() if error.hint)
         return [*(f"{', '.join(some)}: {text}" for text, some in names.items()), *(f"hint: {one}" for one in hints)]
 
     def redundancy_gaps(self) -> list[str]:

@@ -40,6 +40,7 @@ from replica_manager.api.watcher import Watcher
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.system.manual import locate_pages
 from replica_manager.system.release import release
 from replica_manager.system.tcp import port_failure
 
@@ -280,7 +281,7 @@ def _is_from_other_site(headers: Headers, *, is_page: bool) -> bool:
 
 def problem(status: int, message: str, hint: str = "", headers: dict[str, str] | None = None) -> JSONResponse:
     """Return an error response; `models.Problem` describes its body."""
-    return JSONResponse({"message": message, "hint": hint}, status, headers)
+    return JSONResponse({"message": message, "hint": locate_pages(hint)}, status, headers)
 
 
 # -- the web server ------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from replica_manager.api.models import DrillRequest, Finding, Operation, Recover
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
 from replica_manager.protocol.reasons import display_reason
+from replica_manager.system.manual import locate_pages
 
 OPERATIONS_MAX = 20
 PROGRESS_LINES_MAX = 50
@@ -72,7 +73,7 @@ class Operations:
             state = "succeeded" if is_success else "failed"
         except ControlError as error:
             state = "refused" if isinstance(error, RequestRefused) else "failed"
-            rows = [("reason", str(error)), *(("next step", line) for line in error.hint.splitlines())]
+            rows = [("reason", str(error)), *(("next step", line) for line in locate_pages(error.hint).splitlines())]
         except Exception:  # otherwise the operation would count as running forever
             logging.getLogger(__name__).exception("an operation failed")
             state, rows = "failed", [("reason", "internal error; see the dashboard's log and `spare status`")]

@@ -33,6 +33,7 @@ from replica_manager.protocol.identifiers import generation_of, server_of
 from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX, display_reason
 from replica_manager.records.events.wording import renewal_text, step_text
 from replica_manager.state.backups.ages import backup_ages
+from replica_manager.system.manual import locate_pages
 
 _ABOUT_OTHERS = (Kind.SERVER_MISSING, Kind.WITNESS_MISSING, Kind.MAINTENANCE, Kind.REQUEST_UNDECIDED)
 _ABOUT_THE_NAMED = (Kind.LINK_MISSING, Kind.REPLICA_MISSING)
@@ -139,10 +140,10 @@ def _issues(view: CellView) -> Iterator[tuple[str, str]]:
         yield UNKNOWN, line
     for server, error in view.silent.items():
         if server not in view.elsewhere:
-            yield UNKNOWN, f"server {server}: {error}" + (f"; {error.hint}" if error.hint else "")
+            yield UNKNOWN, f"server {server}: {error}" + (f"; {locate_pages(error.hint)}" if error.hint else "")
     for server, answer in sorted(view.answers.items()):
         if outage := answer.get("outage"):
-            yield Effect.NOT_SERVING, f"server {server}: {outage['reason']}; {outage['hint']}"
+            yield Effect.NOT_SERVING, f"server {server}: {outage['reason']}; {locate_pages(outage['hint'])}"
         if warning := (answer.get("certificate") or {}).get("warning"):
             yield Effect.WARNING, f"server {server}: {warning}"
 

@@ -6,7 +6,7 @@ Owns:   execution of the slots that `agreement.pbft` delivers, replies, updates 
 Never:  believes a single other server; is loaded by a cell with `mode = "spare"`.
 
 `replica_manager.server.byzantine` is the shell, and `replica_manager.client.voting_client` the client.
-`docs/byzantine-protocol.md` has the rules.
+`docs/internals/rules.md` has the rules.
 
 | Module | Job |
 | --- | --- |

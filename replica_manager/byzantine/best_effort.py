@@ -1,6 +1,6 @@
 """Best-effort determinism, the local half: executes ahead of the settled history, votes, and replies from the log.
 
-`settlement` decides what the log has settled, and has the argument for safety (`docs/byzantine-protocol.md`, X8). On
+`settlement` decides what the log has settled, and has the argument for safety (`docs/internals/rules.md`, X8). On
 one server, an operation passes through these states:
 
     state        entered when                                  by

@@ -3,7 +3,7 @@
 A reading arrives after it was taken, so its time minus the receiver's is a lower bound on the sender's lead. Each end
 returns that bound to the other. A slow link can therefore hide a difference, but never invent one. A server doubts its
 own clock only if `f + 1` peers contradict it, so a liar can accuse only itself. See
-`docs/byzantine-protocol.md`, K5.
+`docs/internals/rules.md`, K5.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,7 @@
 """The domains of one server: the one that serves, and a fresh one while that is replaced.
 
 The log records which disk has the server's state. Another disk is given up only when that record is durable, so a crash
-at any moment leaves a disk from which the log continues. See `docs/byzantine-protocol.md`, X6.
+at any moment leaves a disk from which the log continues. See `docs/internals/rules.md`, X6.
 """
 
 from collections.abc import Iterable

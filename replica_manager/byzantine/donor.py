@@ -2,7 +2,7 @@
 
 A snapshot may block the service, so a server that has asked for one is ignored for ten times as long as that one took.
 It may name the donors, but it must not block one group after the other that way. So it cannot name a server for
-`state_ms` after it has left that server out. See `docs/byzantine-protocol.md`, X5, B5 and H1.
+`state_ms` after it has left that server out. See `docs/internals/rules.md`, X5, B5 and H1.
 """
 
 from bisect import insort

@@ -1,7 +1,7 @@
 """Strict execution: turns the serving domain's answers into replies, updates and checkpoint votes, slot by slot.
 
 A checkpoint vote says that this server could rebuild the service state at that slot from its own disks. Its peers cut
-their logs because of such votes, so a false one can lose the state (`docs/byzantine-protocol.md`, X1). `advance`
+their logs because of such votes, so a false one can lose the state (`docs/internals/rules.md`, X1). `advance`
 reports a slot to agreement only if all of this holds:
 
 1. The domain has a state that the journal continues without a gap (`Feed.has_state`).

@@ -4,7 +4,7 @@ Without a quorum, no snapshot can be ordered. `f + 1` equal ones still prove tha
 the newest. Any later decision was prepared by a quorum, and each correct server in it has a floor above the snapshot.
 So a later decision can exist only if servers that report no such floor lie, and complete a quorum with all the others.
 
-Rules: `docs/byzantine-protocol.md`, H1.
+Rules: `docs/internals/rules.md`, H1.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Runs the periodic jobs of a wrapped service, at most once per interval (`docs/byzantine-protocol.md`, K6).
+"""Runs the periodic jobs of a wrapped service, at most once per interval (`docs/internals/rules.md`, K6).
 
 A job is due whenever the wall clock passes a multiple of its interval. Every server derives the same request from
 that time, and sends the others its signature. With `f + 1` signatures, the request is valid in the operator's name. So

@@ -8,7 +8,7 @@ not fit the receiver's membership, it ignores everything but proofs and `Handove
 A certificate only admits a connection; the proof alone says who is speaking. It signs the *binding* of the TLS session,
 `SSLObject.get_channel_binding()`, which is the dialer's `Finished` message and so depends on the whole handshake. A
 signature over the own certificate would be weaker: an attacker who once stole the TLS key could replay it, even after
-the signing key was replaced. See `docs/byzantine-protocol.md`, K7.
+the signing key was replaced. See `docs/internals/rules.md`, K7.
 
 An end that reads the messages of version 2 offers `VERSION_2` by ALPN. Release 0.2.0 offers nothing.
 """

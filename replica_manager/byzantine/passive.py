@@ -2,7 +2,7 @@
 
 A passive server believes a body only if `f + 1` servers have sent its digest. One of them is correct, and has executed
 that slot with that head, so the digest proves the decision too. If no such body comes, agreement fetches the decided
-batch, and the server executes it like any other. See `docs/byzantine-protocol.md`, X3.
+batch, and the server executes it like any other. See `docs/internals/rules.md`, X3.
 
 Source: Distler, "Resource-efficient Fault and Intrusion Tolerance", §5.3.
 """

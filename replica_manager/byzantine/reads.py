@@ -4,7 +4,7 @@ A batch of reads waits until the domain has executed its *floor*, the last slot 
 decide when the batch arrived. Every decision has a correct voter in the reader's quorum, so a reply on which that
 quorum agrees is not stale. A server may always refuse, and the client then has the reads ordered.
 
-`replica_manager.client.voting_reads` is the client's part. Rules: `docs/byzantine-protocol.md`, F1 to F5.
+`replica_manager.client.voting_reads` is the client's part. Rules: `docs/internals/rules.md`, F1 to F5.
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §6.1.
 Deviates: a server waits for its floor, so that a write still needs only `f + 1` replies instead of a quorum.
 """

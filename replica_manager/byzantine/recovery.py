@@ -12,7 +12,7 @@
 
 A failure before the last state destroys the fresh domain, and leads back to booting or to idle (`Recovery._fail`).
 
-The new state is correct (`docs/byzantine-protocol.md`, X5):
+The new state is correct (`docs/internals/rules.md`, X5):
 
 1. `f + 1` servers have offered the same digest in this epoch, so a correct server has that snapshot at that slot. This
    server's own offer does not count if its domain is suspected.

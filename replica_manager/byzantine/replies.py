@@ -1,7 +1,7 @@
 """Sends results to clients once their slot is in the log, and keeps them for clients that ask again.
 
 A restarted server can therefore tell from its log which operations it may have answered. See
-`docs/byzantine-protocol.md`, X2.
+`docs/internals/rules.md`, X2.
 """
 
 from collections import deque

@@ -3,7 +3,7 @@
 A server first asks `f` peers and itself for a digest, so that `f + 1` others go on answering. If these are equal, at
 least one is from a correct replica. Otherwise it asks all servers. Every server judges only its own domain.
 
-See `docs/byzantine-protocol.md`, X10.
+See `docs/internals/rules.md`, X10.
 """
 
 from collections import Counter

@@ -15,7 +15,7 @@ or is passive only applies logged updates.
 
 Reads are settled like writes. A quorum's votes for an empty update would not exclude `f + 1` votes for a write.
 
-See `docs/byzantine-protocol.md`, X8.
+See `docs/internals/rules.md`, X8.
 """
 
 import itertools

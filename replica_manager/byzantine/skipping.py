@@ -19,7 +19,7 @@ promised in vain gets past the operation by a state transfer.
 If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped. That
 needs no promises, and gives up any answer that a client may have.
 
-See `docs/byzantine-protocol.md`, B1. The model `tests/models/byzantine_skip.pml` checks this rule.
+See `docs/internals/rules.md`, B1. The model `tests/models/byzantine_skip.pml` checks this rule.
 """
 
 from collections.abc import Callable

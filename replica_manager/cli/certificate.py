@@ -61,7 +61,7 @@ def _show(settings: Settings, options: "Options", action: Literal["show", "renew
 
     config = settings.load()
     if not config.front.is_enabled:
-        hint = "see docs/tasks/one-address.md; the certificates of the members are renewed with `spare keys renew`"
+        hint = "see docs/operate/address.md; the certificates of the members are renewed with `spare keys renew`"
         raise DeployError(f"cell {config.cell.name} has no [front]", hint)
     certificates = Certificates(config, Request(str(config.path)), options, wrapped_progress())
     if action == "renew":

@@ -4,7 +4,7 @@ from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """The outcome of a command. docs/runbook.md explains what to do for each."""
+    """The outcome of a command. docs/operate/runbook.md explains what to do for each."""
 
     OK = 0
     ERROR = 1

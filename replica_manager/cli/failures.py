@@ -25,6 +25,7 @@ from replica_manager.protocol.control_errors import (
 )
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.wording import without_error_codes
+from replica_manager.system.manual import locate_pages
 from replica_manager.system.release import EXTRAS, install_command
 
 _SPACE = "free some space on that file system; `df -h` and `df -i` show what is full"
@@ -108,7 +109,7 @@ def _with_hint(sentence: str, hint: str) -> list[str]:
     """Return the lines, escaped: an error may quote a domain's console."""
     return [
         inert(without_error_codes(sentence), multiline=True),
-        *map(inert, f"hint: {hint}".splitlines() if hint else []),
+        *map(inert, f"hint: {locate_pages(hint)}".splitlines() if hint else []),
     ]
 
 

@@ -16,6 +16,7 @@ from replica_manager.cli.output import bytes_text, console, print_json, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.system.directories import LOCAL, data_directory
+from replica_manager.system.manual import locate_pages
 
 if TYPE_CHECKING:
     from images.catalog import Catalog, Image
@@ -148,7 +149,7 @@ def verify(settings: Settings, images: tuple[str, ...], directory: Path | None) 
         except ImageError as error:
             failed += 1
             click.echo(f"{one.image_id}: DAMAGED: {error}")
-            click.echo(f"hint: {error.hint}", err=True)
+            click.echo(f"hint: {locate_pages(error.hint)}", err=True)
     if not wanted:
         click.echo(f"no images in {catalog.directory}", err=True)
     return ExitCode.ERROR if failed else ExitCode.OK

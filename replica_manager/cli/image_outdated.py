@@ -11,6 +11,7 @@ from images.updates import Update, fetch_offers, find_updates, packages_of
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.cli.output import console, inert, paragraph, print_json, table
 from replica_manager.config.schema import Config
+from replica_manager.system.manual import locate_pages
 
 
 def default_images(catalog: Catalog, config: Config | None) -> list[str]:
@@ -66,7 +67,8 @@ def show_updates(images: Sequence[Image], *, is_security_only: bool, is_json: bo
     if is_json:
         print_json({"images": documents})
     elif has_updates:
-        click.echo("hint: run `spare image build --refresh`, and roll the image out; see docs/images.md", err=True)
+        hint = "run `spare image build --refresh`, and roll the image out; see docs/operate/settings-and-images.md"
+        click.echo(f"hint: {locate_pages(hint)}", err=True)
     return has_updates
 
 

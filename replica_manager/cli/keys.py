@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
 _ROTATION_STEPS = (
-    "restart the front (on hosts: `spare deploy`), then build and roll out the image, and then run "
+    "restart the proxy (on hosts: `spare deploy`), then build and roll out the image, and then run "
     "`spare keys front finish`"
 )
 
@@ -299,7 +299,7 @@ def _report_problems(deliveries: "Sequence[Delivery]") -> int:
 
 @keys.group()
 def front() -> None:
-    """Replace secrets/front_key, with which the front of a PostgreSQL cell signs its requests."""
+    """Replace secrets/front_key, with which the proxy of a PostgreSQL cell signs its requests."""
 
 
 @front.command("rotate")
@@ -308,7 +308,7 @@ def front() -> None:
 def rotate_front_key(settings: Settings) -> int:
     """Create a new key, and keep the former one until `spare keys front finish`.
 
-    The front signs with both meanwhile. The former key is useless once the cell runs a rebuilt image.
+    The proxy signs with both meanwhile. The former key is useless once the cell runs a rebuilt image.
     """
     from secrets import token_hex
 
@@ -329,7 +329,7 @@ def rotate_front_key(settings: Settings) -> int:
 @config_option
 @click.pass_obj
 def finish_front_key(settings: Settings, yes: bool) -> int:
-    """Delete the former key. Images from before the rotation then refuse the front."""
+    """Delete the former key. Images from before the rotation then refuse the proxy."""
     from replica_manager.admin.pki.errors import KeysError
     from replica_manager.cli.questions import confirm_plan
     from replica_manager.system.durable_files import replace_file
@@ -339,7 +339,7 @@ def finish_front_key(settings: Settings, yes: bool) -> int:
         raise KeysError(f"{file} has no former key; begin with `spare keys front rotate`")
     confirm_plan(["delete the former key, which every image from before the rotation needs"], yes=yes, dry_run=False)
     replace_file(file, current + b"\n")
-    click.echo(f"{file} has only the new key; the front stops using the former one at its next start")
+    click.echo(f"{file} has only the new key; the proxy stops using the former one at its next start")
     return ExitCode.OK
 
 

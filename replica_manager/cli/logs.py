@@ -40,7 +40,7 @@ _COLOURS = {"warning": "yellow", "error": "red"}
     "sources",
     type=click.Choice(["service", "event", "process", "front", "access"]),
     multiple=True,
-    help="Show only this source. May be repeated.",
+    help="Show only this source. May be repeated. The output of a proxy is under `front`.",
 )
 @click.option(
     "-m", "--member", "members", metavar="NAME", multiple=True, help="Show only this member (s0, w0) and its domains."
@@ -69,7 +69,7 @@ def logs(
     forward: bool,
     **filters: Any,
 ) -> int:
-    """Show the output of the service, the members and the front.
+    """Show the output of the service, the members and the proxy.
 
     Lines are merged by time, oldest first. On hosts they come from each host's journal, over SSH; a host that cannot
     be reached is named and left out. Control characters are escaped, and credentials are masked.

@@ -12,6 +12,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import FunctionT, Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import console, inert, is_wide, paragraph, print_json, state_text, table, time_text
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.system.manual import help_footer
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
@@ -24,14 +25,14 @@ TEXT_WIDTH = 70
 """With its label, a value of this width fits a line of 80 columns."""
 
 
-@click.group(invoke_without_command=True)
+@click.group(invoke_without_command=True, epilog=help_footer("docs/serve/mail-calls-jobs.md"))
 @config_option
 @output_option
 @click.pass_context
 def outbox(context: click.Context, output: str) -> int | None:
     """List, retry and delete undelivered mail and webhooks, and dead jobs.
 
-    Without a command, it lists them. The commands need the role admin, but no gateway. See docs/tasks/send-mail.md.
+    Without a command, it lists them. The commands need the role admin, but no gateway.
     """
     if context.invoked_subcommand is None:
         return int(context.invoke(list_command, output=output))

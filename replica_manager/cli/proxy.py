@@ -1,4 +1,4 @@
-"""`spare proxy`: an HTTP front end that hides server failures from clients."""
+"""`spare proxy`: serves HTTP or PostgreSQL clients, and hides server failures from them."""
 
 import contextlib
 import dataclasses
@@ -19,6 +19,7 @@ from replica_manager.cli.options import Settings, config_option, number_option
 from replica_manager.cli.output import progress
 from replica_manager.cli.streams import stop_heartbeat
 from replica_manager.system import compiled, event_loop
+from replica_manager.system.manual import help_footer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -37,7 +38,7 @@ POSTGRES_IDLE_S = 10.0
 _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 
 
-@click.command()
+@click.command(epilog=help_footer("docs/operate/address.md"))
 @click.option(
     "--listen",
     "listen",
@@ -185,7 +186,7 @@ def proxy(
     postgres_idle_s: float | None = None,
     **http_options: Any,
 ) -> None:
-    """Serve HTTP clients and fail over between servers.
+    """Serve HTTP or PostgreSQL clients, and fail over between servers.
 
     Runs in the foreground until Ctrl-C or SIGTERM, ideally close to the clients. When a server fails, the proxy retries
     its requests on another one. It uses the framed protocol, so each request is executed at most once. The cell needs
@@ -194,9 +195,9 @@ def proxy(
     In the modes pbft and rebft, the proxy is the only way in. It signs the requests, and passes on a reply only if f+1
     servers agree on it. Its users must trust it.
 
-    With --outside, it is also the service's gateway, and holds its API keys; see docs/outside.md.
+    With --outside, it is also the service's gateway, and holds its API keys.
 
-    With --postgres-listen, it is the front of a cell that serves PostgreSQL. All clients must use the same front.
+    With --postgres-listen, it accepts the clients of a PostgreSQL cell. They must all use the same proxy.
 
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.

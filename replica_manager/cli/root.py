@@ -15,6 +15,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option
 from replica_manager.cli.streams import OutputFailed
+from replica_manager.system.manual import help_footer
 from replica_manager.system.release import release
 from replica_manager.system.signals import end_signals
 
@@ -43,12 +44,12 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
-        "service": _Lazy(".service", "service", "Describe and check an unmodified HTTP service."),
+        "service": _Lazy(".service", "service", "Wrap, test and upgrade a service, and move its data."),
         "image": _Lazy(".image", "image", "Build, approve and roll out images."),
         "doctor": _Lazy(".about", "doctor", "Show what this machine lacks, and how to get it."),
     },
     "Inspect a cell": {
-        "logs": _Lazy(".logs", "logs", "Show the output of the service, the members and the front."),
+        "logs": _Lazy(".logs", "logs", "Show the output of the service, the members and the proxy."),
         "topology": _Lazy(".status", "topology", "Show what runs where, with addresses."),
         "replicas": _Lazy(".status", "replicas", "Show every domain with its role and resource usage."),
         "history": _Lazy(".history", "history", "Show the audit log: changes of roles and members."),
@@ -66,7 +67,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "witness": _Lazy(".run", "witness", "Run or replace a witness."),
         "undeploy": _Lazy(".undeploy", "undeploy", "Remove a cell from its hosts."),
         "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
-        "proxy": _Lazy(".proxy", "proxy", "Serve HTTP clients, with failover between servers."),
+        "proxy": _Lazy(".proxy", "proxy", "Serve HTTP or PostgreSQL clients, with failover."),
         "keys": _Lazy(".keys", "keys", "Create and renew keys and certificates."),
         "certificate": _Lazy(".certificate", "certificate", "Show or renew the site's HTTPS certificate."),
         "state": _Lazy(".state", "state", "Export the service's state, or import it into a new cell."),
@@ -188,7 +189,8 @@ def _report(error: Exception) -> ExitCode:
 @click.group(
     cls=SpareGroup,
     epilog="Exit codes: 0 ok, 1 error, 2 usage or configuration, 3 degraded but serving, 4 not serving, 5 timeout, "
-    "6 this release is older than the cell, 130 interrupted.",
+    "6 this release is older than the cell, 7 this member was replaced, 130 interrupted.\n\n"
+    + help_footer("docs/index.md"),
     context_settings={"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "SPARE", "max_content_width": 80},
 )
 @config_option
@@ -197,6 +199,8 @@ def _report(error: Exception) -> ExitCode:
 @click.pass_context
 def spare(ctx: click.Context, debug: bool) -> None:
     """Byzantine fault tolerance for an existing service, at nearly the cost of crash tolerance.
+
+    A cell replicates an unmodified HTTP service, a PostgreSQL database, or a service with its own adapter.
 
     One file describes a cell. Name it with -c or SPARE_CONFIG; the default is spare.toml in the working directory,
     or else, on a host of a cell, that cell's file.

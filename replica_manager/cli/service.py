@@ -16,16 +16,17 @@ from replica_manager.cli.output import check_summary, print_json, print_service_
 from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
 from replica_manager.cli.service_trial import get, rehearse, shell
 from replica_manager.cli.streams import silence
+from replica_manager.system.manual import help_footer
 
 COMMAND_BYTES_MAX = 48 * 1024
 """Limit for arguments and input together, encoded as JSON. A control socket request may have at most 64 KiB."""
 
 
-@click.group()
+@click.group(epilog=help_footer("docs/serve/wrap.md"))
 def service() -> None:
-    """Wrap, test and manage an unmodified HTTP service.
+    """Wrap, test and upgrade a service, and move its data.
 
-    See docs/wrap-your-service.md.
+    The service is an unmodified HTTP application or a PostgreSQL database.
     """
 
 

@@ -1,4 +1,4 @@
-"""`spare service import|dump|migrate|upgrade`.  The guide is docs/moving-a-service.md."""
+"""`spare service import|dump|migrate|upgrade`.  The guide is docs/serve/move-data.md."""
 
 import shlex
 import time
@@ -13,6 +13,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
 from replica_manager.cli.output import inert, progress
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.system.manual import locate_pages
 
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
@@ -387,7 +388,8 @@ def _with_catalog(config: "Config", options: "Options") -> "Config":
 
 def _one_machine(settings: Settings, alternative: str) -> "Config":
     if settings.load().cell.kind != "one-machine":
-        raise click.UsageError(f"For a cell of several hosts, {alternative}; see docs/moving-a-service.md.")
+        page = locate_pages("docs/serve/move-data.md")
+        raise click.UsageError(f"For a cell of several hosts, {alternative}; see {page}.")
     return checked_config(settings.path)
 
 

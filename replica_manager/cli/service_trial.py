@@ -16,6 +16,7 @@ from replica_manager.cli.image import ProgressLine, directory_option, site_catal
 from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import print_json, print_service_output, progress
 from replica_manager.cli.streams import stop_heartbeat
+from replica_manager.system.manual import help_footer
 
 if TYPE_CHECKING:
     from replica_manager.services.instance import Instance
@@ -159,7 +160,7 @@ def _print_stderr(text: str) -> None:
     click.echo(_CONTROL_CHARACTERS.sub("", text), err=True)
 
 
-@click.command()
+@click.command(epilog=help_footer("docs/serve/wrap.md"))
 @click.argument("description", default=".")
 @click.option("--har", type=_FILE, help="Replay a HAR file exported from a browser.")
 @click.option("--recording", type=_FILE, help="Replay a recording of a cell.")
@@ -202,7 +203,7 @@ def rehearse(
     involved, and the image is built if necessary. Mail and outside calls are listed, and never sent.
 
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
-    example. See docs/rehearsal.md.
+    example.
     """
     from replica_manager.protocol.addresses import parse_address
     from replica_manager.records.state_files.state_disk import OpenStateFile

@@ -15,6 +15,7 @@ from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import display_reason
 from replica_manager.records.events.wording import step_text
 from replica_manager.state.backups.ages import backup_ages
+from replica_manager.system.manual import locate_pages
 
 SERVER_COLUMNS = (
     *("MEMBER", "HOST", "STATE", "LEADER", "DELIVERED", "STABLE", "BUFFERED", "REFRESHES", "LAST REFRESH"),
@@ -139,7 +140,7 @@ def trouble_lines(view: CellView) -> list[str]:
         if answer.get("state") == "restarting" and not answer.get("outage"):
             lines.append(f"server {server} is booting its domains; if that lasts, see `spare events`")
         if outage := answer.get("outage"):
-            lines += [f"server {server}: {outage['reason']}", f"hint: {outage['hint']}"]
+            lines += [f"server {server}: {outage['reason']}", f"hint: {locate_pages(outage['hint'])}"]
         certificate = answer.get("certificate")
         if certificate and certificate["warning"]:
             lines.append(f"server {server}: {certificate['warning']}")

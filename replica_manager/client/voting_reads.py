@@ -4,7 +4,7 @@ Only that sentence matters for safety. The rest chooses whom to ask. A batch goe
 last *survey*, a batch that went to all servers with an offer. A server that is late loses its offer, so a dead one is
 waited for only once. Nothing is signed or repeated: the links are authenticated, and ordering is the retry.
 
-Pure. `replica_manager.byzantine.reads` is the server's part. Rules: `docs/byzantine-protocol.md`, F1 to F5.
+Pure. `replica_manager.byzantine.reads` is the server's part. Rules: `docs/internals/rules.md`, F1 to F5.
 """
 
 from collections import Counter

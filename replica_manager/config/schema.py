@@ -188,7 +188,10 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[http]`: how `spare proxy` and servers with `listen = "http"` accept HTTP clients. See docs/front-door.md."""
+    """`[http]`: how `spare proxy` and servers with `listen = "http"` accept HTTP clients.
+
+    See docs/operate/address.md.
+    """
 
     forwarded_headers: bool = False
     """Pass the client's address and scheme to the service in `X-Forwarded-For` and `X-Forwarded-Proto`, and remove such
@@ -252,14 +255,15 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     replica is missing. If the file sets `cpu_weight_background` but not this key, that value applies to both."""
     saved_machines: bool = True
     """Restore fresh virtual machines from a machine that was saved after its boot. The replicas of a server then share
-    their address layout; see docs/reference/saved-machines.md. If false, every domain boots."""
+    their address layout; see docs/internals/design/saved-machines.md. If false, every domain boots."""
     passive_memory: Literal["release", "keep"] = "release"
     """`release` moves the memory that a suspended replica does not use to the host's swap space, if it has any; needs
-    root. `keep` leaves it in place, so that an activated replica never waits for that disk. See docs/sizing.md."""
+    root. `keep` leaves it in place, so that an activated replica never waits for that disk. See
+    docs/install.md#size-the-hosts."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[approval]`: which images may be booted. See docs/images.md."""
+    """`[approval]`: which images may be booted. See docs/operate/settings-and-images.md."""
 
     public_key: ApprovalPublicKey = ""
     """If set, only images approved with the matching private key boot (see `spare image keygen`), and a name means its
@@ -267,7 +271,7 @@ class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class AlarmSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[alarm]`: a command that notifies an operator. docs/runbook.md lists the alarms."""
+    """`[alarm]`: a command that notifies an operator. docs/operate/runbook.md lists the alarms."""
 
     command: list[str] = []
     """Command to run for each alarm, with kind, server and message as extra arguments and the event as JSON on standard
@@ -306,7 +310,7 @@ class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Also keep the last backup of each week, for this many weeks."""
     repository: str = ""
     """A restic repository that takes the place of `directory`, such as `sftp:user@host:/srv/shop` or a path. Its
-    secrets are in the directory `backup-keys` next to this file. See docs/tasks/back-up-off-site.md."""
+    secrets are in the directory `backup-keys` next to this file. See docs/operate/backup.md#back-up-off-the-site."""
     archive_interval_s: Span = 60
     """With `repository`: time between two uploads of the newest updates, and so about the writes that are lost with all
     hosts. 0 archives no updates, so that a restore can only return to a backup."""
@@ -321,7 +325,10 @@ class BackupSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ResourcesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[resources]`: what a cell's members and domains may use together on each host. See docs/tasks/share-hosts.md."""
+    """`[resources]`: what a cell's members and domains may use together on each host.
+
+    See docs/operate/deploy.md#share-hosts.
+    """
 
     cpu_weight: SliceWeight = 100
     """The cell's share of busy processors, relative to the weights of the other cells on the host."""
@@ -568,7 +575,10 @@ class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[gateway]`: where the gateway of a service with mail, outside calls or workers runs. See docs/outside.md."""
+    """`[gateway]`: where the gateway of a service with mail, outside calls or workers runs.
+
+    See docs/serve/mail-calls-jobs.md.
+    """
 
     enabled: bool = True
     """Whether `spare cell up` and `spare deploy` start a gateway if the service has rules. Set it to false in a copy
@@ -589,7 +599,10 @@ class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`[front]`: the one address that `spare deploy` gives a cell of hosts. See docs/tasks/one-address.md."""
+    """`[front]`: the one address that `spare deploy` gives a cell of hosts.
+
+    See docs/operate/address.md#set-up-a-front.
+    """
 
     domains: list[str] = []
     """The site's DNS names, for which it gets its certificate. A cell has a front if this list is not empty."""

@@ -1,6 +1,6 @@
 """Exchanges frames with the local domains, and turns their answers into votes, progress and snapshot digests.
 
-Source: docs/reference/wrapper-protocol.md.
+Source: docs/internals/formats/wrapper-protocol.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -8,7 +8,7 @@ The kinds of entry from protocol versions 1 and 2 overtake a fragmented entry, s
 do not wait for an upload. Newer kinds keep their order among themselves, except that entries with large values come
 last within one output.
 
-Source: docs/decisions.md, 0031.
+Source: docs/internals/decisions.md, 0031.
 """
 
 from collections import deque

@@ -14,6 +14,7 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.front.gateways import client_name, gateway_hosts
 from replica_manager.services.description_check import CELL_FILE
 from replica_manager.services.new_site import RECOVERY_SECTION, cell_name, create_site
+from replica_manager.system.manual import locate_pages
 
 _CELL = """\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
@@ -39,7 +40,7 @@ request_bytes_max = {REQUEST_BYTES_LIMIT}
 """
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 _FRONT = """
-# Clients connect here; see docs/tasks/one-address.md.
+# Clients connect here; see docs/operate/address.md#set-up-a-front.
 [front]
 domains = {domains}
 {address}{port}{hosts}# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
@@ -107,7 +108,7 @@ def create_cell(
         raise DeployError(f"{path} already exists; nothing was written", "name another directory")
     directory.mkdir(parents=True, exist_ok=True)
     with path.open("x", encoding="utf-8") as file:
-        file.write(text)
+        file.write(locate_pages(text))
     return (path,)
 
 

@@ -274,7 +274,7 @@ def _check_departure(survey: Survey, member: MemberId) -> None:
 def _check_others(survey: Survey, member: MemberId) -> None:
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
-        raise DeployError(message, "bring its host back if you can; otherwise see docs/runbook.md")
+        raise DeployError(message, "bring its host back if you can; otherwise see docs/operate/runbook.md")
     if survey.model.has_membership:
         _check_quorum_without(survey, member)
 

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 LOOK_INTERVAL_S = 1.0
 
-_PERMISSION_HINT = "let this process's user read the file; for the unit spare-proxy, see docs/tasks/run-the-proxy.md"
+_PERMISSION_HINT = (
+    "let this process's user read the file; for the unit spare-proxy, see docs/operate/address.md#run-the-proxy"
+)
 _Stamp = tuple[int, int, int] | None
 
 

@@ -5,7 +5,7 @@ value is a read-only `memoryview` of its mapping, which is passed wherever `byte
 slices, `==`, hashing, `join` and msgspec. Code that needs a method of `bytes` copies the part that it reads:
 `bytes(value[:n])`.
 
-See docs/decisions.md, 0031.
+See docs/internals/decisions.md, 0031.
 """
 
 from collections.abc import Callable, Iterator

@@ -3,7 +3,7 @@
 A *window* opens when a member announces its stop, and closes when the member is back or its time is up. Windows affect
 only what is reported: no quorum, threshold or timeout depends on them.
 
-See docs/protocol.md, Q3: maintenance is bounded, and docs/byzantine-protocol.md, Q5.
+See docs/internals/rules.md, Q3: maintenance is bounded, and docs/internals/rules.md, Q5.
 """
 
 import msgspec

@@ -41,7 +41,8 @@ class Mode:
     fixed_threshold: int | None = None
     """Number of equal votes needed regardless of departures; None if `T` depends on the servers that have left."""
     is_best_effort: bool = False
-    """Whether correct domains may differ on a request (docs/best-effort.md). Only in the mode `spare`."""
+    """Whether correct domains may differ on a request (docs/serve/environment.md#when-replicas-differ). Only in the
+    mode `spare`."""
 
     @property
     def has_passive_replicas(self) -> bool:

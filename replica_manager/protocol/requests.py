@@ -68,7 +68,7 @@ REQUEST_LINE_BYTES_MAX = 200
 _HTTP_REQUEST_LINE = re.compile(rb"([A-Z]+) ([!-~]+?)(?: HTTP/1\.[01]\r\n|$)")
 _OPERATOR_LINE = re.compile(re.escape(OPERATOR_PREFIX) + rb"([ -~]+)\r\n")
 LABEL_HEADER = b"Spare-Label"
-"""Describes a request of the SQL front, whose request lines are all alike. It is the first header."""
+"""Describes a request of the PostgreSQL listener, whose request lines are all alike. It is the first header."""
 _LABEL = re.compile(rb"POST /sql/\w+ HTTP/1\.1\r\n" + LABEL_HEADER + rb": ([ -~]+)\r\n")
 _TOKEN = re.compile(r"(?=.*\d).{16,}")
 _QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")

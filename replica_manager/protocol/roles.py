@@ -62,7 +62,7 @@ def stability_threshold(f_prime: int, *, has_unfenced_departure: bool) -> int:
     of the remaining domains may be faulty, so `T` is `f'+2`. This covers one such server. The `f'+1` live servers have
     `2f'+2` domains, so with `f'` faults there are still `f'+2` correct ones to reach `T`.
 
-    See docs/protocol.md, S2: one more vote after an unfenced departure.
+    See docs/internals/rules.md, S2: one more vote after an unfenced departure.
     Source: SPARE §4.4.4.
     Deviates: the thesis always uses `f'+1`, which one slow server and one faulty domain turn into a wrong reply.
     """

@@ -4,7 +4,7 @@ A part's digest covers the snapshot position, the index and the end flag. A vote
 number and order of the parts, and a faulty domain cannot truncate a snapshot. The content digest omits the position, so
 that states at different positions can be compared.
 
-See docs/protocol.md, L11: digests fix the order and the end of a snapshot.
+See docs/internals/rules.md, L11: digests fix the order and the end of a snapshot.
 """
 
 from hashlib import sha256

@@ -23,7 +23,7 @@ Never: guesses the meaning of a newer version.
 Version 5 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
 
-See docs/decisions.md, 0026.
+See docs/internals/decisions.md, 0026.
 """
 
 from typing import NamedTuple

@@ -78,11 +78,11 @@ class GatewayHooks(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PostgresSettings:
-    """What makes a proxy the front of a cell that serves PostgreSQL."""
+    """The settings of a proxy's PostgreSQL listener."""
 
     listening: socket.socket
     key: bytes = field(repr=False)
-    """The secret `front_key`, with which the front signs its requests."""
+    """The secret `front_key`, with which the proxy signs its requests."""
     idle_s: float
 
 

@@ -43,7 +43,7 @@ class Replacement:
                 return MemberReplaced(
                     f"{member_name(self._member)} on this host was replaced: its key is revoked",
                     "leave it stopped, because the cell has continued without its data; "
-                    "see 'member_replaced' in docs/runbook.md",
+                    "see 'member_replaced' in docs/operate/runbook.md",
                 )
         return None
 
@@ -58,7 +58,7 @@ class Replacement:
         if self._mark.exists():
             raise MemberReplaced(
                 f"{member_name(self._member)} on this host was replaced and has not rejoined, so its data is outdated",
-                "continue from a current server, or see 'member_replaced' in docs/runbook.md",
+                "continue from a current server, or see 'member_replaced' in docs/operate/runbook.md",
             )
 
     def note(self, key: str) -> None:

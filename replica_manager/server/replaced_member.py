@@ -13,6 +13,7 @@ from replica_manager.records.replacement import Replacement
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.management_port import RevocationSource
 from replica_manager.system.clock import SystemClock
+from replica_manager.system.manual import locate_pages
 
 
 async def run_unless_replaced(
@@ -47,7 +48,7 @@ async def _end_if_replaced(config: Config, member: MemberId, replacement: Replac
     file = EventFile(paths.member_event_file(member))
     with closing(EventLog(member.number, SystemClock().wall_us, file)) as events:
         hook = AlarmHook(config.alarm, config.cell.name, events) if config.alarm.command and member.is_server else None
-        events.record("member_replaced", text=str(error), hint=error.hint)
+        events.record("member_replaced", text=str(error), hint=locate_pages(error.hint))
         if hook is not None:
             await hook.close()
     raise error

@@ -22,7 +22,7 @@ def require_equal_votes(catalog: Catalog, running: Collection[str], wanted: Coll
             raise ImageRefused(
                 f"{image.image_id} cannot vote beside {former[0].image_id}: images of release 0.3.0 answer "
                 "SQL clients differently from later ones.",
-                "Stop the front, and run `spare service upgrade`; see docs/tasks/upgrade.md.",
+                "Stop the proxy, and run `spare service upgrade`; see docs/operate/upgrade.md.",
             )
 
 

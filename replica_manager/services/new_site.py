@@ -16,6 +16,7 @@ from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from replica_manager.config.byzantine_rules import POSTGRES_CLIENT, REQUEST_BYTES_LIMIT
 from replica_manager.services.description_check import CELL_FILE, load_description
 from replica_manager.services.errors import ServiceError
+from replica_manager.system.manual import locate_pages
 
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
@@ -23,7 +24,7 @@ POSTGRES_PORT: Final = 6432
 
 RECOVERY_SECTION: Final = """
 [recovery]
-# Replace domains from a clean image every day; see docs/tasks/run-a-recovery.md.
+# Replace domains from a clean image every day; see docs/operate/drills.md#run-a-recovery.
 interval_s = 86400
 """
 _CELL: Final = f"""\
@@ -44,7 +45,7 @@ determinism = "best-effort"
 forwarded_headers = true
 # List the machines that run `spare proxy` or a load balancer.
 # trusted_proxies = ["192.0.2.0/24"]
-# For HTTPS, see docs/front-door.md.
+# For HTTPS, see docs/operate/address.md.
 # tls_certificate = "certificate.pem"
 # tls_key = "key.pem"
 {RECOVERY_SECTION}
@@ -150,15 +151,15 @@ def create_site(
     )
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
     cell = adapt(cell)
+    description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     if url and not service.served_database:
-        contents[directory / DESCRIPTION_FILE] = _with_url(
-            contents[directory / DESCRIPTION_FILE].decode(), url
-        ).encode()
+        description = _with_url(description, url)
+    contents[directory / DESCRIPTION_FILE] = description.encode()
     given = tomllib.loads(cell)["cell"]
     has_gateway = service.has_rules and "kind" not in given  # hosts have another default
     cell += _DATABASE_CLIENTS if service.served_database and "mode" in given and "kind" not in given else ""
     cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
-    contents[directory / CELL_FILE] = cell.encode()
+    contents[directory / CELL_FILE] = locate_pages(cell).encode()
     existing = [str(path) for path in contents if os.path.lexists(path)]
     if existing:
         verb = "exists" if len(existing) == 1 else "exist"

@@ -193,7 +193,7 @@ class Mover:
             try:
                 require_loads(wrapper, state)
             except InstanceFailed as error:
-                hint = "No file was written. Rebuild the image with this release, and see docs/moving-a-service.md."
+                hint = "No file was written. Rebuild the image with this release, and see docs/serve/move-data.md."
                 raise ServiceError(f"The new state does not load into a fresh instance. {error}", hint) from error
 
     def _check_pages(self, wrapper: WrapperClient, instance: Instance) -> None:
@@ -317,7 +317,7 @@ def _run(
         causes, hints = _lines_after("E: ", log), _lines_after("hint: ", log)
         cause = causes[-1] if causes else f"exit code {done.returncode}"
         shows_output = arguments[0] == "run" or not causes
-        hint = hints[-1] if hints else "docs/database-limits.md lists what a state can hold."
+        hint = hints[-1] if hints else "docs/serve/databases.md lists what a state can hold."
         raise ServiceError(
             f"{what} failed: {cause}", f"The output ends:\n{_tail(output + log)}" if shows_output else hint
         )

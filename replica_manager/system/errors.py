@@ -18,7 +18,7 @@ class CellHasServed(ManagerError):
 
     hint = (
         "start it without --bootstrap; or discard the cell's state with 'spare cell up --fresh' (for a cell on "
-        "several hosts, see docs/tasks/discard-a-cell.md)"
+        "several hosts, see docs/operate/deploy.md#discard-the-data)"
     )
 
     def __init__(self, state_dir: Path) -> None:
@@ -34,7 +34,7 @@ class ImportUnfinished(ManagerError):
 
     hint = (
         "if no server is serving, discard the cell's state on every host and bootstrap again; "
-        "see docs/tasks/discard-a-cell.md"
+        "see docs/operate/deploy.md#discard-the-data"
     )
 
     def __init__(self, state_dir: Path) -> None:
@@ -74,7 +74,7 @@ class LogsIncomplete(ManagerError):
     Nothing is changed. A single server with such a log rejoins as a learner. If all servers have one, there is no
     complete log to learn from.
 
-    See docs/protocol.md, S4: no vote from an incomplete log.
+    See docs/internals/rules.md, S4: no vote from an incomplete log.
     """
 
     hint = (

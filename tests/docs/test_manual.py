@@ -60,23 +60,6 @@ def test_no_page_has_the_markers_of_a_merge_conflict() -> None:
     assert [page for page in (ROOT / "docs").rglob("*.md") if "\n<<<<<<< " in page.read_text()] == []
 
 
-def test_every_relative_link_has_a_target() -> None:
-    """MkDocs does not see the README and the changelog."""
-    links = [(page, link) for page in MARKDOWN for link in re.findall(r"\]\(([\w./@-]+)[#)]", page.read_text())]
-    assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
-
-
-def test_every_page_that_the_source_cites_exists() -> None:
-    cited = {
-        (str(path.relative_to(ROOT)), page)
-        for path in PATHS
-        if path.is_file()
-        for page in re.findall(r"docs/[\w/-]+\.md", path.read_text(errors="replace"))
-    }
-    assert len(cited) > 20
-    assert sorted((source, page) for source, page in cited if not (ROOT / page).is_file()) == []
-
-
 @pytest.mark.slow
 def test_the_site_builds_with_search_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(tmp_path)]

@@ -9,12 +9,13 @@ import pytest
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter", "tests")
-RULE_ID = r"[ABDGKLMPQRSTVX]\d{1,2}"
-RULE_PAGES = ("protocol.md", "byzantine-protocol.md", "postgresql-rules.md")
+RULE_ID = r"[ABDFGHKLMPQRSTVX]\d{1,2}"
+INTERNALS = PROJECT / "docs/internals"
+RULE_PAGES = sorted(f"rules/{path.name}" for path in INTERNALS.glob("rules/*.md"))
 
 
 def page(name: str) -> str:
-    return (PROJECT / "docs" / name).read_text()
+    return (INTERNALS / name).read_text()
 
 
 def sections(name: str, heading: str) -> dict[str, str]:
@@ -25,7 +26,7 @@ def sections(name: str, heading: str) -> dict[str, str]:
 
 
 def rules() -> dict[str, str]:
-    return {rule: text for name in RULE_PAGES for rule, text in sections(name, f"### ({RULE_ID})").items()}
+    return {rule: text for name in RULE_PAGES for rule, text in sections(name, f"## ({RULE_ID})").items()}
 
 
 @cache
@@ -41,17 +42,16 @@ def sources() -> dict[str, str]:
 
 def cited_rules(text: str) -> set[str]:
     """Return the ids in the sentences that cite the page, and those that stand alone in backticks."""
-    citations = re.findall(r"docs/(?:byzantine-)?protocol\.md`?,([^.]*)", text)
+    citations = re.findall(r"docs/internals/rules(?:/[\w-]+)?\.md`?,([^.]*)", text)
     return {*re.findall(rf"\b{RULE_ID}\b", " ".join(citations)), *re.findall(rf"`({RULE_ID})`", text)}
 
 
 def test_every_id_of_a_citation_is_found() -> None:
-    text = "See docs/protocol.md, L2; L5: stale role changes are ignored. S0 is a variable, but `M1` is a rule."
+    text = "See docs/internals/rules.md, L2; L5: stale role changes are ignored. S0 is a variable, but `M1` is a rule."
     assert cited_rules(text) == {"L2", "L5", "M1"}
 
 
 def test_every_cited_rule_is_in_the_page() -> None:
-
     cited = {(rule, path) for path, text in sources().items() for rule in cited_rules(text)}
     for name in (*RULE_PAGES, "decisions.md"):
         cited |= {(rule, name) for rule in re.findall(rf"\b{RULE_ID}\b", page(name))}
@@ -69,11 +69,11 @@ def test_every_rule_names_a_file_with_tests() -> None:
 
 
 def test_a_citation_gives_a_rule_the_name_that_it_has_in_the_page() -> None:
-    names = dict(re.findall(rf"^### ({RULE_ID}): (.*)$", page("protocol.md"), re.MULTILINE))
+    names = dict(re.findall(rf"^## ({RULE_ID}): (.*)$", "".join(map(page, RULE_PAGES)), re.MULTILINE))
     cited = [
         (path, rule, rest)
         for path, text in sources().items()
-        for citation in re.findall(r"docs/protocol\.md`?,([^.]*)", text)
+        for citation in re.findall(r"docs/internals/rules\.md`?,([^.]*)", text)
         for rule, rest in re.findall(rf"\b({RULE_ID}): (?=(.*))", citation)
     ]
     assert cited
@@ -118,17 +118,23 @@ def test_every_rule_names_the_models_that_cover_it() -> None:
 @pytest.mark.parametrize("name", RULE_PAGES)
 def test_every_link_to_a_rule_leads_to_that_rule(name: str) -> None:
     text = page(name)
-    anchors = re.findall(rf'<a id="(\w+)"></a>\n\n### ({RULE_ID}):', text)
-    assert [rule for _, rule in anchors] == list(sections(name, f"### ({RULE_ID})"))
-    links = re.findall(rf"\[({RULE_ID})\]\(#(\w+)\)", text)
+    anchors = re.findall(rf'<a id="(\w+)"></a>\n\n## ({RULE_ID}):', text)
+    assert [rule for _, rule in anchors] == list(sections(name, f"## ({RULE_ID})"))
+    links = re.findall(rf"\[({RULE_ID})\]\([\w.-]*#(\w+)\)", text)
     assert [pair for pair in anchors + links if pair[0].lower() != pair[1].lower()] == []
+
+
+def test_the_index_leads_to_every_rule_and_no_id_is_used_twice() -> None:
+    places = [(rule, f"{name}#{rule.lower()}") for name in RULE_PAGES for rule in sections(name, r"## ([A-Z]\d+)")]
+    assert sorted(re.findall(rf"\[({RULE_ID})\]\((.+?)\)", page("rules.md"))) == sorted(places)
+    assert len(places) == len(rules()) > 0
 
 
 def test_every_cited_decision_is_in_the_page() -> None:
     cited = {
         (number, path)
         for path, text in sources().items()
-        for citation in re.findall(r"docs/decisions\.md`?,([^.]*)", text)
+        for citation in re.findall(r"docs/internals/decisions\.md`?,([^.]*)", text)
         for number in re.findall(r"\b0\d{3}\b", citation)
     }
     known = sections("decisions.md", r"## (\d{4})")

@@ -1,4 +1,4 @@
-"""`docs/runbook.md` has an entry for every alarm and every exit code, and none for what there is not."""
+"""`docs/operate/runbook.md` has an entry for every alarm and every exit code, and none for what there is not."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.records.events.alarms import ALARM_KINDS
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "runbook.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs/operate/runbook.md").read_text()
 
 
 def entries(heading: str) -> dict[str, str]:

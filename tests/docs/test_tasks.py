@@ -1,4 +1,4 @@
-"""The operator's pages show only commands that exist, and `docs/operations.md` leads to every task."""
+"""The operator's pages show only commands that exist, and the first page leads to all of them."""
 
 import re
 import shlex
@@ -10,11 +10,8 @@ import pytest
 from replica_manager.cli.root import spare
 
 DOCS = Path(__file__).parents[2] / "docs"
-TASKS = sorted((DOCS / "tasks").glob("*.md"))
-PAGES = [
-    *TASKS,
-    *(DOCS / f"{name}.md" for name in ("byzantine", "dashboard", "health", "images", "install", "runbook")),
-]
+TASKS = sorted([*DOCS.glob("operate/*.md"), *DOCS.glob("serve/*.md")])
+PAGES = [*TASKS, DOCS / "byzantine.md", DOCS / "install.md"]
 
 
 def command_lines(page: Path) -> list[str]:
@@ -42,9 +39,8 @@ def unknown_words(line: str) -> list[str]:
 
 
 def test_the_index_links_every_task() -> None:
-    """Error messages of earlier releases send the operator to this index."""
-    linked = re.findall(r"\]\(tasks/([\w-]+\.md)\)", (DOCS / "operations.md").read_text())
-    assert sorted(linked) == [page.name for page in TASKS]
+    linked = re.findall(r"\]\(((?:operate|serve)/[\w-]+\.md)\)", (DOCS / "index.md").read_text())
+    assert {DOCS / name for name in linked} == set(TASKS)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

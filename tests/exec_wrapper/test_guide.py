@@ -1,4 +1,4 @@
-"""`docs/write-an-adapter.md` is followed to the letter: its files pass its checks and run in a cell."""
+"""`docs/serve/adapter.md` is followed to the letter: its files pass its checks and run in a cell."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOCUMENT = (PROJECT / "docs" / "write-an-adapter.md").read_text()
+DOCUMENT = (PROJECT / "docs/serve/adapter.md").read_text()
 FILES = dict(re.findall(r'^```\w+ title="(\S+)"\n(.*?)^```$', DOCUMENT, re.MULTILINE | re.DOTALL))
 SPARE = Path(sys.executable).parent / "spare"
 TIMEOUT_S = 240.0

@@ -1,4 +1,4 @@
-"""`docs/reference/wrapper-protocol.md` describes the bytes that the code sends."""
+"""`docs/internals/formats/wrapper-protocol.md` describes the bytes that the code sends."""
 
 import re
 import struct
@@ -17,7 +17,7 @@ from exec_wrapper.protocol.wire import FromWrapper, ToWrapper
 from exec_wrapper.session import Session
 from tests.exec_wrapper.message_strategies import from_wrapper, to_wrapper
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference" / "wrapper-protocol.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs/internals/formats/wrapper-protocol.md").read_text()
 ROW = re.compile(r"^\| (0x\w\w) \| `(\w+)` \| ?(.*?) ?\|$", re.MULTILINE)
 BLOCK = re.compile(r"^(manager|wrapper): (.*)\n((?:[0-9a-f ]+\n)+)", re.MULTILINE)
 

@@ -1,7 +1,7 @@
 """Samples what a host's processes and directories use, and finds growth in the samples.
 
 Run as a program on a host, this prints one sample as JSON, so it imports only the standard library.
-docs/reference/growth.md states the bounds.
+docs/internals/design/growth.md states the bounds.
 """
 
 import contextlib

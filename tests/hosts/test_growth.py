@@ -72,7 +72,7 @@ def test_the_table_shows_the_floors_of_the_largest_series() -> None:
 
 
 def test_the_manual_states_every_bound() -> None:
-    page = (Path(__file__).parents[2] / "docs/reference/growth.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/design/growth.md").read_text()
     checked = page.partition("## How this is tested")[2]
     assert [pattern for pattern, mib in growth.LIMITS.items() if f"`{pattern}` | {mib} MiB" not in checked] == []
     assert f"`{growth.AUDIT_LOG}` | {growth.AUDIT_BYTES_PER_OPERATION >> 10} KiB" in checked

@@ -5,5 +5,5 @@ Out:    whether each invariant holds within the bounds, and whether it breaks wh
 Owns:   the models.
 Never:  proves anything about the code, or beyond the bounds. The simulator tests the code.
 
-docs/contributing.md describes the first comment of a model.
+docs/internals/contributing.md describes the first comment of a model.
 """

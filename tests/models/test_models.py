@@ -7,7 +7,7 @@ import pytest
 
 from tests.models.checker import MODELS, Check, ModelError, checks_of, search
 
-RULE_PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("protocol.md", "byzantine-protocol.md")]
+RULE_PAGES = sorted(Path(__file__).parents[2].glob("docs/internals/rules/*.md"))
 LONG = (pytest.mark.long, pytest.mark.timeout(1800))
 CHECKS = [
     pytest.param(check, id=str(check).replace(" ", "-"), marks=() if check.is_quick else LONG)

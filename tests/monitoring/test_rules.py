@@ -26,7 +26,7 @@ def test_every_alert_fires_in_some_case() -> None:
 
 
 def test_every_alert_links_to_an_entry_of_the_runbook_and_every_alarm_has_an_alert() -> None:
-    entries = set(re.findall(r"(?m)^### (\w+)$", (ROOT / "docs" / "runbook.md").read_text()))
+    entries = set(re.findall(r"(?m)^### (\w+)$", (ROOT / "docs/operate/runbook.md").read_text()))
     linked: set[str] = set()
     for rule in alert_rules():
         anchor = rule["annotations"]["runbook_url"].rpartition("#")[2]

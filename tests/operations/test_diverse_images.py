@@ -1,4 +1,4 @@
-"""A defect that all domains of one image share reaches no client. Source: docs/protocol.md, S11 and S12."""
+"""A defect that all domains of one image share reaches no client. Source: docs/internals/rules.md, S11 and S12."""
 
 import shutil
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The entries under "Recovery" in `docs/runbook.md`: their commands are read from the page and run on real cells."""
+"""The commands under "Recovery" in `docs/operate/runbook.md` are read from the page and run on real cells."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A server that was away resumes with its own disks, in cells of processes (docs/protocol.md, L15)."""
+"""A server that was away resumes with its own disks, in cells of processes (docs/internals/rules.md, L15)."""
 
 import signal
 from collections.abc import Callable

@@ -1,12 +1,12 @@
-"""Runs psql scripts against a front and against PostgreSQL alone, and compares the output of each statement.
+"""Runs psql scripts against a proxy and against PostgreSQL alone, and compares the output of each statement.
 
 Each script gets an empty database on the replicas of `tests.postgres.replicas`. If PGHOST is set, the scripts instead
-run one after the other on the front that the PG* variables select, whose database must be empty at first.
+run one after the other on the proxy that the PG* variables select, whose database must be empty at first.
 
     equal      the same rows, command tag, notices and error fields, except the place in the server's source code
     reordered  the same rows in another order, which ORDER BY, if there is one, does not decide
-    refused    the front answers with SQLSTATE 0A000 and a reason
-    following  PostgreSQL gives the front's output too, once the refused statements fail there as well
+    refused    the proxy answers with SQLSTATE 0A000 and a reason
+    following  PostgreSQL gives the proxy's output too, once the refused statements fail there as well
     different  anything else, including a statement on which the replicas differ; the exit status is then 1
 """
 
@@ -209,7 +209,7 @@ def main() -> int:
 
 
 def _have_equal_states(replicas: Replicas) -> bool:
-    """A failed vote does not count: either the front's next attempt succeeds, or the statement's output differs."""
+    """A failed vote does not count: either the proxy's next attempt succeeds, or the statement's output differs."""
     replicas.differences = [one for one in replicas.differences if isinstance(one, str)]
     try:
         replicas.assert_equal()

@@ -71,7 +71,7 @@ class Replicas:
         self._loop.close()
 
     def add_front(self, idle_s: float = 10) -> int:
-        """Return the port of a new front."""
+        """Return the port of a new proxy."""
 
         async def listen():
             listener = PostgresListener(Database(self, KEY, idle_s), KEY, None, 100, print)

@@ -1,4 +1,4 @@
-"""Unmodified clients, drivers and applications work through the front, while the executing replicas change."""
+"""Unmodified clients, drivers and applications work through the proxy, while the executing replicas change."""
 
 import datetime
 import json

@@ -1,4 +1,7 @@
-"""The code of clients has no more rights in the store's session than in their own; see docs/postgresql-rules.md."""
+"""The code of clients has no more rights in the store's session than in their own.
+
+See docs/internals/rules/postgresql.md.
+"""
 
 import psycopg2
 import pytest

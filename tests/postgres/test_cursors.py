@@ -1,4 +1,4 @@
-"""The front answers for a cursor WITH HOLD with that cursor's rows, or with an error."""
+"""The proxy answers for a cursor WITH HOLD with that cursor's rows, or with an error."""
 
 import psycopg
 import pytest

@@ -1,4 +1,4 @@
-"""A front that stops leaves no commit in doubt."""
+"""A proxy that stops leaves no commit in doubt."""
 
 from contextlib import closing
 

@@ -113,7 +113,7 @@ def test_a_read_only_transaction_writes_to_temporary_objects_and_to_no_others(re
     db.execute("DO $$ DECLARE n int := nextval('kept'); BEGIN END $$")
     for write in ("SELECT nextval('p_id_seq')", "INSERT INTO p VALUES (1)"):
         assert sqlstate(db, f"INSERT INTO t (a) VALUES ('undone'); {write}") == "25006"
-    # The front sends this query as a read, which must not advance the sequence on the active replicas alone.
+    # The proxy sends this query as a read, which must not advance the sequence on the active replicas alone.
     assert [value(db, "SELECT nextval('s')"), value(db, "SELECT pg_temp.draw()")] == [1, 2]
     replicas.do(replicas.rotate)
     assert rows(db, "SELECT pg_temp.draw(), nextval('kept')") == [(3, 10)]

@@ -1,4 +1,4 @@
-"""Open transactions live in the front and in the state, and never only in a replica."""
+"""Open transactions live in the proxy and in the state, and never only in a replica."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Giving way, locks and timeouts; see docs/postgresql-rules.md."""
+"""Giving way, locks and timeouts; see docs/internals/rules/postgresql.md."""
 
 import select
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +19,7 @@ long = pytest.mark.long
 
 @pytest.fixture
 def sessions(replicas, db):
-    """Returns three sessions of a front with the given `idle_s`."""
+    """Returns three sessions of a proxy with the given `idle_s`."""
     db.execute("""CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t (n) VALUES (0); CREATE SEQUENCE s;
         CREATE FUNCTION put(text) RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN set_config('a.b', $1, true); END$$""")
     with ExitStack() as stack:
@@ -124,7 +124,7 @@ def test_a_replay_that_draws_more_before_its_reserved_values_is_a_conflict(sessi
 @long
 @pytest.mark.parametrize("cache", [1, 10])
 def test_of_two_fronts_only_one_commits_a_sequence_value(replicas, db, cache):
-    """To the cell, a front that has crashed is one that sends nothing more."""
+    """To the cell, a proxy that has crashed is one that sends nothing more."""
     db.execute(f"CREATE SEQUENCE s CACHE {cache}")
     draw = "SELECT nextval('s')"
     with replicas.connect(port=replicas.add_front()) as second:

@@ -1,6 +1,6 @@
 """The baseline modes: which votes count, and which data need not be kept.
 
-Source: SPARE §4.11.1; docs/decisions.md, 0025.
+Source: SPARE §4.11.1; docs/internals/decisions.md, 0025.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """A service that executes nothing while it sends a snapshot must not delay fault handling.
 
-Source: docs/protocol.md, L6.
+Source: docs/internals/rules.md, L6.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """The client table: a request is executed once, any server answers it, and only its sender gets the reply.
 
-Source: docs/protocol.md, L7.
+Source: docs/internals/rules.md, L7.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """A request crashes domains, or seems to, and then the whole cell loses power.
 
-Source: docs/protocol.md, L4, L13.
+Source: docs/internals/rules.md, L4, L13.
 """
 
 from dataclasses import replace

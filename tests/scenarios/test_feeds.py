@@ -1,6 +1,6 @@
 """One feed per domain: a role change never moves a cursor; rounds find the domains that are missing.
 
-Source: docs/protocol.md, L1, L2, L5.
+Source: docs/internals/rules.md, L1, L2, L5.
 """
 
 import pytest

@@ -1,7 +1,7 @@
 """A lagging server: its agreement stage answers, but no more requests become stable on it.
 
 Without a bound, the others would keep every request and value for it until their memory is full. Source:
-docs/protocol.md, L12, S2.
+docs/internals/rules.md, L12, S2.
 """
 
 from dataclasses import replace

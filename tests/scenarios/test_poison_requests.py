@@ -1,6 +1,6 @@
 """A request that crashes every domain that executes it is quarantined until an operator decides.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 from dataclasses import replace

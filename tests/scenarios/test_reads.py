@@ -1,6 +1,6 @@
 """Unordered reads: their position, the client table, faults, and limits.
 
-Source: docs/protocol.md, R1 to R5.
+Source: docs/internals/rules.md, R1 to R5.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """A recovery replaces every domain by a fresh one from a clean image. Clients notice nothing, even with faults.
 
-Source: SPARE §4.5; docs/protocol.md, L6, L10.
+Source: SPARE §4.5; docs/internals/rules.md, L6, L10.
 """
 
 import pytest

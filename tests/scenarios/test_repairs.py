@@ -1,6 +1,6 @@
 """A repair restores redundancy at once, from clean images and a voted snapshot, even with further faults.
 
-Source: docs/protocol.md, M12, L10, L6, M7.
+Source: docs/internals/rules.md, M12, L10, L6, M7.
 """
 
 from collections.abc import Callable

@@ -1,6 +1,6 @@
 """The return to normal operation: which domains are active, which servers leave, and stale commands.
 
-Source: docs/protocol.md, L3, L5, M13, S1.
+Source: docs/internals/rules.md, L3, L5, M13, S1.
 """
 
 from dataclasses import replace

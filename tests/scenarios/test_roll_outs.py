@@ -1,6 +1,6 @@
 """A roll-out replaces one domain at a time. If the new image deviates, it halts and the old image returns.
 
-Source: SPARE §4.5.4; docs/protocol.md, M5.
+Source: SPARE §4.5.4; docs/internals/rules.md, M5.
 """
 
 from collections.abc import Callable

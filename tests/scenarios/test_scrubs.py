@@ -1,6 +1,6 @@
 """Scrubs and checkpoints have damaged replicas replaced, without a guess and without holding up clients.
 
-Source: docs/protocol.md, D4 and L6.
+Source: docs/internals/rules.md, D4 and L6.
 """
 
 import pytest

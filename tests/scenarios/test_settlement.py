@@ -1,6 +1,6 @@
 """Servers that see different votes under best-effort determinism must give a request the same update.
 
-Source: docs/protocol.md, L14, rule 2; `tests/models/settlement.pml`.
+Source: docs/internals/rules.md, L14, rule 2; `tests/models/settlement.pml`.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """An operator skips a request whose result a client may have seen, or that a domain has executed unnoticed.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 from agreement.changes import ServerLeft

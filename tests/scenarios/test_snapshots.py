@@ -1,6 +1,6 @@
 """A server that continues from a snapshot behaves exactly like the others, including its time and seeds.
 
-Source: docs/protocol.md, S6, M9.
+Source: docs/internals/rules.md, S6, M9.
 """
 
 from typing import Any

@@ -1,6 +1,6 @@
 """When a vote counts as late, what is ordered then, and which domain is activated.
 
-Source: docs/protocol.md, M1, M2, M3, M11, L2, L5.
+Source: docs/internals/rules.md, M1, M2, M3, M11, L2, L5.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A donor can neither omit nor reorder snapshot parts. Source: docs/protocol.md, L11."""
+"""A donor can neither omit nor reorder snapshot parts. Source: docs/internals/rules.md, L11."""
 
 from hashlib import sha256
 

@@ -1,6 +1,6 @@
 """What counts as agreed: thresholds, contradictions, and which votes are accepted.
 
-Source: docs/protocol.md, S2, L10.
+Source: docs/internals/rules.md, S2, L10.
 """
 
 from collections import Counter
@@ -244,7 +244,7 @@ def passive_row_after_a_lie(cell: LockstepCell) -> bytes:
 
 
 def test_a_passive_domain_applies_no_update_that_is_not_stable() -> None:
-    """Source: docs/protocol.md, L10."""
+    """Source: docs/internals/rules.md, L10."""
     assert passive_row_after_a_lie(LockstepCell(1)) == b""
 
 

@@ -1,6 +1,6 @@
 """Every server gets every stable value, whatever becomes of its own domain.
 
-Source: docs/protocol.md, M10, L12.
+Source: docs/internals/rules.md, M10, L12.
 """
 
 from collections.abc import Mapping

@@ -5,7 +5,7 @@ Out:    that a cell can go over from version N to this one while it serves; that
         interfaces of each release still work.
 Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
-Source: docs/decisions.md, 0026.
+Source: docs/internals/decisions.md, 0026.
 
 Versions 2, 3 and 4 are the releases 0.1.0, 0.2.0 and 0.3.0. Version 1 has only the first two kinds of file, version 2
 the first four, and version 3 the first six:

@@ -131,7 +131,7 @@ def _configure_wrapped(cell: LiveCell, rest: str = "") -> None:
 
 @contextmanager
 def sql_session(cell: LiveCell, user: str = "app") -> Iterator[psycopg.Connection]:
-    """Start a front, and connect to it."""
+    """Start a proxy, and connect to it."""
     port = free_port()
     command = [sys.executable, "-m", "replica_manager", "proxy", "-c", cell.file, "--state-dir", cell.directory / "run"]
     with subprocess.Popen([*command, f"--postgres-listen=127.0.0.1:{port}"], stderr=subprocess.PIPE) as front:

@@ -61,7 +61,7 @@ class Bank:
 
     @contextmanager
     def under_load(self, front: Endpoint) -> Iterator[None]:
-        """Run pgbench. The block must end the front: a signal to pgbench would cut its log short."""
+        """Run pgbench. The block must end the proxy: a signal to pgbench would cut its log short."""
         self._runs = run = self._runs + 1
         variables = {**self._rows, "run": run, "number": 0}
         command = ["pgbench", "--no-vacuum", "--file=script.sql", f"--client={CLIENTS}", "--time=7200", "--log"]

@@ -147,7 +147,7 @@ def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
 @pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_pgbench_through_every_fault(cell, site):
-    """No client gets an error before the first power cut. The front outlives that one, and repeats its requests."""
+    """No client gets an error before the first power cut. The proxy outlives that one, and repeats its requests."""
     with running_front(cell, site) as front:
         with phase(cell, "loading"):
             bank = Bank(cell.file.parent, front, SCALE)
@@ -172,18 +172,18 @@ def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell,
     options = [] if mode == "spare" else ["--client", "second"]
     with running_front(cell, site) as one, running_front(cell, site, *options, number=2) as two, connect(one) as db:
         appenders, first, second = Appenders(db), partial(connect, one), partial(connect, two)
-        with phase(cell, "one front"):
+        with phase(cell, "one proxy"):
             appenders.run([first] * 8, transactions=50)
         assert (appenders.anomalies(), appenders.conflicts) == ([], [])
         with ThreadPoolExecutor(1) as pool:
-            with phase(cell, "two fronts"):
+            with phase(cell, "two proxies"):
                 load = pool.submit(appenders.run, [first, second] * 4, transactions=50)
                 until(lambda: len(appenders.history) > 600 or load.done(), "half of the transactions have ended")
             crash_the_leader(cell, partial(appenders.run, [first, second], transactions=20))
             load.result()
         print(f"{len(appenders.history)} transactions, {len(appenders.conflicts)} conflicts")
         assert appenders.anomalies() == []
-        assert 0 < len(appenders.conflicts) < 240, "the fronts must overlap, and most transactions must commit"
+        assert 0 < len(appenders.conflicts) < 240, "the proxies must overlap, and most transactions must commit"
     require_equal_states(cell)
 
 

@@ -1,4 +1,4 @@
-"""A server that was killed resumes with its own disks, under every driver (docs/protocol.md, L15)."""
+"""A server that was killed resumes with its own disks, under every driver (docs/internals/rules.md, L15)."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,6 +1,7 @@
 """One execution of a request: decides what happens to each mail and call of the service. No I/O.
 
-A *replay* is an execution of a parked request, which has the answers to its earlier calls. Source: docs/protocol.md.
+A *replay* is an execution of a parked request, which has the answers to its earlier calls. Source:
+docs/internals/rules.md.
 """
 
 import hashlib

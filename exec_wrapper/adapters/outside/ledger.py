@@ -5,7 +5,8 @@ passes to `finish`, `park` or `fail`, which return the `Verdict`. The ledger onl
 changes. So whatever the ledger decides is part of the request's update, and is voted on and rewound with it.
 
 The records are `parked.ID` (a `_Parked`) and `history.ID` (a `_History`) for each parked request, `ended.TIME.ID` for
-a request that has ended, `hold`, `no-gateway`, and those of `outbox`. The rules G1 to G11 are in docs/protocol.md.
+a request that has ended, `hold`, `no-gateway`, and those of `outbox`. The rules G1 to G11 are in
+docs/internals/rules.md.
 """
 
 from typing import Any, Callable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union

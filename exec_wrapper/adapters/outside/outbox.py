@@ -1,4 +1,4 @@
-"""The outbox: mail and deferred calls that wait for the gateway (rule G1 in docs/protocol.md). No I/O.
+"""The outbox: mail and deferred calls that wait for the gateway (rule G1 in docs/internals/rules.md). No I/O.
 
 An item has two records. `item.ID` is its content, which never changes. `QUEUE.DUE.QUEUED.ID` is its `_Entry`. This key
 contains the queue and two times, so that a poll can choose among thousands of items without reading them.

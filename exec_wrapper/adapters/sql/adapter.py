@@ -34,7 +34,7 @@ _CRASHED = SqlError("58000", "the database has failed on this statement; nothing
 
 
 class SqlAdapter(GenericAdapter):
-    """Executes the requests of the front."""
+    """Executes the requests of the proxy."""
 
     def __init__(self, description: Description) -> None:
         """Start the database with its durable state."""

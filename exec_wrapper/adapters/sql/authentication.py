@@ -1,4 +1,4 @@
-"""Checks that a request comes from the front. A replica has only the public key, so it cannot forge one."""
+"""Checks that a request comes from the proxy. A replica has only the public key, so it cannot forge one."""
 
 import re
 from base64 import b64decode
@@ -10,7 +10,7 @@ from exec_wrapper.protocol.sql.signing import PUBLIC_KEY as PUBLIC_KEY
 from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
 
 SIGNATURES_MAX = 2
-"""While its key is being replaced, the front signs with both."""
+"""While its key is being replaced, the proxy signs with both."""
 _SIGNATURE = re.compile(rb"\r\n" + SIGNATURE_HEADER + rb": ([A-Za-z0-9+/]{86}==)")
 
 

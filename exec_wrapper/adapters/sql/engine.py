@@ -272,7 +272,7 @@ class Engine:
         self.roll_back()
 
     def _save_session(self, transaction: _Transaction, result: Result) -> None:
-        """Tell the front what a transaction has left in its session, and remove all else from the connection."""
+        """Tell the proxy what a transaction has left in its session, and remove all else from the connection."""
         backend = transaction.backend
         may_have_defined = transaction.writes and self._store.has_changed_catalog
         if not backend.lane.sql.effects & SqlFields.CHANGED_SESSION and not may_have_defined:
@@ -326,7 +326,7 @@ class Engine:
 
 
 def _check_timeouts(transaction: _Transaction) -> None:
-    """The server's own timers are off; see docs/postgresql-rules.md, T7."""
+    """The server's own timers are off; see docs/internals/rules/postgresql.md, T7."""
     backend, now_s = transaction.backend, time.monotonic()
     limit_ms = backend.timeouts.transaction_ms
     transaction.timed_since_s = (transaction.timed_since_s or now_s) if limit_ms else 0
@@ -337,7 +337,7 @@ def _check_timeouts(transaction: _Transaction) -> None:
 
 
 def _start_of_last_step(request: Request) -> int:
-    """The front probes only a step that is wholly in the tail."""
+    """The proxy probes only a step that is wholly in the tail."""
     start = offset = request.staged_bytes
     for kind, body in wire.read_messages([request.tail]):
         offset += wire.HEAD.size + len(body)

@@ -100,12 +100,12 @@ BEGIN
     RETURN spare_encode(used);
 END $$;
 
--- The front's state of the session: `pid`, `sequences` as above, its `own` advisory locks and those of `others`.
+-- The proxy's state of the session: `pid`, `sequences` as above, its `own` advisory locks and those of `others`.
 CREATE FUNCTION spare_context() RETURNS jsonb SECURITY DEFINER RETURN coalesce(split_part(pg_read_file(
     current_setting('unix_socket_directories') || '/context-' || pg_backend_pid(), 0, 100000000, true
 ), E'\n', 1), '{}')::jsonb;
 
--- The front keeps the advisory locks, and learns of each call from a notice. A lock is its key and "s" or "x".
+-- The proxy keeps the advisory locks, and learns of each call from a notice. A lock is its key and "s" or "x".
 CREATE FUNCTION spare_lock(function text, key text) RETURNS boolean LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp AS $$
 DECLARE

@@ -38,7 +38,7 @@ from exec_wrapper.stores.store import Change, StoreError, UndoneChange, Unsuppor
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 STAGED_S_MAX = 24 * 3600
-"""After this time without a new part, a transcript counts as abandoned by a front that has crashed."""
+"""After this time without a new part, a transcript counts as abandoned by a proxy that has crashed."""
 UNDO_SCANS_MAX = 32
 """Removing a batch of rows scans a table that has no key. For more batches than this, a rebuild is preferred."""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])

@@ -15,7 +15,7 @@ _ROLES = """
 
 
 class Roles:
-    """See docs/postgresql-rules.md, T6 and T9."""
+    """See docs/internals/rules/postgresql.md, T6 and T9."""
 
     def __init__(self, store: "SqlStore") -> None:
         self._store, self._version = store, -1

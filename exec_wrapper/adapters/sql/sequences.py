@@ -1,6 +1,6 @@
 """Reserves the sequence values of a transaction that gives way, and lets its replay draw them again.
 
-See docs/postgresql-rules.md, T5.
+See docs/internals/rules/postgresql.md, T5.
 """
 
 from typing import TYPE_CHECKING, Dict, List, Sequence

@@ -1,5 +1,5 @@
 -- Temporary objects. A session that creates one gets the schema pg_temp_OID, which is part of the replicated state.
--- Each connection that serves the session takes it as its temporary schema; see preload/temporary.c. The front has
+-- Each connection that serves the session takes it as its temporary schema; see preload/temporary.c. The proxy has
 -- the schema dropped when the session ends.
 
 -- The shim calls this around a statement, so no other session ever sees the schema or its tables disguised.

@@ -1,4 +1,4 @@
-"""What the front and the domains exchange. Requests and replies have the form of HTTP. No I/O.
+"""What the proxy and the domains exchange. Requests and replies have the form of HTTP. No I/O.
 
 A transcript is a series of framed messages. Besides those of a client, it has the kinds that are defined here.
 """
@@ -26,7 +26,7 @@ HOLD = bytes(8)
 STEP = b"b"
 """Begins a step: its time in microseconds (8 bytes), and its seed."""
 CONTEXT = b"x"
-"""JSON for the functions whose state is in the front; see `install.sql`."""
+"""JSON for the functions whose state is in the proxy; see `install.sql`."""
 DIGEST = b"="
 """Ends every step but the last. If it is empty, any result is accepted."""
 REPARSE = b"p"
@@ -52,7 +52,7 @@ IDLE, IN_BLOCK, ABORTED = b"I", b"T", b"E"
 UNSYNCED, COPYING = b"H", b"G"
 """The server waits for a Sync, or for the data of COPY."""
 WRITES, NEEDS_TURN, LOCKED, BUSY = b"w", b"t", b"l", b"b"
-"""The step had no effect, and the front repeats it: as a write; with the turn; after an unlock; after the hold."""
+"""The step had no effect, and the proxy repeats it: as a write; with the turn; after an unlock; after the hold."""
 FAILED = b"f"
 """The step had no effect. The output is an ErrorResponse."""
 
@@ -63,7 +63,7 @@ _VERSION = b"\1"
 
 OPTIONS = "_pq_.spare"
 """The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
-prefix. No client can choose its role with it, because the front of every release removes such names."""
+prefix. No client can choose its role with it, because the proxy of every release removes such names."""
 Drawn = Tuple[int, str, str]
 """The OID of a sequence, and the arguments of `setval` for its states before and after some steps."""
 Reservation = Tuple[int, int, List[Drawn]]
@@ -71,13 +71,13 @@ Reservation = Tuple[int, int, List[Drawn]]
 
 
 class Options(NamedTuple):
-    """The front's additions to a session. Without them, replies have only the facts that release 0.3.0 knows."""
+    """The proxy's additions to a session. Without them, replies have only the facts that release 0.3.0 knows."""
 
     role: int = 0
     """The OID of the role that has logged in."""
     reservations: Sequence[Reservation] = ()
     reserves: bool = False
-    """The last step is the front's own rollback, and the transaction may be replayed later."""
+    """The last step is the proxy's own rollback, and the transaction may be replayed later."""
 
 
 @lru_cache(16)
@@ -97,7 +97,7 @@ class Timeouts(NamedTuple):
 
 
 class Request(NamedTuple):
-    """One request of the front."""
+    """One request of the proxy."""
 
     action: bytes
     key: bytes = HOLD
@@ -122,7 +122,7 @@ class Request(NamedTuple):
         return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE)
 
     def encode(self, secret: bytes) -> bytes:
-        """Return the payload, authenticated with the front's key."""
+        """Return the payload, authenticated with the proxy's key."""
         body = _VERSION + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
         head = b"%sHTTP/1.1\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (prefix, len(body) + DIGEST_BYTES)
@@ -130,7 +130,7 @@ class Request(NamedTuple):
 
 
 def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]:
-    """Return None unless a front with this key has sent the payload. Without a key, the sender is not checked."""
+    """Return None unless a proxy with this key has sent the payload. Without a key, the sender is not checked."""
     start = payload.find(b"\r\n\r\n") + 4 + DIGEST_BYTES
     given, body = payload[start - DIGEST_BYTES : start], payload[start:]
     is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
@@ -150,7 +150,7 @@ class Reply(NamedTuple):
     digest: bytes = b""
     """Of all pages."""
     facts: Dict[str, Any] = {}
-    """What the front must know, if it applies:
+    """What the proxy must know, if it applies:
 
     failed_at   the number of Parse, Close and executed statements before an error
     inspected   for each `INSPECT`: the parameter types in hexadecimal, and the signature

@@ -8,5 +8,5 @@ SIGNATURE_HEADER = b"Spare-Signature"
 
 
 def signed_data(payload: bytes) -> bytes:
-    """Return what the front signs. It covers the whole body; no header has an effect on the database."""
+    """Return what the proxy signs. It covers the whole body; no header has an effect on the database."""
     return b"SPARE SQL request\0" + hashlib.blake2b(memoryview(payload)[payload.find(b"\r\n\r\n") + 4 :]).digest()

@@ -1,4 +1,4 @@
-"""Redis or Valkey as a store. docs/redis.md describes what the service sees.
+"""Redis or Valkey as a store. docs/serve/databases.md#redis describes what the service sees.
 
     service ── TCP ──> relay ──> server        `relay` has the sockets, `session` the commands, `recorder` the changes
     store ── control ──┘           ^

@@ -4,7 +4,7 @@ A server joins with weight 0, and gets its weight only once it holds the state. 
 epoch therefore has either the former weights or the wanted ones, and no mixture that the operator has not chosen.
 
 Whenever one server's key, the servers, their weights or `f` change, all servers get new keys (rule K2 in
-`docs/byzantine-protocol.md`). Otherwise the keys that intruders steal in later epochs would add up in an earlier one.
+`docs/internals/rules.md`). Otherwise the keys that intruders steal in later epochs would add up in an earlier one.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -269,7 +269,7 @@ def _warning(text: str) -> Condition:
 
 # -- which chain of handovers the operator believes, and how many servers must agree ---------------------------
 # The operator's machine keeps the newest chain that it has believed, and never goes back behind it. Keys that were
-# replaced before then are worth nothing to an intruder. See rule K3 in `docs/byzantine-protocol.md`.
+# replaced before then are worth nothing to an intruder. See rule K3 in `docs/internals/rules.md`.
 
 
 def needed_count(file_f: int, membership: Membership) -> int:

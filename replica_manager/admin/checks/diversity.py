@@ -138,7 +138,7 @@ def assess(
 
 
 def judge_defects(config: Config) -> tuple[Defect, ...]:
-    """Return what a defect in each image does to a cell that has no other fault (docs/protocol.md, S11)."""
+    """Return what a defect in each image does to a cell that has no other fault (docs/internals/rules.md, S11)."""
     images = [server.image for server in config.server]
     if config.cell.mode == "spare":
         images += [server.second_image or server.image for server in config.server]

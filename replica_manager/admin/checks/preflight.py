@@ -23,6 +23,7 @@ from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missi
 from replica_manager.hypervisor.qemu.confinement import Privileges, choose_account, exposure, is_system_daemon
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.system.errors import CertificateUnusable
+from replica_manager.system.manual import locate_pages
 
 ImageProblem = Callable[[Config, ServerSection], tuple[str, str] | None]
 """Returns why a server's image cannot be used, with a hint, or `None` if the image is usable."""
@@ -152,7 +153,9 @@ def check_certificate(config: Config, report: Report) -> None:
     try:
         SiteCertificate(Path(http.tls_certificate), Path(http.tls_key))
     except CertificateUnusable as error:
-        report.error(CERTIFICATE if error.file == Path(http.tls_certificate) else KEY, str(error), error.hint)
+        report.error(
+            CERTIFICATE if error.file == Path(http.tls_certificate) else KEY, str(error), locate_pages(error.hint)
+        )
 
 
 def check(path: Path, image_problem: ImageProblem | None = None) -> list[Finding]:

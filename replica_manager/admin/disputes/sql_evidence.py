@@ -28,7 +28,7 @@ _ACTIONS = {
 
 
 def is_sql(request: bytes, results: Iterable[tuple[bytes, bytes]] = ()) -> bool:
-    """Return whether the request is one of the front. If it is empty, its replies and updates decide."""
+    """Return whether the request is from the PostgreSQL listener. If it is empty, its replies and updates decide."""
     if request:
         return request.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX)) and b"\nHost: sql\r" in request[:64]
     return any(bytes(reply[:18]) == b"HTTP/1.1 200 SQL\r\n" for reply, _ in results)

@@ -1,6 +1,6 @@
 """Tracks the requests that this server has proposed, and the connections that wait for their outcomes.
 
-Source: SPARE §4.3.1; docs/protocol.md, L7: each request at most once.
+Source: SPARE §4.3.1; docs/internals/rules.md, L7: each request at most once.
 """
 
 from collections import OrderedDict, deque

@@ -6,7 +6,7 @@ A row includes the digest of the payload. Without it, a different request with t
 first one's reply. Only the cell issues ids, and an evicted id is refused for ever. If it were accepted as a new client,
 a repeated request would be executed twice.
 
-Source: docs/protocol.md, L7: each request at most once.
+Source: docs/internals/rules.md, L7: each request at most once.
 """
 
 import struct

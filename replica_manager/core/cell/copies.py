@@ -9,7 +9,7 @@ be faulty without having been detected, so `T + f'` are required. A domain that 
 has used up one of the `f'` faults, and lowers that number by one. A domain that a scrub has found damaged does not
 count, because the copy that is to be deleted may be better.
 
-Source: docs/decisions.md, 0030.
+Source: docs/internals/decisions.md, 0030.
 """
 
 from replica_manager.core.cell.state import CellState

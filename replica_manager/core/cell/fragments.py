@@ -3,7 +3,7 @@
 An entry takes effect at the position of its last fragment. A fragment counts only if it is the next one of the entry
 that its server started last, so a duplicate, or a fragment after a gap, changes nothing.
 
-Source: docs/decisions.md, 0031.
+Source: docs/internals/decisions.md, 0031.
 """
 
 from collections.abc import Sequence

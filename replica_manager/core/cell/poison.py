@@ -11,7 +11,7 @@ A request is skipped only if both of these conditions hold:
 2. At least `T` domains have not received it. The cell continues from these domains alone, and with fewer it could
    neither answer clients nor provide the state for a fresh domain.
 
-Source: docs/protocol.md, L13: quarantine of requests that crash domains.
+Source: docs/internals/rules.md, L13: quarantine of requests that crash domains.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping

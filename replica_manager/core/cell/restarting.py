@@ -1,6 +1,6 @@
 """The part of the cell state that records a restart and the crashed domains. `transitions.restart` changes it.
 
-Source: docs/protocol.md, L4 and D2.
+Source: docs/internals/rules.md, L4 and D2.
 """
 
 from collections.abc import Iterable

@@ -14,7 +14,7 @@ previous images are settled again, and the same steps lead back to them.
 A server may have two images, one for each domain (`protocol.image_sets`). A roll-out then brings in at most one new
 image, and ends when the server's domains run both.
 
-Source: SPARE §4.5.4; docs/protocol.md, M5: one unproven image at a time.
+Source: SPARE §4.5.4; docs/internals/rules.md, M5: one unproven image at a time.
 """
 
 from collections.abc import Sequence

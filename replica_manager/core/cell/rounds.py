@@ -6,7 +6,7 @@ round for all of them (`sequence` 0). Opening a round closes the previous one.
 The rules here compare only log positions. Whether an activated domain is going to answer cannot be derived from the
 agreed log, so it must not decide whether another round may open.
 
-Source: SPARE §4.4.2, §4.4.3; docs/protocol.md, L2: log positions decide which stall opens a round.
+Source: SPARE §4.4.2, §4.4.3; docs/internals/rules.md, L2: log positions decide which stall opens a round.
 """
 
 from dataclasses import astuple, dataclass

@@ -4,7 +4,7 @@ A request changes the service's state only through a `Settle` entry. A decision 
 sequence number: an earlier request without a `Settle` of its own has changed nothing, and never will. A single number
 is therefore enough to make the first decision win.
 
-Source: docs/protocol.md, L14, rules 1 and 3.
+Source: docs/internals/rules.md, L14, rules 1 and 3.
 """
 
 from dataclasses import dataclass

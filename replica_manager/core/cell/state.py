@@ -191,8 +191,8 @@ class CellState:
     def is_overtaken(self, seen: int) -> bool:
         """Whether roles have changed since position `seen`, so that a proposal made there is stale.
 
-        Without this check, two planners could each demote a domain where only one is surplus (docs/protocol.md, L5:
-        stale role changes are ignored).
+        Without this check, two planners could each demote a domain where only one is surplus (docs/internals/rules.md,
+        L5: stale role changes are ignored).
         """
         return self.roles_changed_at > seen
 

@@ -3,7 +3,7 @@
 Only one position is open at a time, because a domain that is still sending one snapshot could not send the next in
 time.
 
-Source: docs/protocol.md, M12: passive replicas donate first.
+Source: docs/internals/rules.md, M12: passive replicas donate first.
 """
 
 from collections.abc import Sequence

@@ -5,7 +5,7 @@ While a server is absent, it reaches back to that server's last report. A few Mi
 disk. No safety rule needs the backlog: at its limit, or if the disk fails, it is dropped, and the absent server returns
 from snapshots.
 
-Source: docs/protocol.md, L15: a returning server resumes with its own disks.
+Source: docs/internals/rules.md, L15: a returning server resumes with its own disks.
 """
 
 from collections.abc import Callable

@@ -20,7 +20,7 @@ There are three special cases:
 - In a mode without updates (`FeedSettings.has_updates`), the domain executes every request.
 - A fresh domain receives nothing until it has loaded a snapshot. From that position on it is fed like a passive one.
 
-Source: docs/protocol.md, L1: a role change never moves the cursor; R4: reads and ordered requests take turns.
+Source: docs/internals/rules.md, L1: a role change never moves the cursor; R4: reads and ordered requests take turns.
 """
 
 from collections import deque

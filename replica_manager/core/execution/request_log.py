@@ -3,7 +3,7 @@
 Votes, digests and values may be dropped up to `stable_all`. A request may be dropped when it is also below the cursor
 of every local domain. Nothing else may be dropped; `retention` applies these rules.
 
-Source: docs/protocol.md, L12: keep what a lagging server needs.
+Source: docs/internals/rules.md, L12: keep what a lagging server needs.
 """
 
 from collections import deque

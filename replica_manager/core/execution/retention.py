@@ -1,6 +1,6 @@
 """Reports this server's progress, and drops the data that no server or local domain needs any more.
 
-Source: docs/protocol.md, L12: keep what a lagging server needs.
+Source: docs/internals/rules.md, L12: keep what a lagging server needs.
 """
 
 from collections.abc import Callable, Mapping

@@ -7,7 +7,7 @@ settled update like a passive replica.
 Invariant: everything up to `confirmed` equals the settled history. Only that part is synced, sent as a snapshot,
 read by unordered reads, or extended by updates.
 
-Source: docs/protocol.md, L14, rule 4.
+Source: docs/internals/rules.md, L14, rule 4.
 """
 
 from collections import deque

@@ -7,7 +7,7 @@ A skip is safe only if no client has seen the request's effect. Stability is loc
 consent. A server that consents freezes the request: neither it nor a later request can become stable there until the
 cell has decided. Domains that have executed a skipped request are retired, since their state may reflect it.
 
-See docs/protocol.md, L13: quarantine of requests that crash domains.
+See docs/internals/rules.md, L13: quarantine of requests that crash domains.
 """
 
 from collections.abc import Mapping
@@ -186,7 +186,7 @@ class Resolver:
 
 
 class AutoResolver:
-    """Skips or retries held requests without an operator (docs/decisions.md, 0030).
+    """Skips or retries held requests without an operator (docs/internals/decisions.md, 0030).
 
     A held request is skipped if no client can have seen its effect; every live server confirms this with its consent.
     Otherwise it is retried with backoff. A retry loses no state, because the domains that it crashes can be booted

@@ -7,7 +7,7 @@ A stale plan cannot leave too few active domains. Each entry carries the log pos
 ignored if roles have changed since. A demotion is also ignored if fewer than `T` domains would stay active. Two
 planners, or a planner and a fault, therefore cannot both remove a domain based on the same count.
 
-See docs/protocol.md, L5: stale role changes are ignored.
+See docs/internals/rules.md, L5: stale role changes are ignored.
 Source: SPARE §4.4.5, §4.12.3.
 """
 

@@ -8,7 +8,7 @@ A faulty domain could exploit this by answering more and more slowly, raising it
 cell. The timeout therefore drops to its minimum if the cell has recently spent a long time waiting for votes, and far
 longer than the local domains spent executing.
 
-See docs/protocol.md, M1: the stall clock starts at the first vote.
+See docs/internals/rules.md, M1: the stall clock starts at the first vote.
 """
 
 from replica_manager.protocol.identifiers import DomainId

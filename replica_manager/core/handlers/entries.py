@@ -269,7 +269,7 @@ class EntryHandler:
 
         The domain was activated to end a stall, and that has priority over the snapshot.
 
-        Source: docs/protocol.md, L6: fault handling goes before a snapshot.
+        Source: docs/internals/rules.md, L6: fault handling goes before a snapshot.
         """
         core = self._core
         feed, point = core.feeds.get(domain), core.cell.state_point

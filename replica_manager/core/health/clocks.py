@@ -4,7 +4,7 @@ In: this host's wall clock and boot clock; the other members' readings; the serv
 Out: health conditions, and an event whenever one begins or all have ended.
 Never: changes a timestamp. No member knows the true time, so only an operator can say which clock is right.
 
-Source: docs/protocol.md, M9: agreed time and randomness.
+Source: docs/internals/rules.md, M9: agreed time and randomness.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,7 @@
 """Explains why a running server cannot serve, and which command resolves it. Pure.
 
 In: the reports of this server and its connected peers about their agreement logs.
-Out: one sentence with the cause and one with the command. docs/runbook.md, "Recovery", has the procedures.
+Out: one sentence with the cause and one with the command. docs/operate/runbook.md, "Recovery", has the procedures.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -12,7 +12,7 @@ from agreement.interface import Configuration
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.protocol.peer_messages import NOT_SYNCED, LogReport
 
-_RUNBOOK = "see 'Recovery' in docs/runbook.md"
+_RUNBOOK = "see 'Recovery' in docs/operate/runbook.md"
 _CHECK = (
     "first check with `spare status` on the workstation or the other hosts that the cell does not serve elsewhere "
     "and that this server was not replaced, or a second cell will answer with old data"

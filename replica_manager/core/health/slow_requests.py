@@ -42,7 +42,7 @@ class SlowRequestWatch:
             self._progress, self._since_ms = progress, now_ms
 
     def condition(self, running: Running | None, limit_ms: int) -> Condition | None:
-        """Judge the present. Even if no request waits here, clients may wait in a proxy, such as the SQL front."""
+        """Judge the present. Even if no request waits here, clients may wait in a proxy, as SQL clients do."""
         if running is None or running.progress != self._progress or self._now_ms - self._since_ms < limit_ms:
             return None
         if running.is_blocking:

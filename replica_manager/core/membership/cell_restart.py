@@ -18,7 +18,7 @@ service's state, and the log is never truncated above what every domain has sync
 therefore reproduce the state. A cursor is only a domain's claim, so no single claim releases a quarantined request
 (`_release_survived`). A domain that does not boot is retired only if enough others have (`LostDomains`).
 
-Source: docs/protocol.md, L4 and D2; docs/decisions.md, 0030.
+Source: docs/internals/rules.md, L4 and D2; docs/internals/decisions.md, 0030.
 """
 
 from collections import Counter

@@ -9,7 +9,7 @@ confirmed that it is stopped. Two rules keep fencing itself safe:
 2. Servers that suspect each other act in order of their ids: the lowest at once, each further one a delay later. Two
    servers that powered each other off at the same moment would leave none.
 
-See docs/protocol.md, S5: only a serving server fences.
+See docs/internals/rules.md, S5: only a serving server fences.
 """
 
 from collections.abc import Sequence

@@ -9,7 +9,7 @@ Out: servers to evict.
 Never: evicts a server if the rest could not answer without it, or if a wrong reply could then become stable. In that
        case the servers refuse new requests at twice the limit (`core.admission.gate`).
 
-See docs/protocol.md, L12: keep what a lagging server needs, and S2: one more vote after an unfenced departure.
+See docs/internals/rules.md, L12: keep what a lagging server needs, and S2: one more vote after an unfenced departure.
 """
 
 from dataclasses import dataclass

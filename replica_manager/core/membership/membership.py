@@ -22,7 +22,8 @@ A restarted server has lost its votes and no longer knows which replies were sta
 2. Every live server has restarted, so there is no running domain to take a snapshot from. The servers become
    `RESTARTING`, and boot their domains from their disks (`cell_restart`).
 
-See docs/protocol.md, L3: a server without domains leaves, and L9: a server joins only with domains that can vote.
+See docs/internals/rules.md, L3: a server without domains leaves, and L9: a server joins only with domains that can
+vote.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -291,7 +292,7 @@ class Membership:
         """Leave the cell if no local domain can vote, unless this is the last live server.
 
         Such a server keeps `T` high without contributing a vote, which could block the cell forever. It therefore
-        counts as crashed (docs/protocol.md, L3: a server without domains leaves).
+        counts as crashed (docs/internals/rules.md, L3: a server without domains leaves).
         """
         live = self._cell.live_servers
         if self._has_asked_to_leave or self.member_state is not MemberState.SERVING:

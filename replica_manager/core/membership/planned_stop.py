@@ -2,7 +2,7 @@
 
 Every step has a deadline. A stop that cannot be agreed is an ordinary crash to the other servers, which they tolerate.
 
-See docs/protocol.md, Q1: a planned stop drains and leaves.
+See docs/internals/rules.md, Q1: a planned stop drains and leaves.
 """
 
 import enum

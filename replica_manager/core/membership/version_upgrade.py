@@ -6,7 +6,7 @@ Owns: the version that each connected member has negotiated.
 Never: raises the version while a server or witness is disconnected. It may return with an older release, which could
        not read the newer entries.
 
-See docs/decisions.md, 0026.
+See docs/internals/decisions.md, 0026.
 """
 
 from agreement.identifiers import MemberId

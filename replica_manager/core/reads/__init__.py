@@ -7,5 +7,5 @@ reply. In any other case the origin orders the request, so fault handling needs 
 
 `origin` decides between replying and ordering; `execution` is the part of every server.
 
-Source: docs/protocol.md, R1 to R3.
+Source: docs/internals/rules.md, R1 to R3.
 """

@@ -20,7 +20,7 @@ may hold state is therefore deleted only when all of the following are true:
 An operator who forces the deletion replaces conditions 3 to 5 by "`T` other domains hold the state". The disk of a
 domain that never finished loading a snapshot holds no copy, and needs only condition 1.
 
-See docs/decisions.md, 0030.
+See docs/internals/decisions.md, 0030.
 """
 
 from collections.abc import Callable, Mapping

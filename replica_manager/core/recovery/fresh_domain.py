@@ -89,7 +89,7 @@ class FreshNeed:
         own = self._cell.domains_of(self._server)
         if self.is_joining:
             # Domain names are never reused, so the server first reads which names its earlier process runs have used
-            # (docs/protocol.md, L9: a server joins only with domains that can vote).
+            # (docs/internals/rules.md, L9: a server joins only with domains that can vote).
             return self.has_read_departure and len(self.filled()) < self._settings.domains_to_join
         renewal = self.renewal
         if renewal is not None:
@@ -133,7 +133,7 @@ class FreshNeed:
     def image(self) -> str:
         """The image that a fresh domain of this server should boot now; empty if the cell has recorded none.
 
-        Of two images, it is the one that the domains which stay do not run (docs/protocol.md, S13).
+        Of two images, it is the one that the domains which stay do not run (docs/internals/rules.md, S13).
         """
         images = self._images
         if len(images) < 2:

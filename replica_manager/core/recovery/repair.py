@@ -430,7 +430,7 @@ class Repair:
         if not is_here or fresh is None or fresh.name not in point.domains:
             return
         if fresh.former or self._booting.is_name_taken(fresh):
-            return  # an earlier process run proposed this entry (docs/protocol.md, L9)
+            return  # an earlier process run proposed this entry (docs/internals/rules.md, L9)
         fresh.is_ordered = False
         if self._need.is_joining and not self._need.filled() and self._buffer.prefix < point.point - 1:
             # No local domain needs earlier updates: the snapshot contains their effects.
@@ -614,7 +614,7 @@ class Repair:
         recovery therefore waits for every donor that is neither retired nor suspected. A repair activates no donor, so
         it waits only while a differing donor cannot be judged yet (`agreed_parts`).
 
-        See docs/protocol.md, L10: stable means enough votes for and few against.
+        See docs/internals/rules.md, L10: stable means enough votes for and few against.
         """
         vote = fresh.vote
         if vote is None:

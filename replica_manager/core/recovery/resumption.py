@@ -16,7 +16,7 @@ buffer, as they do while a snapshot is loaded. Peers are trusted and keep only s
 
 Each disk is tried once. For every domain that the server still lacks, `repair` then loads a snapshot.
 
-Source: docs/protocol.md, L15: a returning server resumes with its own disks.
+Source: docs/internals/rules.md, L15: a returning server resumes with its own disks.
 """
 
 from collections.abc import Callable, Mapping

@@ -8,7 +8,7 @@
 Only a comparison of all replicas, which an operator's checkpoint is too, can blame one. A blamed replica is merely
 suspected, so it stays until a repair has put a voted copy in its place.
 
-See docs/protocol.md, D4: a scrub replaces a damaged replica, and never guesses.
+See docs/internals/rules.md, D4: a scrub replaces a damaged replica, and never guesses.
 """
 
 from collections.abc import Callable, Mapping

@@ -9,7 +9,7 @@ A differing donor is therefore judged only when one of these holds for the part 
 1. Every donor that is still awaited has reported that part.
 2. At most `f'` donors would differ even if all the awaited ones did.
 
-See docs/protocol.md, L10: stable means enough votes for and few against.
+See docs/internals/rules.md, L10: stable means enough votes for and few against.
 """
 
 from replica_manager.core.cell.entries import Convicted, encode_entry

@@ -1,6 +1,6 @@
 """Decides when a repair or an export asks again for a snapshot that a donor has cancelled in order to vote.
 
-See docs/protocol.md, L6: fault handling goes before a snapshot.
+See docs/internals/rules.md, L6: fault handling goes before a snapshot.
 """
 
 from collections.abc import Mapping

@@ -4,7 +4,7 @@ A part is passed on only if it matches the agreed digest. Each part but the last
 confirms that the service has consumed it. Neither this server nor the channel therefore holds more than
 `PARTS_IN_FLIGHT` parts, however large the snapshot is.
 
-See docs/reference/wrapper-protocol.md.
+See docs/internals/formats/wrapper-protocol.md.
 """
 
 from collections import deque

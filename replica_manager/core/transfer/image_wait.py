@@ -2,7 +2,7 @@
 
 Before that, the domains on one image could outvote the others. The delay looks like a slow agreement to the proposer.
 
-See docs/protocol.md, S11: one image alone decides no dispute.
+See docs/internals/rules.md, S11: one image alone decides no dispute.
 """
 
 from replica_manager.core.cell.entries import RecoveryPoint, decode_entry

@@ -3,7 +3,7 @@
 A server sends one result at a time to each peer, and stays only a few parts ahead of the peer's acknowledgements. A
 transfer may be abandoned at any time: a server that lacks a result requests it again and checks it against its digest.
 
-See docs/decisions.md, 0031.
+See docs/internals/decisions.md, 0031.
 """
 
 from collections import deque

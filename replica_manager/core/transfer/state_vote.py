@@ -6,8 +6,8 @@ Its vote therefore counts for the agreed part only if all its earlier parts were
 snapshot is voted on like a part, and each digest covers position, index and end flag. A faulty donor therefore cannot
 truncate the snapshot or reorder its parts.
 
-See docs/protocol.md, L10: stable means enough votes for and few against, and L11: digests fix the order and the end of
-a snapshot.
+See docs/internals/rules.md, L10: stable means enough votes for and few against, and L11: digests fix the order and the
+end of a snapshot.
 """
 
 from bisect import bisect_left

@@ -2,7 +2,7 @@
 
 Messages are lost when a connection fails or a queue is full. Without resending, every lost vote would cause a stall.
 
-See docs/protocol.md, L12: keep what a lagging server needs.
+See docs/internals/rules.md, L12: keep what a lagging server needs.
 """
 
 from collections.abc import Iterable, Mapping

@@ -4,7 +4,7 @@ A differing vote proves nothing in this mode, since any client may be able to ca
 suspected: one at a time, at most one per interval, and the most frequent one first. A faulty domain that keeps
 returning wrong results dissents more often than the others.
 
-See docs/best-effort.md.
+See docs/serve/environment.md#when-replicas-differ.
 """
 
 from collections import Counter

@@ -8,7 +8,7 @@ if they come from two images, or if no other image contradicts them or is still 
    then one fault.
 3. If one image stands against another, nothing shows which is right. That is a *tie*, and no domain is blamed.
 
-See docs/protocol.md, S11: one image alone decides no dispute.
+See docs/internals/rules.md, S11: one image alone decides no dispute.
 Source: SPARE §4.6, which requires that replicas fail independently.
 """
 

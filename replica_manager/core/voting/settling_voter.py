@@ -11,7 +11,7 @@ different replies, each of which the service can produce. But they must never ap
 4. A server sends a domain's vote only when every earlier request has a result, and the domain's updates equal the
    settled ones. A vote therefore never has to be withdrawn.
 
-See docs/best-effort.md.
+See docs/serve/environment.md#when-replicas-differ.
 """
 
 from collections.abc import Callable, Mapping

@@ -3,7 +3,7 @@
 The threshold is the same as in strict voting: one of `T` equal votes comes from a correct domain, so they agree on a
 result that the service can produce. Unlike in strict voting, a differing vote does not prove a fault.
 
-See docs/best-effort.md.
+See docs/serve/environment.md#when-replicas-differ.
 """
 
 from collections import Counter

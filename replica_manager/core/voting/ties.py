@@ -4,7 +4,7 @@ If two images agree on the update, only the reply is in doubt: the update takes 
 Otherwise the domains' states have parted, and none is left that has not executed the request. The client gets
 `UNDECIDED`, and the request stays open until an operator rejects an image.
 
-See docs/protocol.md, S12: a tie between images ends with an error.
+See docs/internals/rules.md, S12: a tie between images ends with an error.
 """
 
 from hashlib import sha256

@@ -5,7 +5,7 @@ returned something else, is late or has stopped; it then fetches the value and c
 without an active domain would have to fetch every value. Instead, the lowest live server whose domain voted for the
 value pushes it.
 
-See docs/protocol.md, M10: results are pushed to servers without an active domain.
+See docs/internals/rules.md, M10: results are pushed to servers without an active domain.
 """
 
 from collections.abc import Mapping

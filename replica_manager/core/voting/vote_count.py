@@ -9,7 +9,7 @@ A digest is stable when at least `T` counted votes are for it and at most `f'` a
    assumption in 1 is then false, and the `T` may be the faulty ones, so the request is not answered. Without this
    condition, whichever digest was counted first would win.
 
-See docs/protocol.md, L10: stable means enough votes for and few against.
+See docs/internals/rules.md, L10: stable means enough votes for and few against.
 """
 
 from collections import Counter

@@ -15,6 +15,7 @@ from replica_manager.hosts.front.certificates import check_files
 from replica_manager.hosts.front.files import Ports
 from replica_manager.hosts.front.gateways import gateway_hosts
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.system.manual import locate_pages
 
 
 def front_findings(path: Path) -> list[Finding]:
@@ -55,4 +56,4 @@ def _check_files(front: FrontSection, report: Report) -> None:
     except DeployError as error:
         is_here = all(os.path.exists(path) for path in (front.certificate, front.key, front.acme_ca_file) if path)
         key = ("front", "certificate" if front.certificate else "acme_ca_file")
-        (report.error if is_here else report.warning)(key, str(error), error.hint)
+        (report.error if is_here else report.warning)(key, str(error), locate_pages(error.hint))

@@ -4,7 +4,7 @@ The first fresh domain of an image lends its libvirt name and its files to a mac
 and is saved as soon as its service is up. No replica manager ever connects to that machine, so it has seen no request.
 If the server is killed meanwhile, its next process destroys the machine like any leftover domain.
 
-Source: docs/reference/saved-machines.md. `exec_wrapper.restoring` is the guest's side.
+Source: docs/internals/design/saved-machines.md. `exec_wrapper.restoring` is the guest's side.
 """
 
 import errno

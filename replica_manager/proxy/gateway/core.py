@@ -2,7 +2,7 @@
 
 Each client request, parked call, delivery and job is a *task*: a generator that yields one action at a time, and
 receives its result. The gateway stores nothing, and any number of gateways may serve one cell, because the ledger
-decides who may send what. The rules G1 to G12 are in docs/protocol.md.
+decides who may send what. The rules G1 to G12 are in docs/internals/rules.md.
 """
 
 import json

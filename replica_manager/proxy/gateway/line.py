@@ -1,4 +1,4 @@
-"""The line of requests that wait in a gateway for the end of a hold (rule G3 in docs/protocol.md). No I/O.
+"""The line of requests that wait in a gateway for the end of a hold (rule G3 in docs/internals/rules.md). No I/O.
 
 The oldest request is submitted again first. Each one that gets through doubles the number that may be in flight, so a
 long line drains as fast as the cell executes. A `busy` reduces that number to one and closes the line for a while.

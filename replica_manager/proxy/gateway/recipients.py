@@ -1,7 +1,7 @@
 """Divides one attempt to deliver a mail into transactions, so that no recipient depends on another one. No I/O.
 
 A relay limits the recipients of a transaction and the errors of a connection, and announces neither limit. It enforces
-them with various replies, or by hanging up. This is rule G12 in docs/protocol.md.
+them with various replies, or by hanging up. This is rule G12 in docs/internals/rules.md.
 """
 
 import re

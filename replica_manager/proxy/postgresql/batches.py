@@ -35,7 +35,7 @@ class _Member(NamedTuple):
 
 
 class Batches:
-    """The queries outside transactions of one front. A `form` is equal for queries that differ only in constants."""
+    """The queries outside transactions of one proxy. A `form` is equal for queries that differ only in constants."""
 
     def __init__(self, cell: Cell) -> None:
         self._cell, self._loop = cell, asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Sends the front's requests to the cell, including those that take several parts or pages."""
+"""Sends the proxy's requests to the cell, including those that take several parts or pages."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -15,7 +15,7 @@ from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.proxy.postgresql.payloads import Signer
 
 LEASE_S, _POLL_S = 20.0, 0.2
-"""The hold of another front's large commit counts as abandoned when it has made no progress for `LEASE_S`."""
+"""The hold of another proxy's large commit counts as abandoned when it has made no progress for `LEASE_S`."""
 _ATTEMPTS_MAX = 3
 _NOT_EXECUTED = {
     Outcome.SKIPPED: ("58000", "the cell has skipped this statement, because it stops the replicas"),
@@ -68,14 +68,14 @@ class _Client:
 
 
 class Cell:
-    """The cell, as the sessions of one front use it. The coroutines raise `SqlError`."""
+    """The cell, as the sessions of one proxy use it. The coroutines raise `SqlError`."""
 
     def __init__(self, port: IntakePort, secret: bytes) -> None:
         self._port, self._signer = port, Signer(secret)
         self._idle: list[_Client] = []
         self._committing = asyncio.Lock()
         self._may_have_hold = False
-        """Whether the last commit of this front may have left its hold behind."""
+        """Whether the last commit of this proxy may have left its hold behind."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
@@ -93,7 +93,7 @@ class Cell:
             if reply.facts != progress:
                 progress, since_s = reply.facts, self._loop.time()
             has_expired = self._loop.time() - since_s >= LEASE_S
-            async with self._committing:  # Any hold that is left now was abandoned, or is that of another front.
+            async with self._committing:  # Any hold that is left now was abandoned, or is that of another proxy.
                 if self._may_have_hold or has_expired:
                     await self.unstage(HOLD)
                     self._may_have_hold, progress = False, None

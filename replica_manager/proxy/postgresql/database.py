@@ -34,7 +34,7 @@ class Database:
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
         self._schemas: set[int] = set()
-        """The temporary schemas to examine. One has no session if that has ended, or its front has crashed."""
+        """The temporary schemas to examine. One has no session if that has ended, or its proxy has crashed."""
 
     @property
     def is_busy(self) -> bool:

@@ -1,4 +1,4 @@
-"""What the front must know about a statement before it sends it. No I/O."""
+"""What the proxy must know about a statement before it sends it. No I/O."""
 
 import re
 from typing import NamedTuple
@@ -33,7 +33,7 @@ _COMMANDS = {
     rb"(vacuum|analy[sz]e|cluster|reindex) (\([^)]*|(full |freeze )*)\bverbose (?!false |off |0 )": (
         f"VERBOSE {_DIFFERS}"
     ),
-    rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the front seeds each statement",
+    rb"set (session |local )?seed (=|to) ": "SET seed is not supported, because the proxy seeds each statement",
     rb"reindex (?=.*concurrently )(\([^)]*\) )?database ": "REINDEX DATABASE is supported only without CONCURRENTLY",
     rb"set transaction snapshot ": "snapshots cannot be shared; run pg_dump without --jobs",
 }

@@ -71,7 +71,7 @@ class PostgresListener:
         on_rejected: Callable[[str], None],
         login_s: float = LOGIN_S,
     ) -> None:
-        """`secret` must be the same in all fronts of a cell; see `Verifier.of`. `on_rejected` gets a log line."""
+        """`secret` must be the same in all proxies of a cell; see `Verifier.of`. `on_rejected` gets a log line."""
         self.backend, self._secret, self._certificate = backend, secret, certificate
         self._connections_max, self._on_rejected, self._login_s = connections_max, on_rejected, login_s
         self.connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}

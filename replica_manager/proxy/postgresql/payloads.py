@@ -1,4 +1,4 @@
-"""Turns a request of the SQL front into a signed and labelled payload that images of every release accept. No I/O."""
+"""Turns an SQL request into a signed and labelled payload that images of every release accept. No I/O."""
 
 import json
 import re
@@ -37,7 +37,7 @@ class Payload(NamedTuple):
 
 
 class Signer:
-    """Has the front's private keys."""
+    """Has the proxy's private keys."""
 
     def __init__(self, front_key: bytes) -> None:
         self._secrets = front_secrets(front_key)

@@ -1,4 +1,4 @@
-"""Runs the steps of one client in the cell, and keeps its open transaction. See docs/postgresql-rules.md."""
+"""Runs the steps of one client in the cell, and keeps its open transaction. See docs/internals/rules/postgresql.md."""
 
 import asyncio
 import math
@@ -47,7 +47,7 @@ from replica_manager.proxy.postgresql.waiting import (
 LOCKED_IDLE_FACTOR = 6
 """A transaction with explicit locks may keep others waiting this many times as long as one that can give way."""
 _GRACE_S = 1.0
-"""The front leaves the replicas this long to report a statement timeout themselves."""
+"""The proxy leaves the replicas this long to report a statement timeout themselves."""
 _FATAL_CODES = ("08007", "57P01", "25P04", "22", "28", "3D", "42")
 """Outside a step's output, the last four classes mean that a replica could not restore the session (T6)."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
@@ -59,7 +59,7 @@ _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b
 
 
 class Shared(NamedTuple):
-    """What the sessions of a front have in common."""
+    """What the sessions of a proxy have in common."""
 
     cell: Cell
     batches: Batches
@@ -70,7 +70,7 @@ class Shared(NamedTuple):
 
 @dataclass(slots=True)
 class _Transaction:
-    """What the front knows about the open transaction besides its transcript."""
+    """What the proxy knows about the open transaction besides its transcript."""
 
     timeouts: Timeouts | None = None
     is_in_block: bool = False

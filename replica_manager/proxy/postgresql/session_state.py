@@ -9,7 +9,7 @@ from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
 class SessionState:
-    """It changes only as the cell reports; see docs/postgresql-rules.md, T1."""
+    """It changes only as the cell reports; see docs/internals/rules/postgresql.md, T1."""
 
     def __init__(self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int) -> None:
         """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""

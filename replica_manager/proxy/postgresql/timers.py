@@ -1,4 +1,4 @@
-"""The timeouts that end a session; see docs/postgresql-rules.md, T7."""
+"""The timeouts that end a session; see docs/internals/rules/postgresql.md, T7."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What the sessions of a front wait for: the turn to run a transaction, and advisory locks.
+"""What the sessions of a proxy wait for: the turn to run a transaction, and advisory locks.
 
 Transactions are serializable without the turn, because a domain checks all results of a transaction against the state
 on which it commits. The turn spares them their conflicts, and stands for their locks on tables and rows.
@@ -45,7 +45,7 @@ class Rollback:
 
 
 class Wait:
-    """The limits on the waiting of one step; see docs/postgresql-rules.md, T7."""
+    """The limits on the waiting of one step; see docs/internals/rules/postgresql.md, T7."""
 
     def __init__(self, timeouts: Timeouts, *, is_limited: bool) -> None:
         """COMMIT and ROLLBACK TO have no limits, because they would not wait in PostgreSQL."""

@@ -1,4 +1,4 @@
-"""The format of a segment of the archive, which docs/reference/archive.md describes. No I/O.
+"""The format of a segment of the archive, which docs/internals/formats/archive.md describes. No I/O.
 
 A segment *covers* the sequence numbers above `after` up to its last mark: it has every change of the state in that
 range. A covered number without a record has changed nothing.

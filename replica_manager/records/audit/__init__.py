@@ -5,5 +5,5 @@ Out:    `audit-N.log`, and `audit-N.head`, which names the newest durable record
 Owns:   the record format, its hash and the verification of one log (`chain`); the file writer (`file`).
 Never:  rewrites or deletes a record.
 
-`admin.audit` compares the logs of several servers. See docs/tasks/verify-the-audit-log.md.
+`admin.audit` compares the logs of several servers. See docs/operate/keys.md#verify-the-audit-log.
 """

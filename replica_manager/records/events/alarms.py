@@ -1,6 +1,6 @@
 """Defines which events raise an alarm, and limits the rate of alarms. No I/O.
 
-docs/runbook.md has an entry for each alarm: what it means, what to check and what to do.
+docs/operate/runbook.md has an entry for each alarm: what it means, what to check and what to do.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -2,7 +2,7 @@
 
 The lists are closed: an event that they do not name keeps its alarm and its severity during maintenance.
 
-See docs/protocol.md, Q4: maintenance hides no fault.
+See docs/internals/rules.md, Q4: maintenance hides no fault.
 """
 
 from collections.abc import Collection, Mapping

@@ -2,7 +2,7 @@
 
 In:     the parts of an agreed snapshot; a file that may be truncated or tampered with.
 Out:    the file; its verified parts.
-Owns:   the format (docs/reference/state-files.md).
+Owns:   the format (docs/internals/formats/state-files.md).
 Never:  interprets a part; holds more than one part in memory; leaves an incomplete file under the requested name.
 
 An export is voted on like a repair's snapshot. The file is unsigned, since the next cell would have to know the key, so

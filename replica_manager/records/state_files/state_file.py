@@ -1,8 +1,8 @@
 """The state file format, and the only code that parses it. No I/O: the bytes come from a `ByteSource`.
 
-docs/reference/state-files.md describes the layout byte by byte. Two digests protect each part. The part's own digest
-also covers its index and length, so an error can name the first damaged part. The digest in the end record is the
-content digest of the whole state, which `spare checkpoint` also prints.
+docs/internals/formats/state-files.md describes the layout byte by byte. Two digests protect each part. The part's own
+digest also covers its index and length, so an error can name the first damaged part. The digest in the end record is
+the content digest of the whole state, which `spare checkpoint` also prints.
 """
 
 from array import array

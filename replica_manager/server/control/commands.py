@@ -246,7 +246,9 @@ class ClockExchange:
             raise RequestRefused("not_ready", f"this server is {core.member_state.value}", "wait until it serves")
         if core.cell.version < CLOCKS_SINCE:
             message = f"a cell at protocol version {core.cell.version} cannot set the service's time back"
-            raise RequestRefused("no_effect", message, "upgrade all members, or see 'clock_wrong' in docs/runbook.md")
+            raise RequestRefused(
+                "no_effect", message, "upgrade all members, or see 'clock_wrong' in docs/operate/runbook.md"
+            )
         self._server.order(ClockAccepted(self._clocks.now().wall_us))
         for _ in range(round(EFFECT_S / LOOK_S)):
             await asyncio.sleep(LOOK_S)

@@ -7,6 +7,7 @@ from replica_manager.core.health.outage import Diagnosis, Outage
 from replica_manager.protocol.peer_messages import LogReport
 from replica_manager.server.ordering.progress_exchange import ProgressExchange
 from replica_manager.server.replica import ReplicaServer
+from replica_manager.system.manual import locate_pages
 
 LOOK_S = 0.5
 LOOKS_MIN = 5
@@ -34,7 +35,7 @@ class OutageWatch:
         self._look_count = self._look_count + 1 if outage == self._outage else 1
         self._outage = outage
         if outage is not None and outage.is_final and self._look_count == LOOKS_MIN:
-            self._server.events.record("recovery_needed", reason=outage.reason, hint=outage.hint)
+            self._server.events.record("recovery_needed", reason=outage.reason, hint=locate_pages(outage.hint))
 
     def report(self) -> dict[str, Any] | None:
         """Return the outage for the status; None if there is none that has persisted."""

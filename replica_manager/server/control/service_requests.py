@@ -29,7 +29,10 @@ OPEN_TIMEOUT_S = 30.0
 JOB_TIMEOUT_S = 3600.0
 """Keeps a request that the cell never decides from blocking later jobs forever."""
 BUSY_PAUSE_S, BUSY_ATTEMPTS_MAX = 1.0, 90
-"""A job is submitted again while a request that waits for an outside call holds all writes (docs/protocol.md, G3)."""
+"""A job is submitted again while a request that waits for an outside call holds all writes.
+
+See docs/internals/rules.md, G3.
+"""
 _FAILURES: Mapping[Outcome, str] = {
     Outcome.UNAVAILABLE: "it was not executed: the cell cannot accept requests now",
     Outcome.TOO_LARGE: "it was not executed: it exceeds [limits] request_bytes_max",

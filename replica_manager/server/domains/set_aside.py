@@ -10,7 +10,7 @@ first.
 | `….former-cell-TIME` | a disk or a log from a different history than the cell's; only an operator deletes it |
 | `….damaged-TIME` | a damaged log; only an operator deletes it |
 
-Source: docs/decisions.md, 0030.
+Source: docs/internals/decisions.md, 0030.
 """
 
 import asyncio

@@ -4,7 +4,7 @@ A virtio-serial port delivers data that was in flight for an earlier connection,
 frame. Everything is therefore discarded until the wrapper echoes the random epoch of this connection. The echo is
 searched for at every byte offset, because no frame boundary is known before it.
 
-Source: docs/reference/wrapper-protocol.md.
+Source: docs/internals/formats/wrapper-protocol.md.
 """
 
 import enum

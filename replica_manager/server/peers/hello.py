@@ -7,7 +7,7 @@ it only if both ends offer it. A version 1 end offers nothing.
 From version 3 on, each end then sends an `Announcement` of its addresses. It is a frame of its own, because older ends
 limit the greeting to 64 bytes.
 
-Source: RFC 7301 (application-layer protocol negotiation); docs/decisions.md, 0026.
+Source: RFC 7301 (application-layer protocol negotiation); docs/internals/decisions.md, 0026.
 """
 
 import msgspec

@@ -9,7 +9,7 @@ power failure, none is left to provide the state. The log is therefore kept unti
 use it with `--accept-loss`. The same applies to a log that is damaged or an older copy, and to the log of a server that
 has left the cell.
 
-Source: docs/protocol.md, A4: store before sending, and S4: no vote from an incomplete log.
+Source: docs/internals/rules.md, A4: store before sending, and S4: no vote from an incomplete log.
 """
 
 import os
@@ -99,7 +99,7 @@ class LogMarks:
 
     @property
     def has_doubtful_disks(self) -> bool:
-        """Whether the server must not resume with its disks (docs/protocol.md, L15)."""
+        """Whether the server must not resume with its disks (docs/internals/rules.md, L15)."""
         return self._has(DOUBTFUL) or self.is_importing
 
     def doubt_disks(self) -> None:

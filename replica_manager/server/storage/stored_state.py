@@ -2,7 +2,7 @@
 
 The checkpoints are in the same database as the log that continues from them, under keys that agreement does not use.
 
-Source: docs/protocol.md, S4: no vote from an incomplete log.
+Source: docs/internals/rules.md, S4: no vote from an incomplete log.
 """
 
 import struct
@@ -115,7 +115,7 @@ def read_log(storage: StableStorage, buffer: ValueBuffer) -> Iterator[tuple[byte
 # The log is only ever compacted up to a checkpoint. Replaying the rest needs the cell state at that position, which
 # determines the timestamps and roles of the later entries.
 #
-# Source: docs/protocol.md, A4: store before sending, and L4: cell restart from disks and log.
+# Source: docs/internals/rules.md, A4: store before sending, and L4: cell restart from disks and log.
 
 
 class LogStep(NamedTuple):
@@ -155,7 +155,7 @@ class LogCompactor:
         """Return the step that is due, if any: a new checkpoint, or compaction up to the last one.
 
         The log is compacted only when every domain's disk covers the checkpoint. A domain that boots from its disk can
-        therefore always replay the rest of the log (docs/protocol.md, L4).
+        therefore always replay the rest of the log (docs/internals/rules.md, L4).
 
         Every domain of this server has its state on disk up to position `durable_here`. `log_bytes` is the total that
         this process has found in the log or added to it, including compacted entries.

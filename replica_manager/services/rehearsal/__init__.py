@@ -4,5 +4,5 @@ In: instances of one image, and traffic: a crawl, a HAR file or a recording.
 Out: each divergence with its request, its first differing bytes and its likely cause; warnings about stated limits.
 Owns: the transcript of the reference run, in a temporary directory.
 Never: sends anything to a cell or to the network, or proves that a service is deterministic.
-Source: docs/rehearsal.md.
+Source: docs/serve/wrap.md#rehearse.
 """

@@ -1,7 +1,7 @@
 """What a repository has of one cell: which part of it a restore needs, and which part has expired. No I/O.
 
 Each restic snapshot is a *base*, which is a state file, or a *volume*, which is a run of segments of the archive. Its
-tags describe it; see docs/reference/archive.md.
+tags describe it; see docs/internals/formats/archive.md.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

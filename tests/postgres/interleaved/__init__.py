@@ -2,8 +2,8 @@
 
 A seed determines a history. Most of it is single statements of three sessions, whose open transactions give way to
 each other. Between them are episodes, in which sessions wait for locks, time out, are canceled, or lose their roles.
-The cell must give PostgreSQL's answer, or an error that docs/postgresql-rules.md permits in that situation.
+The cell must give PostgreSQL's answer, or an error that docs/internals/rules/postgresql.md permits in that situation.
 
-A history leaves out the differences that docs/postgresql.md lists. In particular, two open transactions never change
-the same row unless they lock it first.
+A history leaves out the differences that docs/serve/postgresql.md lists. In particular, two open transactions never
+change the same row unless they lock it first.
 """

@@ -1,6 +1,6 @@
 """Runs new seeds for some minutes, and stops at the first difference. Needs root.
 
-If PGHOST is set, the PG* variables select the front of a cell, and the owner of its database. Otherwise this starts
+If PGHOST is set, the PG* variables select the proxy of a cell, and the owner of its database. Otherwise this starts
 three replicas without managers.
 """
 
@@ -24,7 +24,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
     parser.add_argument("--episode", action="append", choices=EPISODES, help="instead of six random ones")
     parser.add_argument("--statements", type=int, default=25, help="their number before each episode")
-    parser.add_argument("--idle-s", type=float, default=10, help="with PGHOST: the front's --postgres-idle-s")
+    parser.add_argument("--idle-s", type=float, default=10, help="with PGHOST: the proxy's --postgres-idle-s")
     parser.add_argument("--replace", metavar="COMMAND", help="with PGHOST: replaces replicas, such as 'spare recover'")
     options = parser.parse_args()
     given = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("PG")}

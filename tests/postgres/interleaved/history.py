@@ -23,7 +23,7 @@ class Subject(NamedTuple):
 
     environment: Environment
     idle_s: float
-    """The `--postgres-idle-s` of its front."""
+    """The `--postgres-idle-s` of its proxy."""
     replace_replica: Callable[[float], object]
     """It gets a random number below 1."""
 

@@ -1,4 +1,4 @@
-"""Scrubs in the modes `pbft` and `rebft`: `docs/byzantine-protocol.md`, X10."""
+"""Scrubs in the modes `pbft` and `rebft`: `docs/internals/rules.md`, X10."""
 
 from typing import Any
 

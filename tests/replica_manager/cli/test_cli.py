@@ -43,7 +43,7 @@ def test_help_names_every_command_and_imports_none() -> None:
         *(f"benchmarks.commands.{name}" for name in ("bench", "chaos", "demo", "options")),
         *("replica_manager", "replica_manager.cli", "replica_manager.system"),
         *(f"replica_manager.cli.{name}" for name in ("exit_codes", "options", "output", "root", "streams")),
-        *(f"replica_manager.system.{name}" for name in ("directories", "release", "signals")),
+        *(f"replica_manager.system.{name}" for name in ("directories", "manual", "release", "signals")),
     }
     assert all(f"  {name} " in done.stdout for name in COMMANDS)
 
@@ -54,7 +54,8 @@ def test_help_lists_the_everyday_commands_first_and_fits_80_columns_on_a_wide_te
     monkeypatch.setenv("COLUMNS", "200")
     with spare.make_context("spare", [], resilient_parsing=True) as context:
         shown = context.get_help()
-    assert max(map(len, shown.splitlines())) <= 80
+    assert max(map(len, shown.splitlines()[:-1])) <= 80  # the last line is the path of the manual
+    assert all(f" {code:d} " in " ".join(shown.partition("Exit codes")[2].split()) for code in ExitCode)
     after_options = shown.partition("Options:")[2].split("\n\n")[1].splitlines()
     assert (after_options[0], len(after_options[1:])) == ("Everyday commands:", 12)
     assert "  demo " in shown.partition(PLUGIN_GROUP)[2]

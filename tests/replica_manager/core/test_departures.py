@@ -1,6 +1,6 @@
 """A running server is evicted only when all other departures are known.
 
-Source: docs/protocol.md, L12.
+Source: docs/internals/rules.md, L12.
 """
 
 import asyncio

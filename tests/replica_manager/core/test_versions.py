@@ -1,6 +1,6 @@
 """A cell raises its version when every member supports it, and never lowers it.
 
-Source: docs/decisions.md, 0026.
+Source: docs/internals/decisions.md, 0026.
 """
 
 from dataclasses import replace

@@ -386,7 +386,10 @@ def test_a_domain_that_is_retired_twice_is_destroyed_once(tmp_path: Path) -> Non
 def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
     tmp_path: Path, slow_step: str, is_filled: bool, afterwards: float
 ) -> None:
-    """On busy processors a background share alone would not get it ready in time.  Source: docs/decisions.md, 0020."""
+    """On busy processors a background share alone would not get it ready in time.
+
+    Source: docs/internals/decisions.md, 0020.
+    """
 
     async def scenario() -> tuple[float, float]:
         loop, seen = asyncio.get_running_loop(), [0.0]

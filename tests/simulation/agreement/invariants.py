@@ -1,4 +1,7 @@
-"""Invariants of one Paxos server that are too costly to assert in production. The ids are those of docs/protocol.md."""
+"""Invariants of one Paxos server that are too costly to assert in production.
+
+The ids are those of docs/internals/rules.md.
+"""
 
 from agreement.paxos.context import Role
 from agreement.paxos.node import Node

@@ -1,4 +1,4 @@
-"""Invariants of one core that are too costly to assert in a server. The ids are those of docs/byzantine-protocol.md."""
+"""Invariants of one core that are too costly to assert in a server. The ids are those of docs/internals/rules.md."""
 
 from agreement.pbft import records
 from agreement.pbft.messages import Kind

@@ -5,7 +5,7 @@ domain is retired, every number that it can have voted on is stable, and redunda
 may come, and repairs of repairs happen.  A crashed server's fault is over when it serves again; the loss of power of
 the whole cell is apart from the bound, as long as everybody comes back.
 
-Source: docs/protocol.md, S1.
+Source: docs/internals/rules.md, S1.
 """
 
 from collections.abc import Sequence

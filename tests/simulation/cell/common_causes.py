@@ -1,6 +1,6 @@
 """Failures beyond the bound: one cause ends the domains of all servers, and is gone after a while.
 
-Source: docs/decisions.md, 0030.
+Source: docs/internals/decisions.md, 0030.
 """
 
 from collections.abc import Callable, Sequence

@@ -2,7 +2,7 @@
 
 Half of the seeds have the usual faults. In the others, all domains on one image share a defect instead.
 
-Source: docs/protocol.md, S11.
+Source: docs/internals/rules.md, S11.
 """
 
 import argparse

@@ -128,7 +128,7 @@ def check_held(history: History) -> None:
 def check_few_are_fed_what_kills(history: History, f: int) -> None:
     """Who steps in for those that a request has killed is not fed it, but for whoever has to show that it kills.
 
-    Source: docs/protocol.md, L13.
+    Source: docs/internals/rules.md, L13.
     """
     changes = [data for _, kind, data in history.core_events if kind == "role_changed"]
     victims = {domain for domain, how in history.faulty.items() if how == KILLED_BY_REQUEST}
@@ -157,7 +157,7 @@ def check_can_go_on(servers: "Iterable[SimulatedServer]", history: History) -> N
     """The invariant that makes the cell live: each correct domain of a live server has voted on an open number, or can
     still execute it, or its server has the number stable.
 
-    Source: docs/protocol.md, L1.
+    Source: docs/internals/rules.md, L1.
     """
     for server in servers:
         core = server.core

@@ -4,7 +4,7 @@ A good image says the same as all others, and gives its states in a format of it
 one is wrong from its first domain's first vote on, or never gets there: it is one fault, for as long as it is rolled
 out, since no more than one domain may run it.
 
-Source: docs/protocol.md, M5.
+Source: docs/internals/rules.md, M5.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Invariants of a core that are too costly to assert in production. Each names its rule in docs/protocol.md.
+"""Invariants of a core that are too costly to assert in production. Each names its rule in docs/internals/rules.md.
 
 The other checkers judge the outcome of a run. These stop it at the step that breaks a rule.
 """

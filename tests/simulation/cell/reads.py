@@ -2,7 +2,7 @@
 
 The checkers are not told the position that the cell used for a read. They search for one that explains the reply.
 
-Source: docs/protocol.md, R1 to R5.
+Source: docs/internals/rules.md, R1 to R5.
 """
 
 from typing import TYPE_CHECKING

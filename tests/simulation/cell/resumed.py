@@ -1,4 +1,4 @@
-"""The rules of a server that joins with its former disks. Source: docs/protocol.md, L15."""
+"""The rules of a server that joins with its former disks. Source: docs/internals/rules.md, L15."""
 
 from typing import TYPE_CHECKING
 

@@ -1,6 +1,6 @@
 """One cause ends the domains of all servers: once it is gone the cell serves again, with every acknowledged write.
 
-Source: docs/decisions.md, 0030.
+Source: docs/internals/decisions.md, 0030.
 """
 
 from dataclasses import replace

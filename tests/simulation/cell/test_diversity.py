@@ -1,4 +1,4 @@
-"""Cells with several images, one of which is defective. Source: docs/protocol.md, S11, S12 and S13."""
+"""Cells with several images, one of which is defective. Source: docs/internals/rules.md, S11, S12 and S13."""
 
 from dataclasses import replace
 

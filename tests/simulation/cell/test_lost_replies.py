@@ -1,6 +1,6 @@
 """A repeated request gets its reply as long as a server that was serving when it was ordered still serves.
 
-Source: docs/protocol.md, L7: each request at most once.
+Source: docs/internals/rules.md, L7: each request at most once.
 """
 
 from collections.abc import Callable

@@ -2,7 +2,8 @@
  *
  * The server runs REINDEX, VACUUM and ANALYZE as the table's owner, in a security-restricted operation, and discards
  * the settings that their functions make. While `spare.confined_table` names a table, the same holds for the store's
- * queries. Only the privileges on their own tables are still those of the store. See docs/postgresql-rules.md, T10.
+ * queries. Only the privileges on their own tables are still those of the store. See
+ * docs/internals/rules/postgresql.md, T10.
  */
 
 enum { PG_PROC_OID = 1255, PROOWNER_COLUMN = 4, PROSECDEF_COLUMN = 11, RELOWNER_COLUMN = 6 };

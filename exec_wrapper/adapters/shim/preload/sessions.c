@@ -1,5 +1,6 @@
 /* What the statements of an SQL client do to its session: locks, cursors, settings and timeouts. The server reports
- * them, because a statement's text does not show what its functions and views do. See docs/postgresql-rules.md, T1.
+ * them, because a statement's text does not show what its functions and views do. See
+ * docs/internals/rules/postgresql.md, T1.
  *
  * The structures are the first fields of the server's own, which are the same in PostgreSQL 15 to 17.
  */
@@ -26,7 +27,7 @@ static int64_t real_ns(clockid_t clock);
 /* ---- Timeouts ---- */
 
 /* The server's timers would read a clock that stands still, and would end a connection that other sessions share. The
- * engine and the front keep the time instead. */
+ * engine and the proxy keep the time instead. */
 int setitimer(__itimer_which_t which, const struct itimerval *value, struct itimerval *former) {
     return put_message ? 0 : REAL(setitimer)(which, value, former);
 }

@@ -96,7 +96,7 @@ class Demote(BaseEntry, frozen=True, tag=12):
 class Resolve(BaseEntry, frozen=True, tag=15):
     """An operator decides about a request that cannot become stable because more than `f'` domains failed on it.
 
-    Source: docs/protocol.md, L13: quarantine of requests that crash domains.
+    Source: docs/internals/rules.md, L13: quarantine of requests that crash domains.
     """
 
     sequence: int

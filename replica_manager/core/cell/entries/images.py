@@ -1,4 +1,4 @@
-"""Entries that end a tie between images (docs/protocol.md, S12)."""
+"""Entries that end a tie between images (docs/internals/rules.md, S12)."""
 
 from replica_manager.core.cell.entries.requests import BaseEntry
 

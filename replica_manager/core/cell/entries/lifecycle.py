@@ -6,7 +6,7 @@ from replica_manager.core.cell.entries.requests import BaseEntry
 class RestartBegun(BaseEntry, frozen=True, tag=17):
     """All live servers have restarted together. Each one boots its domains from their own disks.
 
-    Source: docs/protocol.md, L4: cell restart from disks and log.
+    Source: docs/internals/rules.md, L4: cell restart from disks and log.
     """
 
     token: int

@@ -32,7 +32,7 @@ class Request(BaseEntry, frozen=True, tag=2):
 class ClockAccepted(BaseEntry, frozen=True, tag=60):
     """An operator vouches for the clocks. If the service's time is ahead of them, it follows them again from here on.
 
-    Source: docs/protocol.md, M9: agreed time and randomness.
+    Source: docs/internals/rules.md, M9: agreed time and randomness.
     """
 
     timestamp_us: int

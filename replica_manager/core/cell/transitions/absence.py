@@ -19,7 +19,7 @@ counted on the former domain being gone. The last three rows are those cases:
 - A recovery promises to replace domains on every server. A restart may have lost the end of the log (`--without`,
   `--accept-loss`), so that the disks hold requests whose positions now belong to other entries.
 
-Source: docs/protocol.md, L15: a returning server resumes with its own disks.
+Source: docs/internals/rules.md, L15: a returning server resumes with its own disks.
 """
 
 import re

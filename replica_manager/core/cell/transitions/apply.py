@@ -364,7 +364,7 @@ def apply_raised(cell: CellState, entry: VersionRaised) -> tuple[Effect, ...]:
     The proposer saw that all servers support the version. But a server that has left since then may come back with an
     older release, and could not rejoin once the version is raised.
 
-    Source: docs/protocol.md, V2; docs/decisions.md, 0026.
+    Source: docs/internals/rules.md, V2; docs/internals/decisions.md, 0026.
     """
     if entry.version <= cell.version or len(cell.live_servers) < cell.mode.server_count:
         return ()

@@ -1,7 +1,7 @@
 """Transitions for faults, role changes, and the resolution of requests that cannot become stable.
 
-Source: docs/protocol.md, L2: log positions decide which stall opens a round; L5: stale role changes are ignored; L13:
-quarantine of requests that crash domains.
+Source: docs/internals/rules.md, L2: log positions decide which stall opens a round; L5: stale role changes are ignored;
+L13: quarantine of requests that crash domains.
 """
 
 from collections.abc import Container

@@ -1,6 +1,6 @@
 """What a cell with several images adds to the transitions: diverse donors, and the rejection of an image.
 
-Source: docs/protocol.md, S11 to S13.
+Source: docs/internals/rules.md, S11 to S13.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """Transitions for proactive recoveries, and for roll-out steps, which are recoveries of a single domain.
 
-Source: SPARE §4.5; docs/protocol.md, L6: fault handling goes before a snapshot; L10: stable means enough votes for and
-few against.
+Source: SPARE §4.5; docs/internals/rules.md, L6: fault handling goes before a snapshot; L10: stable means enough votes
+for and few against.
 """
 
 from collections.abc import Iterable

@@ -22,7 +22,7 @@ restart by themselves:
    know this after the restart.
 3. Each server restarts from its log, and the cell continues as after a power failure.
 
-Source: docs/protocol.md, L4 and D2; docs/decisions.md, 0030.
+Source: docs/internals/rules.md, L4 and D2; docs/internals/decisions.md, 0030.
 """
 
 from collections.abc import Collection, Sequence

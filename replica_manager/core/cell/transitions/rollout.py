@@ -1,6 +1,6 @@
 """Transitions for image roll-outs, and the rules by which other entries halt or end a roll-out.
 
-Source: SPARE §4.5.4; docs/protocol.md, M5: one unproven image at a time.
+Source: SPARE §4.5.4; docs/internals/rules.md, M5: one unproven image at a time.
 """
 
 from replica_manager.core.cell.effects import (

@@ -1,6 +1,6 @@
 """Role changes in the domain table.
 
-Source: docs/protocol.md, M12, L9.
+Source: docs/internals/rules.md, M12, L9.
 """
 
 from replica_manager.core.cell.domain_table import DomainTable

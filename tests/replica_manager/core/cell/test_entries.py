@@ -1,6 +1,6 @@
 """The encoding of log entries.
 
-Source: docs/decisions.md, 0026.
+Source: docs/internals/decisions.md, 0026.
 """
 
 import msgspec

@@ -1,6 +1,6 @@
 """How departures, joins and progress reports change the cell state.
 
-Source: SPARE §4.4.4; docs/protocol.md, S2.
+Source: SPARE §4.4.4; docs/internals/rules.md, S2.
 """
 
 import msgspec

@@ -1,6 +1,6 @@
 """Where incomplete entries are kept, and how large they are.
 
-Source: docs/decisions.md, 0031.
+Source: docs/internals/decisions.md, 0031.
 """
 
 from replica_manager.core.cell.entries import Fragment

@@ -1,6 +1,6 @@
 """Requests that crash the domains that execute them.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 from collections.abc import Callable, Container

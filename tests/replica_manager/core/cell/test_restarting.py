@@ -1,6 +1,6 @@
 """Which requests are not voted on again after a cell restart.
 
-Source: docs/protocol.md, L4; docs/decisions.md, 0016.
+Source: docs/internals/rules.md, L4; docs/internals/decisions.md, 0016.
 """
 
 import msgspec

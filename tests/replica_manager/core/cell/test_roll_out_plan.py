@@ -1,6 +1,6 @@
 """What a roll-out needs next, given the domains of the cell.
 
-Source: docs/protocol.md, M5.
+Source: docs/internals/rules.md, M5.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Which `Stalled` opens a round, which `Offer` is accepted.
 
-Source: docs/protocol.md, L2, L12.
+Source: docs/internals/rules.md, L2, L12.
 """
 
 from replica_manager.core.cell.entries import Stalled

@@ -1,6 +1,6 @@
 """An operator can release a service time that is ahead of the clocks.
 
-Source: docs/protocol.md, M9.
+Source: docs/internals/rules.md, M9.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Under best-effort determinism, the log decides each request once and replaces one dissenter at a time.
 
-Source: docs/protocol.md, L14.
+Source: docs/internals/rules.md, L14.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """The cell state is a function of the agreed log, and a snapshot holds all of it.
 
-Source: docs/protocol.md, S6.
+Source: docs/internals/rules.md, S6.
 """
 
 import functools

@@ -1,6 +1,6 @@
 """Which domains send their snapshots for a repair.
 
-Source: docs/protocol.md, M12.
+Source: docs/internals/rules.md, M12.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Unordered reads reach a domain exactly at their position, and never together with ordered requests.
 
-Source: docs/protocol.md, R1 and R4.
+Source: docs/internals/rules.md, R1 and R4.
 """
 
 import pytest

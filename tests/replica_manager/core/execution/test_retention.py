@@ -1,4 +1,4 @@
-"""What is dropped, when, and what a difference between servers does.  Source: docs/protocol.md, S6, L12."""
+"""What is dropped, when, and what a difference between servers does.  Source: docs/internals/rules.md, S6, L12."""
 
 import dataclasses
 

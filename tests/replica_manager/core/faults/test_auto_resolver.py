@@ -1,6 +1,6 @@
 """When a server skips or retries a held request without an operator.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 from collections.abc import Callable

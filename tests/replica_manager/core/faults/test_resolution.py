@@ -1,6 +1,6 @@
 """One server's part in deciding about requests that stay open.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """The plan of roles ends, never goes below `T`, and spreads the active domains.
 
-Source: SPARE §4.4.5, §4.12.3; docs/protocol.md, L5, M13.
+Source: SPARE §4.4.5, §4.12.3; docs/internals/rules.md, L5, M13.
 """
 
 import itertools

@@ -1,6 +1,6 @@
 """How long a vote may be late.
 
-Source: docs/protocol.md, M1.
+Source: docs/internals/rules.md, M1.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """The faults of its domains that only their own server can see.
 
-Source: docs/protocol.md, M1, M7.
+Source: docs/internals/rules.md, M1, M7.
 """
 
 from dataclasses import replace

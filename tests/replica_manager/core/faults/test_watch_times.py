@@ -1,6 +1,6 @@
 """How long a domain may owe an answer, to the millisecond, and what restarts the time.
 
-Source: docs/protocol.md, M1.
+Source: docs/internals/rules.md, M1.
 """
 
 import pytest

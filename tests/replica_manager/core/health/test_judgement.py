@@ -155,7 +155,7 @@ def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None
     for report in (OutboxReport(waiting=1, failed=1, used_bytes=1), polled, polled._replace(lacks_relay=True)):
         watch.listener("s0.g1")(report.notice())
         judged |= {(one.kind.value, one.effect.value) for one in watch.outbox_warnings(["s0.g1"])}
-    manual = (Path(__file__).parents[4] / "docs/health.md").read_text().split("## Conditions")[1]
+    manual = (Path(__file__).parents[4] / "docs/operate/monitor.md").read_text().split("## Conditions")[1]
     rows = re.findall(r"(?m)^\| (`.*?`) \| `(\w+)` \|", manual)
     assert {kind for kind, _ in judged} == set(Kind)
     assert {(kind, effect) for kinds, effect in rows for kind in re.findall(r"\w+", kinds)} == judged

@@ -1,6 +1,6 @@
 """How one server restarts together with all others.
 
-Source: docs/protocol.md, L4.
+Source: docs/internals/rules.md, L4.
 """
 
 import pytest

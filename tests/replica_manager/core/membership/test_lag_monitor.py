@@ -1,6 +1,6 @@
 """Which live server is too far behind, and when the others can go on without it.
 
-Source: docs/protocol.md, L12, S2.
+Source: docs/internals/rules.md, L12, S2.
 """
 
 import pytest

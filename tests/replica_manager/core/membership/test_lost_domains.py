@@ -1,6 +1,6 @@
 """A domain that does not come back in a restart is retired only if the cell can continue without its disk.
 
-Source: docs/protocol.md, L4.
+Source: docs/internals/rules.md, L4.
 """
 
 import pytest

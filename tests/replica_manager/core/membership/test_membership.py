@@ -1,6 +1,6 @@
 """How one server joins, returns after a restart, and leaves.
 
-Source: docs/protocol.md, L3, L4 and L9.
+Source: docs/internals/rules.md, L3, L4 and L9.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """When a cell with too few domains restarts by itself, and when a server without domains may leave instead.
 
-Source: docs/protocol.md, L3 and D2.
+Source: docs/internals/rules.md, L3 and D2.
 """
 
 import pytest

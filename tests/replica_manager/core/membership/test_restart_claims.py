@@ -1,6 +1,6 @@
 """After a restart, a domain's cursor is only a claim: it releases no quarantined request by itself.
 
-Source: docs/protocol.md, L4 and L13.
+Source: docs/internals/rules.md, L4 and L13.
 """
 
 import pytest

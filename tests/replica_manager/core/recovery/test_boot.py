@@ -1,6 +1,6 @@
 """When a fresh domain is booted, and what it is used for.
 
-Source: docs/protocol.md, L9.
+Source: docs/internals/rules.md, L9.
 """
 
 import pytest

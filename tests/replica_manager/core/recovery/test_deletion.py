@@ -1,6 +1,6 @@
 """When a disk or a former log may be deleted.
 
-Source: docs/protocol.md, D1.
+Source: docs/internals/rules.md, D1.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Fresh domains with which a server joins its cell again.
 
-Source: docs/protocol.md, L9.
+Source: docs/internals/rules.md, L9.
 """
 
 import pytest

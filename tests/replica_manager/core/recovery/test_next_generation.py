@@ -1,6 +1,6 @@
 """Fresh domains of a proactive recovery, on one server.
 
-Source: SPARE §4.5; docs/protocol.md, L10.
+Source: SPARE §4.5; docs/internals/rules.md, L10.
 """
 
 import pytest

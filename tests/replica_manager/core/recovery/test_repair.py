@@ -1,6 +1,6 @@
 """The steps and timeouts of voting on a snapshot and loading it.
 
-Source: SPARE §4.5; docs/protocol.md, L10.
+Source: SPARE §4.5; docs/internals/rules.md, L10.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """A donor that differs is proven faulty only when no more than `f'` donors can turn out to differ.
 
-Source: docs/protocol.md, L10.
+Source: docs/internals/rules.md, L10.
 """
 
 import pytest

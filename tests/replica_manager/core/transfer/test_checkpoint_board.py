@@ -1,6 +1,6 @@
 """The digests of the last checkpoints, and invalid snapshots.
 
-Source: docs/protocol.md, L11.
+Source: docs/internals/rules.md, L11.
 """
 
 from hashlib import sha256

@@ -1,6 +1,6 @@
 """A fresh domain gets exactly the voted parts, in order and no faster than it takes them in.
 
-Source: docs/protocol.md, L11.
+Source: docs/internals/rules.md, L11.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """A repair fetches only the parts of which its server has no verified copy.
 
-Source: docs/protocol.md, M12.
+Source: docs/internals/rules.md, M12.
 """
 
 from collections.abc import Collection

@@ -1,4 +1,4 @@
-"""States are voted on like replies, part by part.  Source: docs/protocol.md, L10, L11."""
+"""States are voted on like replies, part by part.  Source: docs/internals/rules.md, L10, L11."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Votes by image. Source: docs/protocol.md, S11."""
+"""Votes by image. Source: docs/internals/rules.md, S11."""
 
 import pytest
 

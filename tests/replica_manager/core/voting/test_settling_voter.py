@@ -1,6 +1,6 @@
 """How one server votes on requests and decides them under best-effort determinism.
 
-Source: docs/protocol.md, L14.
+Source: docs/internals/rules.md, L14.
 """
 
 import pytest

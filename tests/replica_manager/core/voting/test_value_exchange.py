@@ -1,6 +1,6 @@
 """How values travel between servers: when they are fetched and when pushed.
 
-Source: docs/protocol.md, M10.
+Source: docs/internals/rules.md, M10.
 """
 
 import msgspec

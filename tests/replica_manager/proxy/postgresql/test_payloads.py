@@ -1,4 +1,4 @@
-"""The front's signatures and labels, and the rotation of its key."""
+"""The proxy's signatures and labels, and the rotation of its key."""
 
 from pathlib import Path
 

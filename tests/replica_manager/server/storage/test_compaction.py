@@ -1,6 +1,6 @@
 """A log is compacted only up to a durable checkpoint that every domain's disk covers.
 
-Source: docs/protocol.md, L4.
+Source: docs/internals/rules.md, L4.
 """
 
 from agreement.changes import Entry

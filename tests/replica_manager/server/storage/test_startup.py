@@ -1,4 +1,4 @@
-"""When a returning server may resume with its disks (docs/protocol.md, L15)."""
+"""When a returning server may resume with its disks (docs/internals/rules.md, L15)."""
 
 import asyncio
 from contextlib import AsyncExitStack

@@ -1,6 +1,6 @@
 """A server without its complete log takes part only as a new incarnation.
 
-Source: docs/protocol.md, S4.
+Source: docs/internals/rules.md, S4.
 """
 
 import random

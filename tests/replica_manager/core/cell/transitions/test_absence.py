@@ -1,4 +1,4 @@
-"""With which disks a server that has left may resume (docs/protocol.md, L15)."""
+"""With which disks a server that has left may resume (docs/internals/rules.md, L15)."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """The effects of entries about faults, and which entries are ignored.
 
-Source: docs/protocol.md, L2, L5, L13.
+Source: docs/internals/rules.md, L2, L5, L13.
 """
 
 import pytest

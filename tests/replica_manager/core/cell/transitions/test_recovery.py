@@ -1,6 +1,6 @@
 """The effects of entries about a recovery, and which are ignored.
 
-Source: SPARE §4.5; docs/protocol.md, L6, L10.
+Source: SPARE §4.5; docs/internals/rules.md, L6, L10.
 """
 
 import pytest

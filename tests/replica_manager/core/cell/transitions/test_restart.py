@@ -1,6 +1,6 @@
 """How a cell restart affects the work in progress, and how it ends.
 
-Source: docs/protocol.md, L4.
+Source: docs/internals/rules.md, L4.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """Crashed domains stay revivable while the cell needs them, and a restart boots them again.
 
-Source: docs/protocol.md, L4 and D2; docs/decisions.md, 0030.
+Source: docs/internals/rules.md, L4 and D2; docs/internals/decisions.md, 0030.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """The effects of entries about images, and which are ignored.
 
-Source: SPARE §4.5.4; docs/protocol.md, M5.
+Source: SPARE §4.5.4; docs/internals/rules.md, M5.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """How crashes are blamed on a request, and how it is skipped or retried at each protocol version.
 
-Source: docs/protocol.md, L13.
+Source: docs/internals/rules.md, L13.
 """
 
 import pytest

@@ -1,6 +1,6 @@
 """The effects of entries about checkpoints, exports and repairs.
 
-Source: docs/protocol.md, M12.
+Source: docs/internals/rules.md, M12.
 """
 
 import pytest
