@@ -6,6 +6,7 @@ exclude_docs: |
   /*.py
   *.diagram
   __pycache__/
+not_in_nav: /redis.md
 theme:
   name: material
   font: false  # the theme's fonts would be loaded from another host
@@ -39,101 +40,87 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Overview: index.md
-  - Tutorial: tutorial.md
-  - Tasks:
-      - Set up a cell:
-          - install.md
-          - sizing.md
-          - byzantine.md
-          - tasks/one-address.md
-          - front-door.md
-          - tasks/run-the-proxy.md
-          - tasks/set-up-monitoring.md
-          - tasks/set-up-fencing.md
-          - tasks/diversify.md
-          - tasks/share-hosts.md
-
-      - Run your service:
-          - wrap-your-service.md
-          - postgresql.md
-          - rehearsal.md
-          - moving-a-service.md
-          - tasks/send-mail.md
-          - tasks/call-an-api.md
-          - workers.md
-          - write-an-adapter.md
-
-      - Operate a cell:
-          - operations.md
-          - tasks/check-a-cell.md
-          - tasks/read-the-logs.md
-          - tasks/stop-and-start.md
-          - tasks/change-a-setting.md
-          - tasks/upgrade.md
-          - images.md
-          - tasks/back-up.md
-          - tasks/back-up-off-site.md
-          - tasks/restore.md
-          - tasks/restore-to-a-point.md
-          - tasks/renew-certificates.md
-          - tasks/site-certificate.md
-          - tasks/manage-operators.md
-          - tasks/discard-a-cell.md
-          - tasks/remove-a-cell.md
-
-      - Watch and repair:
-          - runbook.md
-          - dashboard.md
-          - access-log.md
-          - tasks/maintain-a-server.md
-          - tasks/replace-a-host.md
-          - tasks/free-disk-space.md
-          - tasks/run-a-recovery.md
-          - tasks/scrub.md
-          - tasks/run-a-drill.md
-          - tasks/verify-the-audit-log.md
-
-      - Work on SPARE:
-          - contributing.md
+  - Start:
+      - Does SPARE fit my service?: index.md
+      - tutorial.md
+      - how-it-works.md
+      - install.md
+  - Serve:
+      - serve/wrap.md
+      - serve/environment.md
+      - serve/databases.md
+      - serve/mail-calls-jobs.md
+      - serve/postgresql.md
+      - serve/move-data.md
+      - serve/adapter.md
+  - Operate:
+      - operate/deploy.md
+      - operate/address.md
+      - operate/monitor.md
+      - operate/backup.md
+      - operate/settings-and-images.md
+      - operate/upgrade.md
+      - operate/hosts.md
+      - operate/keys.md
+      - operate/drills.md
+      - operate/runbook.md
+  - Understand:
+      - threat-model.md
+      - byzantine.md
+      - performance.md
+      - glossary.md
   - Reference:
-      - Operating:
-          - reference/commands.md
-          - reference/configuration.md
-          - health.md
-          - reference/events.md
-          - reference/metrics.md
-          - reference/files.md
-          - reference/growth.md
-          - reference/state-files.md
-          - reference/archive.md
-          - reference/control-socket.md
-          - reference/isolation.md
-          - reference/saved-machines.md
-          - reference/disk-checks.md
-          - reference/baselines.md
-
-      - Services and programs:
-          - reference/service-description.md
-          - service-environment.md
-          - database-limits.md
-          - redis.md
-          - reference/python-api.md
-          - reference/wrapper-protocol.md
-  - Explanation:
-      - The ideas:
-          - how-it-works.md
-          - concepts.md
-          - threat-model.md
-          - best-effort.md
-          - outside.md
-          - performance.md
-
-      - The protocols:
-          - protocol.md
-          - byzantine-protocol.md
-          - postgresql-rules.md
-
-      - The code:
-          - architecture.md
-          - decisions.md
+      - reference/commands.md
+      - reference/configuration.md
+      - reference/service-description.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/python-api.md
+  - Internals:
+      - internals/index.md
+      - internals/architecture.md
+      - internals/contributing.md
+      - internals/decisions.md
+      - internals/terms.md
+      - internals/trusted-base.md
+      - internals/benchmarks.md
+      - Rules:
+          - internals/rules.md
+          - The default mode:
+              - internals/rules/assumptions.md
+              - internals/rules/agreement.md
+              - internals/rules/voting.md
+              - internals/rules/reads.md
+              - internals/rules/faults.md
+              - internals/rules/membership.md
+              - internals/rules/planned-work.md
+              - internals/rules/recovery.md
+              - internals/rules/outside.md
+              - internals/rules/versions.md
+          - pbft and rebft:
+              - internals/rules/pbft-assumptions.md
+              - internals/rules/pbft-ordering.md
+              - internals/rules/pbft-views.md
+              - internals/rules/pbft-checkpoints.md
+              - internals/rules/pbft-passive-servers.md
+              - internals/rules/pbft-execution.md
+              - internals/rules/pbft-reads.md
+              - internals/rules/pbft-recovery.md
+              - internals/rules/pbft-keys.md
+              - internals/rules/pbft-pacing.md
+              - internals/rules/pbft-planned-work.md
+          - internals/rules/postgresql.md
+      - Design:
+          - internals/design/wrapped-services.md
+          - internals/design/gateway.md
+          - internals/design/operations.md
+          - internals/design/images.md
+          - internals/design/saved-machines.md
+          - internals/design/disk-checks.md
+          - internals/design/growth.md
+      - Formats:
+          - internals/formats/files.md
+          - internals/formats/state-files.md
+          - internals/formats/archive.md
+          - internals/formats/control-socket.md
+          - internals/formats/wrapper-protocol.md

@@ -18,7 +18,7 @@ SEARCH_PATH: Final = f"{POSTGRESQL_PROGRAMS}:{os.defpath}"
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A running server or front. The methods raise `LoadFailed` if their program fails."""
+    """A running server or proxy. The methods raise `LoadFailed` if their program fails."""
 
     address: Address
     password: str = field(repr=False)

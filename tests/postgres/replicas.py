@@ -1,4 +1,4 @@
-"""A real front and real databases, with a stand-in for the cell that tolerates no difference between its replicas.
+"""A real proxy and real databases, with a stand-in for the cell that tolerates no difference between its replicas.
 
 `python -m tests.postgres.replicas` serves until Ctrl-C, for trying a client without an image.
 """
