@@ -10,9 +10,9 @@ import pytest
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.listeners import UNUSED_S
-from tests.hosts.testbed import wait_for
 from tests.operations.test_access_log import fetch
 from tests.replica_manager.proxy.web_cell import spare_proxy
+from tests.waiting import until
 
 CELL = '[cell]\nname = "drain"\nnetwork = "loopback"\n[service]\nimage = "none"\n'
 
@@ -26,7 +26,7 @@ def test_the_proxy_fails_its_check_but_serves_until_it_is_unused(tmp_path: Path)
         with socket.create_connection(proxy.address) as upload:
             upload.sendall(b"PUT / HTTP/1.1\r\n")
             proxy.process.send_signal(signal.SIGTERM)
-            wait_for("the failed check", lambda: "the proxy is stopping" in fetch(status, "/healthz")[1], 60)
+            until(lambda: "the proxy is stopping" in fetch(status, "/healthz")[1], "the failed check")
             time.sleep(UNUSED_S + 0.2)
             assert fetch(proxy.address, "/", "CONNECT")[0] == 501  # the proxy's own answer, for no server runs
         assert proxy.process.wait(60) == 0

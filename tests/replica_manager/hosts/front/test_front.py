@@ -30,8 +30,8 @@ from replica_manager.hosts.new_cell import LETS_ENCRYPT
 from replica_manager.hosts.playbook import Options
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
-from tests.hosts.testbed import wait_for
 from tests.replica_manager.intake.certificates import issue
+from tests.waiting import until
 
 FRONT = ("--domain", "Shop.test", "--address", "192.0.2.200")
 
@@ -268,13 +268,13 @@ def test_haproxy_passes_requests_to_another_host_but_never_repeats_one(
             others = [one for one in addresses.values() if one != address]
             text = front_files.haproxy_file(config, name, Place(address), others, lines)
             stack.enter_context(haproxy(tmp_path / f"{name}.cfg", text, directory))
-        assert wait_for("HAProxy", lambda: fetch("/"), 30) == "200 a 127.0.0.1 https"
+        assert until(lambda: fetch("/"), "HAProxy") == "200 a 127.0.0.1 https"
         for host in ("SHOP.test:80", "other.test"):
             assert fetch("/a?b", host, is_plain=True) == f"308 https://shop.test:{front.https_port}/a?b"
         assert (fetch("/drop")[:3], proxies["a"].dropped, proxies["b"].dropped) == ("502", 1, 0)
 
         proxies["a"].is_healthy = False
-        wait_for("the other host", lambda: fetch("/") == "200 b 127.0.0.1 https", 30)
+        until(lambda: fetch("/") == "200 b 127.0.0.1 https", "the other host")
         assert (fetch("/drop")[:3], proxies["a"].dropped, proxies["b"].dropped) == ("502", 1, 1)
         assert look_at_front(config).lines() == [
             f"front https://shop.test:{front.https_port}/  127.0.0.1 is held by a",
@@ -282,5 +282,5 @@ def test_haproxy_passes_requests_to_another_host_but_never_repeats_one(
         ]
 
         proxies["b"].is_healthy = False
-        wait_for("the failed check", lambda: fetch(HEALTH_PATH, is_plain=True).startswith("503"), 30)
+        until(lambda: fetch(HEALTH_PATH, is_plain=True).startswith("503"), "the failed check")
         assert fetch("/") == "200 a 127.0.0.1 https"

@@ -19,10 +19,10 @@ from replica_manager.hosts.front.gateways import Gateways
 from replica_manager.hosts.front.installation import Front, site_url
 from replica_manager.hosts.playbook import Options
 from replica_manager.lab.network import namespaces
-from tests.hosts.testbed import wait_for
 from tests.replica_manager.hosts.front.test_front import FRONT, init
 from tests.replica_manager.hosts.front.test_site_certificate import Lab, config_in, get, lab
 from tests.replica_manager.intake.certificates import issue
+from tests.waiting import until
 
 __all__ = ["lab"]
 ADDRESS = FRONT[-1]
@@ -83,7 +83,7 @@ def test_haproxy_passes_no_http_and_ends_the_sessions_when_the_address_leaves(la
         return None
 
     web = http.client.HTTPConnection("shop.test")
-    plain = wait_for("HAProxy", lambda: connect(80), 30)
+    plain = until(lambda: connect(80), "HAProxy")
     for web.sock in (plain, keep(tls.wrap_socket(connect(443), server_hostname="localhost"))):
         assert get(web, "/sql/read")[0] == 404
     connect(5432).sendall(b"startup")

@@ -42,8 +42,8 @@ from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.lab.network import namespaces
 from replica_manager.proxy.monitor import ProxyMonitor, ProxyState
 from tests.hosts.pebble import Pebble, open_pebble
-from tests.hosts.testbed import wait_for
 from tests.replica_manager.intake.certificates import issue
+from tests.waiting import until
 
 DOMAINS = ["shop.test", "www.shop.test"]
 SITE, STANDBY = "127.0.0.10", "127.0.0.11"
@@ -100,7 +100,7 @@ class Front:
                 return bool(self.served_serial())
             return False
 
-        wait_for("HAProxy", is_up, 30)
+        until(is_up, "HAProxy")
 
     def stop(self) -> None:
         self._process.kill()
