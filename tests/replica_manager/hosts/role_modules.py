@@ -1,6 +1,6 @@
 """Loads the role's modules without Ansible."""
 
-import importlib.util
+import importlib
 import sys
 from types import ModuleType
 from typing import Any
@@ -10,18 +10,17 @@ import pytest
 
 from replica_manager.hosts.playbook import ANSIBLE
 
+PACKAGE = "ansible.module_utils"
+
 
 def load_module(name: str) -> Any:
-    """Return a new copy of a module, which a test may change."""
+    """Return a new copy of a file in `library` or `module_utils`, which a test may change."""
+    package = ModuleType(PACKAGE)
+    package.__path__ = [str(ANSIBLE / "roles/spare" / directory) for directory in ("library", "module_utils")]
+    for loaded in [loaded for loaded in sys.modules if loaded.startswith(f"{PACKAGE}.spare_")]:
+        del sys.modules[loaded]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "dont_write_bytecode", True)
-        patch.setitem(sys.modules, "ansible.module_utils.basic", Mock())
-        patch.setitem(sys.modules, "ansible.module_utils.spare_common", _load("module_utils", "spare_common"))
-        return _load("library", name)
-
-
-def _load(directory: str, name: str) -> ModuleType:
-    spec = importlib.util.spec_from_file_location(name, ANSIBLE / "roles/spare" / directory / f"{name}.py")
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+        patch.setitem(sys.modules, PACKAGE, package)
+        patch.setitem(sys.modules, f"{PACKAGE}.basic", Mock())
+        return importlib.import_module(f"{PACKAGE}.{name}")

@@ -1,10 +1,10 @@
 """The role's module restarts a member without harm to the cell."""
 
 import contextlib
+import inspect
 import signal
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 from unittest.mock import Mock
 
@@ -21,12 +21,9 @@ from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
 from tests.replica_manager.hosts.role_modules import load_module
 
 
-@pytest.fixture
-def module() -> ModuleType:
-    return load_module("spare_host")
+def test_no_member_restarts_during_a_drill() -> None:
+    module = load_module("spare_status")
 
-
-def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:
     def status(outcome: str) -> dict[str, Any]:
         return {"state": "serving", "f": 1, "drills": {"latest": {"outcome": outcome}}}
 
@@ -35,9 +32,8 @@ def test_no_member_restarts_during_a_drill(module: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("action", ["stop", "remove"])
-def test_a_copied_directory_cannot_end_the_front_of_the_original(
-    module: ModuleType, tmp_path: Path, action: str
-) -> None:
+def test_a_copied_directory_cannot_end_the_front_of_the_original(tmp_path: Path, action: str) -> None:
+    module = load_module("spare_gateway")
     module.CELLS = tmp_path
     (tmp_path / "shop/gateway").mkdir(parents=True)
     (tmp_path / "shop/gateway/cell.toml").write_text(TEXT)
@@ -53,16 +49,18 @@ def test_a_copied_directory_cannot_end_the_front_of_the_original(
     ("version", "state", "is_disabled"), [("", "inactive", True), ("2.6", "inactive", False), ("", "active", False)]
 )
 def test_only_an_haproxy_that_the_role_installs_is_disabled(
-    module: ModuleType, version: str, state: str, is_disabled: bool, exit_code: int
+    version: str, state: str, is_disabled: bool, exit_code: int
 ) -> None:
+    module = load_module("spare_supplies")
     module.installed, module.unit_state = lambda _: version, lambda _: {"ActiveState": state}
-    module.run = Mock(return_value=Mock(returncode=exit_code, stdout=""))
+    module.run = inspect.getmodule(module.require).run = Mock(return_value=Mock(returncode=exit_code, stdout=""))
     with pytest.raises(module.Failure) if exit_code else contextlib.nullcontext():
         module.apt_install(["haproxy", "curl"], may_downgrade=False)
     assert (module.run.call_args.args == ("systemctl", "disable", "--now", "haproxy.service")) == is_disabled
 
 
-def test_a_wait_says_why_domains_cannot_boot(module: ModuleType) -> None:
+def test_a_wait_says_why_domains_cannot_boot() -> None:
+    module = load_module("spare_status")
     events = [{"kind": "domain_gone", "data": {"reason": BOOT_FAILED.format(text="no memory.")}}] * 2
     module.ask = lambda _, method, **__: {"result": events if method == "events" else {"state": "restarting"}}
     module.ATTEMPT_S, layout = -1, layout_of(config_of(TEXT), Request(""), "a")
@@ -72,9 +70,8 @@ def test_a_wait_says_why_domains_cannot_boot(module: ModuleType) -> None:
 
 
 @pytest.mark.slow
-def test_without_witnesses_a_restarting_server_is_not_fenced(
-    module: ModuleType, make_cell: Callable[..., LiveCell]
-) -> None:
+def test_without_witnesses_a_restarting_server_is_not_fenced(make_cell: Callable[..., LiveCell]) -> None:
+    module = load_module("spare_members")
     cell = make_cell(witnesses=0, cell='restart = "never"')
     cell.ok("cell", "up")
     process = cell.record("server 0")
