@@ -1,41 +1,51 @@
-# Two commands do everything on a fresh Debian 12 (root, git, make): `make demo` and `make test`.
+# Two commands do everything on any Linux with git, make and Python 3.11 or later: `make demo` and `make test`.
 SHELL := /bin/bash
 PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-TEST_IMAGES := key-value key-value+treacherous rubis-mariadb dokuwiki postgresql tests/vm/probe_site
-IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb+treacherous rubis-mariadb+rounded-bids rubis-postgres \
-  wordpress mediawiki django django-jobs redmine git webdav node soul
-compile = $(PYTHON_BIN)/python packaging/compile_server.py
-build_images = for image in $(1); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
+TEST_IMAGES := key-value key-value+treacherous dokuwiki postgresql
+IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb rubis-mariadb+treacherous rubis-mariadb+rounded-bids \
+  rubis-postgres wordpress mediawiki django django-jobs redmine git webdav node soul \
+  tests/vm/probe_site tests/vm/unruly_site tests/vm/apache_dav
 
-.PHONY: help setup compile images deb demo test test-long check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
+.PHONY: help setup setup-demo lock compile images deb demo test test-long test-release check lint fast-tests format docs sim model-check fuzz mutants bench bench-null bench-faults bench-recovery bench-agreement chaos power-loss recovery replay clean
 
 help:  ## List these targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
-setup:  ## Install Debian packages and the virtual environment .venv
+setup:  ## Install what the tests need: .venv and, as root, Debian packages; enables no service
 	@.ci/setup
 
+setup-demo:  ## Install only what the demo needs on this machine; enables no service
+	@.ci/setup --demo
+
+lock:  ## Update packaging/locks from pyproject.toml; make lock UPGRADE="click rich" also upgrades those packages
+	@packaging/locks/update $(addprefix --upgrade-package=,$(UPGRADE))
+
 compile: setup  ## Compile the servers' request path with mypyc, if it has changed (a minute or two)
-	@$(compile)
+	@$(PYTHON_BIN)/python packaging/compile_server.py
 
 images: setup  ## Build all images that are missing
-	@$(call build_images,$(IMAGES))
+	@for image in $(IMAGES); do $(PYTHON_BIN)/spare image build "$$image" || exit 1; done
 
 deb: setup  ## Build the Debian package into dist; make deb VERSION=0.2.1 sets another version
 	$(PYTHON_BIN)/python packaging/build_deb.py $(if $(VERSION),--version $(VERSION))
 
-demo: setup  ## Serve RUBiS from a cell of virtual machines, under load; report in var/demo
+demo: setup-demo  ## Serve RUBiS under load from virtual machines, containers or child processes; report in var/demo
 	$(PYTHON_BIN)/spare demo
 
-test: setup  ## Lint and test every feature, with real virtual machines, databases, namespaces and simulation
-	@$(compile) & $(call build_images,$(TEST_IMAGES)); wait $$!
+test:  ## Lint and test every feature that this machine can run, with real virtual machines and databases
+	@.ci/setup --build $(TEST_IMAGES)
 	@.ci/test
 
-test-long: images compile  ## Run the tests that make test omits (resumable): more seeds, faults and cells of virtual machines
+test-long:  ## Run the longer tests (resumable): more seeds, faults and cells of virtual machines
+	@.ci/setup --build $(IMAGES)
 	@.ci/test long
+
+test-release:  ## Run the tests for a release (resumable): the soak, stock hosts, first runs and full counts
+	@.ci/setup --build $(IMAGES)
+	@.ci/test release
 
 check: setup  ## Run lint and fast-tests (two minutes)
 	@$(MAKE) --no-print-directory --jobs=2 lint fast-tests
@@ -48,7 +58,7 @@ lint: setup  ## Check style, formatting, types and import contracts
 
 fast-tests: setup  ## Run the quick tests, which need no virtual machine or database
 	$(PYTHON_BIN)/python -m pytest -q -n 2 --dist worksteal --hypothesis-profile=quick \
-	  -m "not vm and not netns and not disk and not db and not browser and not slow and not long"
+	  -m "not vm and not netns and not disk and not db and not browser and not slow and not long and not release"
 
 format: setup  ## Format the code and sort imports
 	$(PYTHON_BIN)/ruff check --fix .

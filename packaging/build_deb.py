@@ -1,7 +1,7 @@
 """Builds the Debian package from this checkout, and prints its path.
 
-The package bundles the Python libraries in the versions that are installed beside the running interpreter, which are
-the ones that the tests ran with. It downloads nothing. Python itself and the bindings of libvirt come from Debian.
+The package bundles the Python libraries of `locks/run.txt`. It copies them from the running interpreter's environment,
+so it downloads nothing. Python itself and the bindings of libvirt come from Debian.
 """
 
 import email.utils
@@ -16,15 +16,13 @@ import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
 
 import click
 from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
 from replica_manager.system.release import DISTRIBUTION, release
 
@@ -35,7 +33,6 @@ ENVIRONMENT = "usr/lib/spare/package"
 """A virtual environment. `debian/add-release` explains why processes run from a copy of it."""
 LIBRARIES = f"lib/python{PYTHON}/site-packages"
 DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
-FROM_DEBIAN = ("libvirt-python",)
 ROLE = "replica_manager/hosts/ansible/roles/spare"
 PER_SLOT = ("spare-renew", "spare-backup")
 COMPLETIONS = {
@@ -99,9 +96,12 @@ def build(version: str, output: Path) -> Path:
 
 
 def _add_code(tree: Tree, version: str, scratch: Path) -> None:
+    _run(sys.executable, "-P", str(HERE / "compile_server.py"))  # unlike the wheel's hook, it fails without a compiler
     _run(sys.executable, "-P", "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch))
     with zipfile.ZipFile(next(scratch.glob("*.whl"))) as wheel:
         for member in wheel.infolist():
+            if member.filename.startswith("replica_manager/manual/"):
+                continue  # the package has it in `DOCUMENTS`
             content = wheel.read(member)
             if member.filename.endswith(("/system/release.py", ".dist-info/METADATA")):
                 content = content.replace(release().encode(), version.encode(), 1)
@@ -120,27 +120,15 @@ def _add_code(tree: Tree, version: str, scratch: Path) -> None:
 
 
 def _bundled() -> list[metadata.Distribution]:
-    """Return the installed distributions that the project needs, directly or not, and that Debian does not supply."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    pending = [Requirement(text) for text in (*project["dependencies"], *project["optional-dependencies"]["fast"])]
-    found: dict[str, metadata.Distribution] = {}
-    while pending:
-        wanted = pending.pop()
-        if (name := canonicalize_name(wanted.name)) in FROM_DEBIAN:
-            continue
-        installed = next(iter(metadata.distributions(name=name)), None)
-        if installed is None or not wanted.specifier.contains(installed.version, prereleases=True):
-            raise click.ClickException(f"{wanted} is not installed; run make setup")
-        if name not in found or wanted.extras:
-            pending += _requirements(installed, wanted.extras)
-        found[name] = installed
-    return [found[name] for name in sorted(found)]
-
-
-def _requirements(distribution: metadata.Distribution, extras: Iterable[str]) -> Iterator[Requirement]:
-    for one in map(Requirement, distribution.requires or ()):
-        if one.marker is None or any(one.marker.evaluate({"extra": extra}) for extra in ("", *extras)):
-            yield one
+    """Return the installed distributions that the lock file names, after checking their versions."""
+    found = []
+    for wanted in map(Requirement, re.findall(r"(?m)^\w[^\\\n]*", (HERE / "locks/run.txt").read_text())):
+        if wanted.marker is None or wanted.marker.evaluate():
+            installed = next(iter(metadata.distributions(name=wanted.name)), None)
+            if installed is None or installed.version not in wanted.specifier:
+                raise click.ClickException(f"{wanted} is not installed; delete .venv and run make setup")
+            found.append(installed)
+    return found
 
 
 def _add_libraries(tree: Tree, bundled: list[metadata.Distribution]) -> None:
@@ -187,6 +175,8 @@ def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: st
     for path in (ROOT / "docs").rglob("*"):
         if path.is_file() and path.suffix not in (".py", ".pyc"):
             tree.write(DOCUMENTS / path.relative_to(ROOT / "docs"), path.read_bytes())
+    # Operators have copies of the alert rules of earlier releases, which link to this path.
+    tree.link(f"{DOCUMENTS}/runbook.md", f"{DOCUMENTS}/operate/runbook.md")
     tree.write(f"{DOCUMENTS}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     maintainer = email.message_from_string((HERE / "debian/control").read_text())["Maintainer"]
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")

@@ -18,6 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+# Not through PYTHONPATH: pip's isolated build removes this directory from it if the checkout is installed as editable.
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from replica_manager.system import compiled
 
 HOT = {
@@ -51,6 +54,7 @@ WORK = Path("var/compile")
 CC = shlex.split(os.environ.get("CC", "cc"))
 CFLAGS = shlex.split(f"-O2 -fno-plt -w -fPIC -fwrapv -fvisibility=hidden -DNDEBUG {os.environ.get('CFLAGS', '')}")
 """NDEBUG concerns only the C runtime. Python's assertions stay."""
+REMEDY = "install gcc, libc6-dev and python3-dev, or set SPARE_PURE_PYTHON=1"
 MYPY_OPTIONS = (
     "--config-file=",
     "--cache-dir=/dev/null",
@@ -163,9 +167,16 @@ def build_extensions(extensions: list[Any]) -> None:
         unused.unlink()
 
 
+def missing_tool() -> str:
+    """Return what this machine lacks to compile an extension module; empty if it lacks nothing."""
+    if shutil.which(CC[0]) is None:
+        return f"the C compiler {CC[0]} is not installed"
+    return "" if Path(sysconfig.get_path("include"), "Python.h").exists() else "Python's headers are not installed"
+
+
 def _run_cc(*arguments: str | Path) -> None:
-    if shutil.which(CC[0]) is None or subprocess.run([*CC, *CFLAGS, *arguments], check=False).returncode:
-        sys.exit(f"error: {CC[0]} is missing or has failed; install gcc and python3-dev, or set SPARE_PURE_PYTHON=1")
+    if subprocess.run([*CC, *CFLAGS, *arguments], check=False).returncode:
+        sys.exit(f"error: {CC[0]} has failed; {REMEDY}")
 
 
 def build() -> None:
@@ -173,6 +184,8 @@ def build() -> None:
     recipe = compiled.digest_of([Path(__file__).read_bytes(), repr((CC, CFLAGS)).encode()])
     if compiled.is_pure_wanted() or (not compiled.build_objection() and compiled.read_manifest().recipe == recipe):
         return
+    if reason := missing_tool():
+        sys.exit(f"error: {reason}; {REMEDY}")
     sys.stderr.write(f"compiling {len(MODULES)} modules, which takes a few minutes\n")
     # Read the source first, so that an edit during the build makes the result stale.
     before = {str(path): path.read_bytes() for package in PACKAGES for path in Path(package).rglob("*.py")}

@@ -13,6 +13,7 @@ import pytest
 
 from replica_manager.cli.root import COMMANDS, spare
 from tests.hosts.package import BUILD, build_package
+from tests.needs import need
 
 pytestmark = pytest.mark.slow
 UNITS = BUILD.parent / "systemd"
@@ -29,6 +30,7 @@ def output(*command: str | Path, **variables: str) -> str:
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    need("dpkg-deb", "cc", "strip", "/usr/include/python3*/Python.h")
     return build_package(tmp_path_factory.mktemp("package"), "7.1rc2")
 
 
@@ -38,6 +40,7 @@ def root(package: Path) -> Path:
     return package.parent / "root"
 
 
+@pytest.mark.needs("lintian")
 def test_lintian_finds_no_error_and_nothing_is_overridden(package: Path) -> None:
     output("lintian", "--allow-root", "--no-cfg", "--no-override", "--fail-on", "error", package)
 
@@ -59,6 +62,7 @@ def test_the_compiled_modules_are_usable_although_the_version_was_changed(root: 
     assert subprocess.check_output([sys.executable, "-BPS", "-c", code], env={"PYTHONPATH": str(libraries)}) == b"\n"
 
 
+@pytest.mark.needs("systemd-analyze", "/usr/sbin/haproxy", "/usr/sbin/keepalived")
 def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
     """systemd-analyze exits with 0 even if it ignores a setting, so it must also be silent."""
     output("cp", "-r", root / "lib/systemd/system", tmp_path)
@@ -72,6 +76,7 @@ def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
+@pytest.mark.needs("systemd-analyze")
 def test_a_unit_stays_confined(root: Path, name: str) -> None:
     """The exposure is in tenths, from 0 to 100."""
     limit = {"spare-server@.service": 73, "spare-backup.service": 25, "spare-keepalived@.service": 25}.get(name, 20)

@@ -1,17 +1,22 @@
-"""The wheel is complete, and works outside a checkout without any extra."""
+"""The wheel is complete, and works outside a checkout without any extra. The lock files fit it."""
 
 import json
 import os
+import re
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from replica_manager.cli.failures import failure_of
 from replica_manager.system.release import EXTRAS, release
+from tests.needs import need
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -50,11 +55,14 @@ def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
         found = (path for package in PACKAGES for path in (root / package).rglob("*") if path.is_file())
         return {path.relative_to(root) for path in found if "__pycache__" not in path.parts}
 
-    assert files(installed) == files(ROOT)
+    manual = Path("replica_manager/manual")
+    assert {path for path in files(installed) if manual not in path.parents} == files(ROOT)
+    assert (installed / manual / "operate/runbook.md").is_file()
 
 
 @pytest.mark.slow
 def test_the_wheel_is_compiled_but_not_where_images_copy_from(installed: Path, tmp_path: Path) -> None:
+    need("cc", f"{sysconfig.get_path('include')}/Python.h")
     code = "from replica_manager.system import compiled; print(compiled.activate()); import replica_manager.server.main"
     done = run(installed, tmp_path, code)
     assert (done.stdout, done.stderr) == ("\n", "")
@@ -82,7 +90,45 @@ def test_the_doctor_names_missing_packages_and_extras(installed: Path, tmp_path:
     assert checks[f"data directory {__file__}"]["problem"].endswith("is not a writable directory")
 
 
-def test_a_missing_extra_is_one_sentence_that_names_it() -> None:
-    failure = failure_of(ModuleNotFoundError("No module named 'flask'", name="flask"))
-    assert failure.lines == ["error: this command needs the extra `rubis`: pip install 'spare-replication[rubis]'"]
+@pytest.mark.parametrize(("module", "extra"), [("pymysql", "rubis"), ("libvirt", "libvirt")])
+def test_a_missing_extra_is_one_sentence_that_names_it(module: str, extra: str) -> None:
+    (line,) = failure_of(ModuleNotFoundError(f"No module named {module!r}", name=module)).lines
+    assert line == f"error: this command needs the extra `{extra}`: pip install 'spare-replication[{extra}]'"
     assert EXTRAS.keys() <= PROJECT["project"]["optional-dependencies"].keys()
+
+
+@pytest.mark.long
+def test_pip_builds_the_wheel_in_the_environment_of_the_checkout(tmp_path: Path) -> None:
+    """There the checkout is installed as editable, and pip hides it from the build."""
+    subprocess.run([sys.executable, "-m", "pip", "wheel", "--no-deps", ".", "-w", tmp_path], cwd=ROOT, check=True)
+    assert len(list(tmp_path.glob("spare_replication-*.whl"))) == 1
+
+
+def locked(name: str) -> dict[str, str]:
+    """Return the versions in a lock file, which must have nothing but pins with hashes."""
+    entries = re.findall(r"(?m)^[^#\n].*", (ROOT / f"packaging/locks/{name}.txt").read_text().replace("\\\n", ""))
+    pins = [re.fullmatch(r"(\S+)==(\S+)(?: ;[^/]+?)?(?: +--hash=sha256:\w{64})+", entry) for entry in entries]
+    assert all(pins)
+    return dict(pin.groups() for pin in pins)
+
+
+@pytest.mark.parametrize("name", ["run", "build", "dev", "libvirt"])
+def test_a_lock_file_agrees_with_the_declared_dependencies(name: str) -> None:
+    base, groups = PROJECT["project"]["dependencies"], PROJECT["dependency-groups"]
+    extras = PROJECT["project"]["optional-dependencies"]
+    hook = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["dependencies"]
+    declared = {
+        "run": [base, extras["fast"]],
+        "build": [PROJECT["build-system"]["requires"], groups["build"]],
+        "dev": [base, hook, *groups.values(), *(extras[extra] for extra in extras.keys() - {"libvirt"})],
+        "libvirt": [extras["libvirt"]],
+    }
+    versions = locked(name) | {"spare-replication": release()}
+    for wanted in (Requirement(text) for texts in declared[name] for text in texts):
+        version = versions.get(canonicalize_name(wanted.name))
+        assert version, f"{wanted} is not locked; run make lock"
+        assert wanted.specifier.contains(version, prereleases=True), f"{wanted} is locked at {version}; run make lock"
+
+
+def test_the_demo_and_the_debian_package_get_the_versions_that_the_tests_run_with() -> None:
+    assert {*locked("run").items(), *locked("build").items()} <= locked("dev").items()

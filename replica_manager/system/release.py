@@ -6,8 +6,9 @@ DISTRIBUTION = "spare-replication"
 __version__ = "0.4.0.dev0"
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
+    "libvirt": ("libvirt",),
     "bench": ("matplotlib",),
-    "rubis": ("flask", "gunicorn", "waitress", "pymysql", "psycopg"),
+    "rubis": ("gunicorn", "pymysql", "psycopg"),
     "agreement-bench": ("pysyncobj",),
     "fast": ("uvloop",),
 }

@@ -34,7 +34,6 @@ def libraries() -> Path:
     """Return a cached directory with the Python libraries, for the Python of Debian 13."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     wanted = [*project["dependencies"], *project["optional-dependencies"]["fast"], *_LIBRARIES]
-    wanted = [one for one in wanted if not one.startswith("libvirt-python")]
     versions = "".join(sorted({f"{one.name}=={one.version}\n" for one in metadata.distributions()}))
     name = hashlib.sha256(repr((wanted, versions)).encode()).hexdigest()[:12]
     target = (data_directory() / "hosts" / f"libraries-{name}").resolve()

@@ -1,6 +1,5 @@
 """Images come from the mirrors that the machine's own apt uses."""
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from images.apt_sources import (
     sources_for,
 )
 from images.errors import BuildToolMissing
+from tests.needs import need
 
 MAIN = AptSource("http://mirror.example/debian/", "bookworm", "main", None)
 UPDATES = AptSource("http://mirror.example/debian/", "bookworm-updates", "main", None)
@@ -80,8 +80,7 @@ def test_another_release_is_looked_up_on_the_same_mirrors() -> None:
 @pytest.fixture
 def sources_list(tmp_path, monkeypatch):
     """The sources of an apt that has a proxy, trusts no key and has fetched nothing."""
-    if not (shutil.which("apt-get") and DEBIAN_KEYRING.exists()):
-        pytest.skip("needs apt and the package debian-archive-keyring")
+    need("apt-get", str(DEBIAN_KEYRING))
     (tmp_path / "etc/apt").mkdir(parents=True)
     (tmp_path / "apt.conf").write_text(f'Dir "{tmp_path}"; Acquire::http::Proxy "http://proxy.example:3142";')
     monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))

@@ -1,0 +1,121 @@
+"""Creates the checkout's virtual environment, and installs the lock files into it."""
+
+import hashlib
+import importlib.util
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import urllib.parse
+import urllib.request
+from pathlib import Path
+
+VENV = Path(".venv")
+PYTHON = VENV / "bin/python"
+LOCKS = Path("packaging/locks")
+_LIBRARIES = Path(sysconfig.get_path("purelib", "venv", {"base": str(VENV)}))
+
+
+class Stamp:
+    """Remembers in the environment that a step was completed with certain inputs."""
+
+    def __init__(self, step: str, *inputs: object) -> None:
+        self._file = _LIBRARIES.parent / f"setup-{step}.stamp"
+        self._digest = hashlib.sha256(repr(inputs).encode()).hexdigest()
+
+    def is_current(self) -> bool:
+        """Return whether the step can be skipped."""
+        return self._file.exists() and self._file.read_text() == self._digest
+
+    def write(self) -> None:
+        """Record that the step is complete."""
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        self._file.write_text(self._digest)
+
+
+def is_installed(*locks: str) -> bool:
+    """Return whether `install` has completed for these lock files as they are now."""
+    return PYTHON.exists() and _stamp(locks).is_current()
+
+
+def install(locks: tuple[str, ...], *options: str) -> None:
+    """Install the packages of these lock files, with their hashes checked. `options` are for pip."""
+    _create()
+    _pip("install", "--require-hashes", "--no-deps", *options, *(f"--requirement={LOCKS / name}" for name in locks))
+    _stamp(locks).write()
+
+
+def install_checkout() -> None:
+    """Install this checkout as editable, with the locked build tools."""
+    files = (Path("pyproject.toml"), Path("replica_manager/system/release.py"))
+    stamp = Stamp("checkout", Path.cwd(), *map(Path.read_bytes, files))
+    if not stamp.is_current():
+        if any(_LIBRARIES.glob("spare-*.dist-info")):  # release 0.1.0, which owns the same command
+            _pip("uninstall", "--yes", "spare")
+        _pip("install", "--no-deps", "--no-build-isolation", "--editable", ".")
+        stamp.write()
+
+
+def link_system_libvirt() -> bool:
+    """Offer the system's libvirt bindings to the environment, if they are for its Python. Return whether they are.
+
+    This saves the demo a compiler and its headers. If pip installs the bindings later, those come first.
+    """
+    module = f"libvirtmod{sysconfig.get_config_var('EXT_SUFFIX')}"
+    found = next(Path("/usr").glob(f"lib*/python3*/*-packages/{module}"), None)
+    if found is None:
+        return False
+    links = _LIBRARIES / "system-libvirt"
+    links.mkdir(exist_ok=True)
+    for file in (found, found.with_name("libvirt.py")):
+        if not (links / file.name).is_symlink():
+            (links / file.name).symlink_to(file)
+    links.with_suffix(".pth").write_text(f"{links.name}\n")
+    return True
+
+
+def _stamp(locks: tuple[str, ...]) -> Stamp:
+    return Stamp("-".join(locks), *((LOCKS / name).read_bytes() for name in locks))
+
+
+def _create() -> None:
+    if not PYTHON.exists():
+        for dangling in VENV.glob("bin/python*"):
+            dangling.unlink()
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", VENV], check=True)
+    if any(_LIBRARIES.glob("pip-*.dist-info/RECORD")):
+        return
+    if importlib.util.find_spec("ensurepip"):
+        subprocess.run([PYTHON, "-Im", "ensurepip", "--default-pip"], stdout=subprocess.DEVNULL, check=True)
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        wheel = _download_pip(Path(directory))
+        subprocess.run([PYTHON, wheel / "pip", "install", "--quiet", "--no-index", wheel], check=True)
+
+
+def _download_pip(directory: Path) -> Path:
+    """Fetch the locked wheel of pip. Debian and Ubuntu keep their own copy in a package that only root can install."""
+    ((version, hashes),) = re.findall(r"(?m)^pip==(\S+).*((?:\n .*)+)", (LOCKS / "dev.txt").read_text())
+    wheel = directory / f"pip-{version}-py3-none-any.whl"
+    page = f"{os.environ.get('PIP_INDEX_URL', 'https://pypi.org/simple').rstrip('/')}/pip/"
+    remedy = "install the package python3-venv, or set PIP_INDEX_URL to another index"
+    try:
+        link = re.search(rf'href="([^"]*{re.escape(wheel.name)})', _fetch(page).decode())
+        content = _fetch(urllib.parse.urljoin(page, link[1])) if link else b""
+    except OSError as error:
+        sys.exit(f"error: this Python has no pip, and the download has failed: {error}; {remedy}")
+    if hashlib.sha256(content).hexdigest() not in hashes:
+        sys.exit(f"error: this Python has no pip, and the index has no {wheel.name} with the locked hash; {remedy}")
+    wheel.write_bytes(content)
+    return wheel
+
+
+def _fetch(url: str) -> bytes:
+    with urllib.request.urlopen(url, timeout=60) as response:  # noqa: S310  # the user's own index
+        return bytes(response.read())
+
+
+def _pip(*arguments: str) -> None:
+    subprocess.run([PYTHON, "-Im", "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)

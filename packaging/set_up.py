@@ -1,0 +1,227 @@
+"""Installs what the tests or the demo need, as far as this machine can use it, and says what it leaves out.
+
+With SPARE_TEST_EVERYTHING=1, leaving anything out is an error. `.ci/setup` runs this program in the checkout before
+anything is installed, so it uses only the standard library.
+"""
+
+import argparse
+import os
+import pwd
+import shlex
+import shutil
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from pathlib import Path
+
+import compile_server
+import python_packages
+import system_packages
+from python_packages import PYTHON, VENV, Stamp
+
+from replica_manager.system.abilities import image_obstacle
+
+VIRTUAL_MACHINES = (
+    *("qemu-system-x86", "qemu-utils", "libvirt-daemon", "libvirt-daemon-driver-qemu", "adduser"),
+    *("mmdebstrap", "debian-archive-keyring", "genext2fs", "e2fsprogs", "mount"),  # image builds
+    *("iproute2", "nftables"),  # the networks of a cell on one machine
+)
+COMPILER = ("gcc", "libc6-dev", "python3-dev", "libvirt-dev", "pkg-config")
+"""Builds libvirt-python, the servers' request path and the shim."""
+PRIVILEGED_TESTS = (*VIRTUAL_MACHINES, "libvirt-daemon-driver-lxc", "systemd-container")
+TESTS = (
+    *COMPILER,
+    *("libvirt-clients", "libxml2-utils"),  # check the description of a virtual machine against libvirt's schema
+    *("qemu-utils", "genext2fs", "e2fsprogs", "busybox-static", "kmod", "debian-archive-keyring"),  # parts of images
+    *("mariadb-server", "postgresql", "nginx-light", "lighttpd"),  # the case study
+    *("redis-server", "python3-redis"),  # the store of [redis], and a client of it
+    "etcd-server",  # what `spare bench agreement` compares with
+    "chromium",
+    *("ansible-core", "openssh-client", "haproxy", "keepalived", "lego", "pebble"),  # deployment
+    *("lintian", "dpkg-dev", "systemd", "python3-venv"),  # checks of the Debian package and the wheel
+    "prometheus",  # promtool
+    *("nodejs", "ruby", "litmus", "rclone"),  # runtimes that the shim supports, and clients of the example services
+    *("python3-rq", "python3-celery", "ruby-sidekiq", "ruby-activejob", "ruby-railties"),  # job queues
+    *("curl", "procps", "iproute2"),
+    "restic",  # backups to a repository
+    *("libdb5.3", "libicu72", "libnsl2", "libsasl2-2"),  # the libraries of Postfix
+    "spin",  # the model checker
+    "openjdk-17-jdk-headless",  # runs the test of the JDBC driver
+)
+UNPACKED = (
+    *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
+    *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "postfix"),
+)
+"""Clients of PostgreSQL, and a mail relay. Installing crowdsec would register the machine with an online service,
+node-pg conflicts with other builds of Node.js, and postfix would replace the machine's mail server."""
+CAN_INSTALL = os.geteuid() == 0 and system_packages.has_apt()
+_update_once = cache(system_packages.update)
+
+
+def set_up_demo() -> None:
+    """Install what the best form of the demo needs that this machine can run."""
+    has_privileges = image_obstacle() is None
+    if has_privileges and CAN_INSTALL:
+        is_system_python = Path(sys.executable).resolve() == Path("/usr/bin/python3").resolve()
+        bindings = ("python3-libvirt",) if is_system_python else COMPILER
+        _install_debian("demo", (*VIRTUAL_MACHINES, *(bindings if _libvirt_obstacle() else ())))
+        _add_qemu_user()
+    if not (python_packages.is_installed("build.txt", "run.txt") or python_packages.is_installed("dev.txt")):
+        _say("installing the demo's Python packages into .venv: about 45 packages, 110 MB")
+        # The demo imports a small part of these packages, so Python compiles that part on demand.
+        python_packages.install(("build.txt", "run.txt"), "--no-compile")
+    python_packages.install_checkout()
+    if has_privileges and not python_packages.link_system_libvirt():
+        _install_libvirt()
+
+
+def set_up_tests() -> None:
+    """Install what the tests need that this machine can run."""
+    if obstacle := image_obstacle():
+        _leave_out("virtual machines, containers and their images", f"{obstacle.problem}; {obstacle.remedy}")
+    if system_packages.has_apt():
+        _install_debian("tests", TESTS if obstacle else (*TESTS, *PRIVILEGED_TESTS))
+    else:
+        _leave_out("system packages", "this machine has no apt; the tests name the programs that they lack")
+    if CAN_INSTALL and not obstacle:
+        _add_qemu_user()
+    if not python_packages.is_installed("dev.txt"):
+        _say("installing the Python packages for development into .venv: about 110 packages, 750 MB")
+        python_packages.install(("dev.txt",))
+    python_packages.install_checkout()
+    _install_libvirt()
+    _unpack_clients()
+
+
+def _install_debian(purpose: str, wanted: Sequence[str]) -> None:
+    missing = system_packages.missing(wanted)
+    if missing and CAN_INSTALL:
+        _say(f"looking up the missing Debian packages for the {purpose}")
+        _update_once()
+        plan = system_packages.plan(missing)
+        if plan.packages:
+            _say(f"installing these Debian packages and their dependencies: {' '.join(plan.packages)}\n{plan.summary}")
+            _say(f"no service will be started or enabled; apt writes to {system_packages.LOG}")
+            system_packages.install(plan.packages)
+        missing = system_packages.missing(wanted)
+    if missing:
+        reason = "apt lacks them, or they conflict with installed ones" if CAN_INSTALL else "only root can install them"
+        _leave_out(f"the Debian packages {' '.join(missing)}", reason)
+
+
+def _add_qemu_user() -> None:
+    """libvirt does not start without this user. The package that creates it would also add libvirt's services."""
+    try:
+        pwd.getpwnam("libvirt-qemu")
+    except KeyError:
+        _say("creating the system user libvirt-qemu")
+        system_packages.add_system_user("libvirt-qemu", "/var/lib/libvirt")
+
+
+def _libvirt_obstacle() -> str:
+    """Return why pip could not build libvirt-python; empty if it could."""
+    has_headers = shutil.which("pkg-config") and subprocess.run(["pkg-config", "--exists", "libvirt"]).returncode == 0
+    return compile_server.missing_tool() or ("" if has_headers else "libvirt's headers or pkg-config are not installed")
+
+
+def _install_libvirt() -> None:
+    if reason := _libvirt_obstacle():
+        _leave_out("libvirt-python", reason)
+    elif not python_packages.is_installed("libvirt.txt"):
+        _say("building libvirt-python")
+        python_packages.install(("libvirt.txt",), "--no-build-isolation")
+
+
+def _unpack_clients() -> None:
+    what, stamp = "PostgreSQL clients and Postfix", Stamp("clients", UNPACKED)
+    if stamp.is_current():
+        return
+    if not system_packages.has_apt() or system_packages.missing(["postgresql"]):
+        _leave_out(what, "they need the Debian packages of the tests")
+        return
+    _say(f"unpacking {what} into .venv/clients")
+    if CAN_INSTALL:
+        _update_once()
+    try:
+        unknown = system_packages.unpack(UNPACKED, VENV / "clients")
+    except subprocess.CalledProcessError:
+        _leave_out(what, "the download has failed; run apt-get update as root")
+        return
+    if unknown:
+        _leave_out(f"the Debian packages {' '.join(unknown)}", "apt lacks them")
+    else:
+        stamp.write()
+
+
+def _compile() -> None:
+    if reason := compile_server.missing_tool():
+        _leave_out("the compiled modules", reason)
+    else:
+        subprocess.run([PYTHON, compile_server.__file__], check=True)
+
+
+def _build_images(images: Sequence[str]) -> None:
+    if image_obstacle():
+        return  # `set_up_tests` has said so
+    if not system_packages.has_apt() or system_packages.missing(VIRTUAL_MACHINES):
+        _leave_out("the images", "the Debian packages that build and run them are not installed")
+        return
+    for image in images:
+        subprocess.run([VENV / "bin/spare", "image", "build", image], check=True)
+
+
+def _set_up_and_build(images: Sequence[str]) -> None:
+    start = time.monotonic()
+    packages_s = _seconds(set_up_tests)
+    with ThreadPoolExecutor(1) as thread:
+        compiling = thread.submit(_seconds, _compile)
+        images_s = _seconds(lambda: _build_images(images))
+    parts = f"packages {packages_s} s, then compiling {compiling.result()} s alongside images {images_s} s"
+    _say(f"set-up took {time.monotonic() - start:.0f} s: {parts}")
+
+
+def _seconds(step: Callable[[], None]) -> int:
+    start = time.monotonic()
+    step()
+    return round(time.monotonic() - start)
+
+
+def _leave_out(what: str, reason: str) -> None:
+    if os.environ.get("SPARE_TEST_EVERYTHING") == "1":
+        sys.exit(f"error: SPARE_TEST_EVERYTHING=1 forbids leaving out {what}: {reason}")
+    _say(f"leaving out {what}: {reason}")
+
+
+def _say(text: str) -> None:
+    for paragraph in text.splitlines():
+        sys.stderr.writelines(f"[setup] {line}\n" for line in textwrap.wrap(paragraph, 110, break_on_hyphens=False))
+
+
+def main() -> None:
+    """Run from the command line."""
+    parser = argparse.ArgumentParser(prog=".ci/setup", description=__doc__)
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--demo", action="store_true", help="install only what the demo needs")
+    choice.add_argument("--build", nargs="+", metavar="IMAGE", help="also compile the server and build these images")
+    options = parser.parse_args()
+    try:
+        if options.demo:
+            set_up_demo()
+        elif options.build:
+            _set_up_and_build(options.build)
+        else:
+            set_up_tests()
+    except subprocess.CalledProcessError as error:
+        sys.exit(f"error: `{shlex.join(map(str, error.cmd))}` has failed; fix the cause above and run make again")
+    except PermissionError as error:
+        sys.exit(f"error: {error}; run make as the user who owns the checkout and its .venv")
+    except KeyboardInterrupt:
+        sys.exit("set-up was interrupted; run make again to continue")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,170 @@
+"""Installs Debian packages without starting, stopping or enabling any service.
+
+SPARE and its tests run their own instances of each server. Debian's packages ask policy-rc.d before they start or stop
+a service. They have no such switch for enabling one, so the links that they have added are removed afterwards.
+"""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+LOG = Path("var/setup.log")
+_INSTALL = ("apt-get", "install", "--quiet", "--yes", "--no-install-recommends", "--no-remove")
+_POLICY = b"#!/bin/sh\n# Only while SPARE's set-up installs packages: start and stop no service.\nexit 101\n"
+_ENVIRONMENT = os.environ | {
+    "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+    "LC_ALL": "C.UTF-8",
+    "LANGUAGE": "",
+    "DEBIAN_FRONTEND": "noninteractive",
+    "NEEDRESTART_SUSPEND": "1",  # Ubuntu would restart every service whose libraries were upgraded
+}
+
+
+class Plan(NamedTuple):
+    """What apt would do."""
+
+    packages: list[str]
+    """The requested packages that apt has, and can install without removing another."""
+    summary: str
+    """apt's lines about the number and the size of the packages, with their dependencies."""
+
+
+def has_apt() -> bool:
+    """Return whether this machine uses Debian's package tools."""
+    return all(map(shutil.which, ("apt-get", "dpkg-query")))
+
+
+def missing(packages: Sequence[str]) -> list[str]:
+    """Return those of `packages` that are not installed."""
+    states = _ask("dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n").splitlines()
+    return [package for package in dict.fromkeys(packages) if f"{package} installed" not in states]
+
+
+def update() -> None:
+    """Fetch the package lists."""
+    _run("apt-get", "update", "--quiet")
+
+
+def plan(wanted: Sequence[str]) -> Plan:
+    """Return what apt can install of the missing packages `wanted`."""
+    packages = list(wanted)
+    if not _is_installable(packages):
+        _run("apt-get", "check")  # a broken installation is an error, not a reason to leave everything out
+        packages = [package for package in wanted if _is_installable([package])]
+    lines = re.findall(r"(?m)^(?:\d+ upgraded|Need to get|After this).*", _ask(*_INSTALL, "--print-uris", *packages))
+    return Plan(packages, "\n".join(lines))
+
+
+def install(packages: Sequence[str]) -> None:
+    """Install packages. Ctrl-C ends the download at once, but waits for dpkg.
+
+    An interrupted dpkg would leave packages that enable and start their services at the user's next use of apt.
+    """
+    _run(*_INSTALL, "--download-only", *packages)
+    with signals_deferred(), services_unchanged(Path("/")):
+        _run(*_INSTALL, "--option=Dpkg::Options::=--force-confold", *packages, is_shielded=True)
+
+
+def unpack(packages: Sequence[str], directory: Path) -> list[str]:
+    """Unpack packages into `directory`, which needs no root. Return those that apt does not have."""
+    offered = set(re.findall(r"(?m)^ *(\S+) \|.* Packages$", _ask("apt-cache", "madison", *packages)))
+    directory.mkdir(exist_ok=True)
+    if offered:
+        _run("env", f"--chdir={directory}", "apt-get", "download", *sorted(offered))
+    for file in directory.glob("*.deb"):
+        _run("dpkg-deb", "--extract", str(file), str(directory))
+        file.unlink()
+    return [package for package in packages if package not in offered]
+
+
+def add_system_user(name: str, home: str) -> None:
+    """Create a user and a group that cannot log in."""
+    _run("adduser", "--system", "--group", "--no-create-home", "--home", home, name)
+
+
+@contextmanager
+def services_unchanged(root: Path) -> Iterator[None]:
+    """Keep the packages that are installed in this block from starting, stopping or enabling services."""
+    policy, saved = root / "usr/sbin/policy-rc.d", root / "usr/sbin/policy-rc.d.before-spare"
+    enabled = set(_boot_links(root).values())
+    is_left_over = policy.exists() and policy.read_bytes() == _POLICY  # by a set-up that was killed
+    if os.path.lexists(policy) and not is_left_over:
+        policy.rename(saved)
+    try:
+        policy.write_bytes(_POLICY)
+        policy.chmod(0o755)
+        yield
+    finally:
+        for link, service in _boot_links(root).items():
+            if service not in enabled:
+                _disable(link)
+        policy.unlink(missing_ok=True)
+        if os.path.lexists(saved):
+            saved.rename(policy)
+
+
+@contextmanager
+def signals_deferred() -> Iterator[None]:
+    """Deliver a signal that would end this process only after the block."""
+    received: list[int] = []
+
+    def defer(number: int, _frame: object) -> None:
+        received.append(number)
+        if number == signal.SIGINT and sys.stderr.isatty():
+            sys.stderr.write("\n[setup] stopping as soon as dpkg has finished, so that no service stays enabled\n")
+
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+    handlers = {number: signal.signal(number, defer) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if received:
+            signal.raise_signal(received[0])
+
+
+def _boot_links(root: Path) -> dict[Path, str]:
+    """Return each link that enables a service, with the service's name, which stays if an upgrade moves the link."""
+    links = {link: link.name[len("S01") :] for link in root.glob("etc/rc?.d/S[0-9][0-9]*")}
+    for scope in ("system", "user"):
+        for link in (root / "etc/systemd" / scope).rglob("*"):
+            if link.is_symlink() and os.readlink(link) != os.devnull:
+                links[link] = f"{scope}/{link.name}"
+    return links
+
+
+def _disable(link: Path) -> None:
+    """Do what `update-rc.d disable` or `systemctl disable` does. Later upgrades of the package respect both."""
+    if link.parent.match("rc?.d"):
+        link.rename(link.with_name(f"K{link.name[1:]}"))
+    else:
+        link.unlink()
+
+
+def _is_installable(packages: Sequence[str]) -> bool:
+    # Success is not enough: apt may substitute another package, such as Ubuntu's installer of a snap for chromium.
+    return set(packages) <= set(re.findall(r"(?m)^Conf ([^\s:]+)", _ask(*_INSTALL, "--simulate", *packages)))
+
+
+def _ask(*command: str) -> str:
+    return subprocess.run(command, env=_ENVIRONMENT, capture_output=True, text=True, check=False).stdout
+
+
+def _run(*command: str, is_shielded: bool = False) -> None:
+    """Run a command with its output in `LOG`. A shielded command gets no signals from the terminal."""
+    LOG.parent.mkdir(exist_ok=True)
+    with LOG.open("a") as log:
+        done = subprocess.run(
+            command, env=_ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=is_shielded
+        )
+    if done.returncode:
+        sys.stderr.writelines(LOG.read_text(errors="replace").splitlines(keepends=True)[-10:])
+        done.check_returncode()
