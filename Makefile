@@ -57,8 +57,7 @@ lint: setup  ## Check style, formatting, types and import contracts
 	$(PYTHON_BIN)/lint-imports
 
 fast-tests: setup  ## Run the quick tests, which need no virtual machine or database
-	$(PYTHON_BIN)/python -m pytest -q -n 2 --dist worksteal --hypothesis-profile=quick \
-	  -m "not vm and not netns and not disk and not db and not browser and not slow and not long and not release"
+	$(PYTHON_BIN)/python -m pytest -q -n 2 --dist worksteal --hypothesis-profile=quick --tier check
 
 format: setup  ## Format the code and sort imports
 	$(PYTHON_BIN)/ruff check --fix .
