@@ -8,7 +8,7 @@ from benchmarks.harness.run_directory import DirectoryInUse, alone_in, databases
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import find_marked
 from replica_manager.lab.directories import claim, require_own
-from tests.replica_manager.lab.test_cell_processes import FILE, Cell
+from tests.replica_manager.lab.fake_members import FILE, Cell
 
 
 @pytest.mark.slow

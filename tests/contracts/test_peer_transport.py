@@ -10,8 +10,9 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.server.peers.errors import RefusalReason
 from replica_manager.server.peers.interface import PeerRefused, PeerTransport, QueueOverflowed, ResyncNeeded
-from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport
 from tests.simulation.fake_peer_transport import FakePeerNetwork
+from tests.waiting import eventually
 
 MEMBERS = (S0, S1, W0)
 QUEUE_BYTES_MAX = 4 * 1024 * 1024
@@ -21,7 +22,7 @@ class World(Protocol):
     """Where the transports of a test live."""
 
     def make(self, own: MemberId, recorder: Recorder) -> PeerTransport: ...
-    async def until(self, condition: Callable[[], bool]) -> None: ...
+    async def eventually(self, condition: Callable[[], bool]) -> None: ...
     async def starve(self, member: MemberId, is_slow: bool) -> None: ...
 
 
@@ -32,7 +33,7 @@ class FakeWorld:
     def make(self, own: MemberId, recorder: Recorder) -> PeerTransport:
         return self._network.transport(own, recorder.handler())
 
-    async def until(self, condition: Callable[[], bool]) -> None:
+    async def eventually(self, condition: Callable[[], bool]) -> None:
         self._network.settle()
         assert condition()
 
@@ -51,8 +52,8 @@ class TlsWorld:
         self._transports[own] = transport
         return transport
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        await until(condition)
+    async def eventually(self, condition: Callable[[], bool]) -> None:
+        await eventually(condition)
 
     async def starve(self, member: MemberId, is_slow: bool) -> None:
         """Keep the member's event loop from reading its sockets."""

@@ -1,12 +1,13 @@
 """Reads the shipped monitoring files, and runs promtool."""
 
 import json
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import msgspec
+
+from tests.needs import need
 
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "packaging" / "monitoring"
@@ -28,14 +29,9 @@ def panel_queries() -> list[str]:
     return [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
 
 
-def tool(name: str, package: str) -> str:
-    path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
-    assert path is not None, f"{name} is missing: apt-get install {package}"
-    return path
-
-
 def promtool(*words: str | Path, text: str = "") -> tuple[int, str]:
     """Run promtool with `text` as its input, and return its exit code and all its output."""
-    command = [tool("promtool", "prometheus"), *map(str, words)]
+    need("promtool")
+    command = ["promtool", *map(str, words)]
     done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=300, check=False)
     return done.returncode, done.stdout + done.stderr

@@ -26,13 +26,14 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
-from tests.monitoring.shipped import MONITORING, alert_rules, panel_queries, promtool, tool
+from tests.monitoring.shipped import MONITORING, alert_rules, panel_queries, promtool
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, spare_proxy, web_cell
 
 pytestmark = pytest.mark.slow
 
 KEPT_FOR_COMPATIBILITY = {"spare_log_write_ms_p50_total"}
 """The names of release 0.1.0 to which promtool objects."""
+HAPROXY = "/usr/sbin/haproxy"
 MEMBERS = ("s0", "s1", "w0")
 ROUNDS_MAX = 12
 """The rounds of scrapes that are replayed, 15 s apart: a recovery of three minutes."""
@@ -79,6 +80,7 @@ def series_of(scrapes: dict[str, str]) -> dict[str, float]:
     return found
 
 
+@pytest.mark.needs("promtool")
 def test_promtool_objects_only_to_names_of_the_first_release(cell: WebCell) -> None:
     scrapes = scrape(cell)
     code, output = promtool("check", "metrics", text=scrapes["s0"])
@@ -89,6 +91,7 @@ def test_promtool_objects_only_to_names_of_the_first_release(cell: WebCell) -> N
     assert fetch(cell.config.witness[0].admin_address, "/healthz")[0] == 200
 
 
+@pytest.mark.needs("promtool")
 def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
     cell: WebCell, proxy_scrape: str, tmp_path: Path
 ) -> None:
@@ -184,7 +187,7 @@ def haproxy_before(directory: Path, servers: list[tuple[str, str]]) -> Iterator[
     assert "192.0.2." not in text
     file = directory / "haproxy.cfg"
     file.write_text(text)
-    with subprocess.Popen([tool("haproxy", "haproxy"), "-db", "-f", str(file)]) as process:
+    with subprocess.Popen([HAPROXY, "-db", "-f", str(file)]) as process:
         try:
             yield haproxy
         finally:
@@ -200,6 +203,7 @@ class HeaderEcho(BaseHTTPRequestHandler):
         self.wfile.write("\n".join(f"{name}: {value}" for name, value in self.headers.items()).encode())
 
 
+@pytest.mark.needs(HAPROXY)
 def test_haproxy_passes_no_forwarded_header_of_a_client(tmp_path: Path) -> None:
     """The cell keeps some headers of a trusted proxy, and takes the address and the scheme from others."""
     names = [name.decode() for name in _KEPT_OF_PROXY]
@@ -217,6 +221,7 @@ def test_haproxy_passes_no_forwarded_header_of_a_client(tmp_path: Path) -> None:
     assert set(lines) == expected
 
 
+@pytest.mark.needs(HAPROXY)
 def test_haproxy_follows_a_server_that_dies_and_returns(cell: WebCell) -> None:
     sent: list[str] = []
 

@@ -1,27 +1,15 @@
 """Cells that are gone after their test."""
 
-import tempfile
 from collections.abc import Callable, Iterator
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 
-from tests.operations.live_cell import LiveCell
+from tests.operations.live_cell import LiveCell, live_cell
 
 
 @pytest.fixture
 def make_cell() -> Iterator[Callable[..., LiveCell]]:
-    """Make cells, one per test as a rule; each is ended and its directory removed afterwards."""
-    with tempfile.TemporaryDirectory(prefix="spare-") as directory:
-        made: list[LiveCell] = []
-
-        def make(**options: object) -> LiveCell:
-            place = Path(directory) / str(len(made))
-            place.mkdir()
-            made.append(LiveCell(place, **options))  # type: ignore[arg-type]
-            return made[-1]
-
-        yield make
-        for cell in made:
-            code, _, err = cell.spare("cell", "down", "--purge", "--yes")
-            assert code == 0, err
+    """Make cells for one test. Tests that can leave a cell whole share one, in a module's fixture with `live_cell`."""
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(live_cell(**options))

@@ -1,11 +1,13 @@
-"""A real cell of child processes on 127.0.0.1, started by `spare`, and a client that does not lose its head."""
+"""A real cell of child processes on 127.0.0.1, started by `spare`, and clients that retry their requests."""
 
 import asyncio
 import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +17,14 @@ from replica_manager.lab.cell import LocalCell, byzantine_members, loopback_memb
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system.processes import wait_for
+from tests.operations.command_line import run_forked
+from tests.waiting import eventually
 
 TIMEOUT_S = 180.0
 COMMAND_S = 300.0
 REPOSITORY = Path(__file__).parents[2]
 SERVICE = "exec_wrapper.examples.key_value"
+UNSUPERVISED = 'restart = "never"'
 CELL = """\
 [cell]
 name = "{name}"
@@ -42,6 +47,13 @@ boot_ms = 60000
 COMMAND = """\
 command = ["{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}", "{service}", "--directory", "{{disk}}"]
 """
+GATED = """\
+command = ["env", "PYTHONPATH={root}", "{python}", "-m", "exec_wrapper",
+           "--link", "unix:{{channel}}", "{module}", "{gates}"]
+lanes = 4
+unordered_reads = {unordered}
+"""
+"""The lines of `[service]` for a service with lanes, whose requests wait for files in the directory `gates`."""
 
 
 class LiveCell(LocalCell):
@@ -63,6 +75,7 @@ class LiveCell(LocalCell):
         servers: int = 4,
         byzantine: Mapping[str, Any] | None = None,
         is_http: bool = False,
+        fault_injection: bool = False,
     ) -> None:
         """Write the configuration.
 
@@ -78,6 +91,7 @@ class LiveCell(LocalCell):
             servers: the number of servers in these modes.
             byzantine: more keys of `[byzantine]`.
             is_http: whether `service_lines` has `listen = "http"`.
+            fault_injection: whether the cell accepts commands that inject faults.
         """
         self.directory = directory
         self.first = ""
@@ -100,18 +114,24 @@ class LiveCell(LocalCell):
             rest=rest,
             service=service_lines or COMMAND.format(python=sys.executable, service=service),
         )
-        super().__init__(write_config(directory / "spare.toml", text + members))
+        super().__init__(
+            write_config(directory / "spare.toml", "fault_injection = true\n" * fault_injection + text + members)
+        )
 
     # -- commands ----------------------------------------------------------------------------------------------
 
     def spare(self, *words: str) -> tuple[int, str, str]:
         """Run `spare` with `words`; return exit code and outputs."""
+        environment = {**os.environ, "SPARE_CONFIG": str(self.file), "PYTHONPATH": str(self.program)}
+        is_member = words[:2] in (("server", "run"), ("witness", "run"))  # it chooses which modules to load
+        if self.program == REPOSITORY and not self.launcher and not is_member:
+            return run_forked(words, environment, COMMAND_S)
         done = subprocess.run(
             [*self.launcher, sys.executable, "-m", "replica_manager", *words],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            env={**os.environ, "SPARE_CONFIG": str(self.file), "PYTHONPATH": str(self.program)},
+            env=environment,
             timeout=COMMAND_S,
             check=False,
         )
@@ -122,6 +142,12 @@ class LiveCell(LocalCell):
         code, out, err = self.spare(*words)
         assert code == 0, f"spare {' '.join(words)}: {code}\n{out}\n{err}"
         return out or err
+
+    def json(self, *words: str, code: int = 0) -> Any:
+        """Run `spare` with `words`, which must exit with `code`; return its JSON output."""
+        found, out, err = self.spare(*words, "-o", "json")
+        assert found == code, f"spare {' '.join(words)}: {found}\n{out}\n{err}"
+        return json.loads(out)
 
     def spare_status(self) -> dict[str, Any]:
         """Return `spare status -o json`."""
@@ -146,29 +172,30 @@ class LiveCell(LocalCell):
 
     # -- the service -------------------------------------------------------------------------------------------
 
-    def put_and_get(self, key: bytes = b"probe", value: bytes = b"1", patience_s: float = TIMEOUT_S) -> bytes:
-        """Write and read back through whichever server answers."""
+    def send(self, *payloads: bytes, wanted: Outcome = Outcome.ANSWERED, patience_s: float = TIMEOUT_S) -> list[bytes]:
+        """Send requests one after another through whichever server answers, and return the replies."""
 
-        async def both() -> bytes:
+        async def send_all() -> list[bytes]:
             client = SteadyClient(self)
             try:
-                await client.request(encode_set(key, value))
-                return await client.request(encode_get(key))
+                return [await client.request(payload, wanted) for payload in payloads]
             finally:
                 client.close()
                 await asyncio.sleep(0)  # the loop closes what it was told to close
 
-        return asyncio.run(asyncio.wait_for(both(), patience_s))
+        return asyncio.run(asyncio.wait_for(send_all(), patience_s))
+
+    def put_and_get(self, key: bytes = b"probe", value: bytes = b"1", patience_s: float = TIMEOUT_S) -> bytes:
+        """Write a value and read it back."""
+        return self.send(encode_set(key, value), encode_get(key), patience_s=patience_s)[1]
 
     def ask_for(self, payload: bytes, wanted: Outcome) -> None:
-        """Send one request, and insist on what becomes of it."""
+        """Send one request, which must have this outcome."""
+        self.send(payload, wanted=wanted)
 
-        async def once() -> None:
-            client = SteadyClient(self)
-            await client.request(payload, wanted)
-            client.close()
-
-        asyncio.run(asyncio.wait_for(once(), TIMEOUT_S))
+    def disk_of(self, domain: str) -> Path:
+        """Return the directory in which a domain of the key-value service keeps its state."""
+        return next(log.parent for log in self.paths.state_dir.rglob("log") if domain in str(log.parent))
 
     def is_silent(self, seconds: float) -> bool:
         """Say whether no server answers a request within `seconds`."""
@@ -177,6 +204,17 @@ class LiveCell(LocalCell):
         except TimeoutError:
             return True
         return False
+
+
+@contextmanager
+def live_cell(**options: Any) -> Iterator[LiveCell]:
+    """Yield a `LiveCell` that is not started yet. Afterwards, stop it and remove its directory."""
+    with tempfile.TemporaryDirectory(prefix="spare-") as directory:
+        cell = LiveCell(Path(directory, "0"), **options)
+        try:
+            yield cell
+        finally:
+            cell.ok("cell", "down", "--purge", "--yes")
 
 
 class SteadyClient:
@@ -228,6 +266,8 @@ class Writers:
         self._count = count
         self.acknowledged: dict[bytes, bytes] = {}
         self._is_over = False
+        self._name = os.urandom(2).hex().encode()
+        """Part of every key, so that the writes of an earlier test on the same cell cannot hide a loss."""
 
     async def write(self) -> None:
         """Write until `stop`."""
@@ -238,11 +278,16 @@ class Writers:
         number = 0
         while not self._is_over:
             number += 1
-            key, value = b"k%d-%d" % (index, number), b"v%d" % number
+            key, value = b"%s-%d-%d" % (self._name, index, number), b"v%d" % number
             await client.request(encode_set(key, value))
             self.acknowledged[key] = value
             await asyncio.sleep(0.01)
         client.close()
+
+    async def wait_for_more(self, count: int = 20) -> None:
+        """Wait until `count` further writes are acknowledged."""
+        wanted = len(self.acknowledged) + count
+        await eventually(lambda: len(self.acknowledged) >= wanted, f"{count} further writes")
 
     def stop(self) -> None:
         """Let `write` return when what is under way is answered."""
@@ -257,3 +302,17 @@ class Writers:
                 lost.append(key)
         client.close()
         return lost
+
+
+def write(cell: LiveCell, count: int) -> Writers:
+    """Have `count` writes acknowledged."""
+    writers = Writers(cell)
+
+    async def scenario() -> None:
+        writing = asyncio.create_task(writers.write())
+        await writers.wait_for_more(count)
+        writers.stop()
+        await writing
+
+    asyncio.run(scenario())
+    return writers

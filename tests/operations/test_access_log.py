@@ -2,18 +2,14 @@
 
 import json
 import sys
-import tempfile
 from collections.abc import Iterator
-from contextlib import closing
-from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
-from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
-from tests.replica_manager.proxy.web_cell import spare_proxy
+from tests.operations.live_cell import COMMAND, REPOSITORY, UNSUPERVISED, LiveCell, live_cell
+from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
 
 pytestmark = pytest.mark.long
 
@@ -24,24 +20,10 @@ SERVICE = 'listen = "http"\n' + COMMAND.replace('["', f'["env", "PYTHONPATH={REP
 
 @pytest.fixture(params=["spare", "pbft", "rebft"])
 def cell(request: pytest.FixtureRequest) -> Iterator[LiveCell]:
-    with tempfile.TemporaryDirectory(prefix="spare-log-") as directory:
-        built = LiveCell(
-            Path(directory),
-            'restart = "never"',
-            service_lines=SERVICE,
-            mode=request.param,
-            is_http=True,
-            byzantine={"clients": ["proxy", "logger"]},
-        )
-        with built.running():
-            yield built
-
-
-def fetch(address: Address, target: str, method: str = "GET") -> tuple[int, str]:
-    with closing(HTTPConnection(*address, timeout=60)) as connection:
-        connection.request(method, target)
-        reply = connection.getresponse()
-        return reply.status, reply.read().decode()
+    options = {"mode": request.param, "is_http": True, "byzantine": {"clients": ["proxy", "logger"]}}
+    with live_cell(cell=UNSUPERVISED, service_lines=SERVICE, **options) as cell:
+        cell.up()
+        yield cell
 
 
 def test_explain_follows_the_access_log_and_health_follows_the_cell(cell: LiveCell) -> None:

@@ -5,9 +5,6 @@ Source: SPARE §4.11.1; decision 0025.
 
 import os
 import signal
-import subprocess
-import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,14 +12,15 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.cell import KEY_VALUE, MeasuredCell, MeasuredPlan, MeasuredService, measured_cell
-from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.modes import ModeName, mode_of
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
+from tests.operations.command_line import run_forked
 from tests.operations.live_cell import LiveCell
+from tests.tiers import long
+from tests.waiting import TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
 
-TIMEOUT_S = 180.0
 LYING = MeasuredService(
     "framed",
     (*KEY_VALUE.command[:-1], "tests.operations.lying_service", "--liar", "s1.g1", "--channel", "{channel}"),
@@ -34,19 +32,6 @@ LYING = MeasuredService(
 def cell_of(directory: Path, mode: ModeName, service: MeasuredService = KEY_VALUE) -> Iterator[MeasuredCell]:
     with measured_cell(MeasuredPlan(directory, mode, service=service, name="test"), lambda _: None) as cell:
         yield cell
-
-
-def wait_for(what: str, is_so: Callable[[], bool]) -> None:
-    """Wait for a condition; a server that does not answer fulfils none."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            if is_so():
-                return
-        except (ControlError, LookupError):
-            pass
-        assert time.monotonic() < deadline_s, f"{what} did not come"
-        time.sleep(0.1)
 
 
 def roles(cell: MeasuredCell, server: int = 0) -> dict[str, str]:
@@ -61,20 +46,23 @@ def kill_domain(cell: MeasuredCell) -> None:
     os.kill(cell.domain_pid("s1.g1"), signal.SIGKILL)
 
 
-@pytest.mark.parametrize("mode", ["crash", "appbft"])
+@pytest.mark.parametrize("mode", ["crash", long("appbft")])
 def test_a_server_is_killed_under_load_and_every_request_is_answered_once(tmp_path: Path, mode: ModeName) -> None:
-    """With f = 1, in a cell of two servers, or three: the others go on, and what clients see is linearizable."""
+    """What clients see is linearizable. A recovery is refused, because no passive domain could take over."""
     path = tmp_path / "history.jsonl"
     with cell_of(tmp_path / "cell", mode) as cell:
         servers = mode_of(mode, 1).server_count
         assert roles(cell) == {f"s{server}.g1": "active" for server in range(servers)}
         assert {status["state"] for status in cell.statuses()} == {"serving"}
+        code, _, error = run_forked(["recover", "-c", str(cell.file)], dict(os.environ), TIMEOUT_S)
+        assert (code, f'mode = "{mode}" has no passive domains' in error) == (1, True)
         counts = load_and_hurt(cell, path, kill_server)
-        wait_for("the departure of server 1", lambda: roles(cell)["s1.g1"] == "retired")
+        until(lambda: roles(cell)["s1.g1"] == "retired", "the departure of server 1")
         assert cell.status(0)["threshold"] == (1 if mode == "crash" else 2)
     assert_answered_and_linearizable(counts, path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["crash", "appbft"])
 def test_a_server_whose_domain_was_killed_comes_back_with_one_that_holds_the_state(
     tmp_path: Path, mode: ModeName
@@ -83,7 +71,7 @@ def test_a_server_whose_domain_was_killed_comes_back_with_one_that_holds_the_sta
     path = tmp_path / "history.jsonl"
     with cell_of(tmp_path / "cell", mode) as cell:
         counts = load_and_hurt(cell, path, kill_domain)
-        wait_for("a whole cell", lambda: all(status["state"] == "serving" for status in cell.statuses()))
+        until(cell.serves, "a whole cell")
         assert roles(cell)["s1.g2"] == "active"
         digests = cell.checkpoint()["digests"]
         assert len(digests) == mode_of(mode, 1).server_count
@@ -96,20 +84,11 @@ def test_appbft_outvotes_a_lying_domain_and_goes_on_without_it(tmp_path: Path) -
     path = tmp_path / "history.jsonl"
     with cell_of(tmp_path / "cell", "appbft", LYING) as cell:
         counts = load_and_hurt(cell, path, lambda _cell: None)
-        wait_for("the conviction", lambda: any(row["domain"] == "s1.g1" for row in cell.status(0)["convicted"]))
+        until(lambda: any(row["domain"] == "s1.g1" for row in cell.status(0)["convicted"]), "the conviction")
     assert_answered_and_linearizable(counts, path)
 
 
-@pytest.mark.parametrize("mode", ["crash", "appbft"])
-def test_a_recovery_of_a_baseline_is_refused_and_says_why(tmp_path: Path, mode: ModeName) -> None:
-    """There is no sleeper that could take over."""
-    with cell_of(tmp_path / "cell", mode) as cell:
-        command = [sys.executable, "-m", "replica_manager", "recover", "-c", str(cell.config.path)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 1
-        assert f'mode = "{mode}" has no passive domains' in done.stderr
-
-
+@pytest.mark.long
 def test_a_cell_that_has_served_keeps_its_mode(make_cell: Callable[..., LiveCell]) -> None:
     """Its log and its disks are those of the former one; put back, it goes on."""
     cell = make_cell(cell='mode = "crash"')

@@ -1,19 +1,15 @@
 """The operator's commands on cells of processes with `pbft` and `rebft`."""
 
 import asyncio
-import json
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 import tomlkit
-from click.testing import CliRunner
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.admin.cell_view import look
-from replica_manager.cli.root import spare
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import read_secrets
@@ -23,16 +19,9 @@ from replica_manager.records.processes import ProcessRecords
 from replica_manager.system.processes import end_all
 from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON
-from tests.operations.test_image_roll import SERVICE, put_version
+from tests.operations.rolling import SERVICE, put_version
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-def run(cell: LiveCell, *words: str, code: int = 0) -> Any:
-    """Run a command in this process, which saves the start of an interpreter, and return its JSON."""
-    result = CliRunner().invoke(spare, [*words, "-o", "json", "-c", str(cell.file)])
-    assert result.exit_code == code, result.output
-    return json.loads(result.stdout)
 
 
 def test_status_checkpoint_export_recovery_and_new_keys(make_cell: Callable[..., LiveCell]) -> None:
@@ -40,23 +29,23 @@ def test_status_checkpoint_export_recovery_and_new_keys(make_cell: Callable[...,
     cell.ok("cell", "up")
     cell.put_and_get(b"kept", b"value")
     cell.wait("the confirmed passive server", lambda: look(cell.config).newest["passive"] == [3])
-    confirmed = run(cell, "status")["confirmed"]
+    confirmed = cell.json("status")["confirmed"]
     assert (confirmed["epoch"], confirmed["faults_tolerated"]) == (0, {"safety": 1, "liveness": 1})
-    assert run(cell, "explain", "1")["outcome"] == "stable"
-    (digest,) = set(run(cell, "checkpoint")["digests"].values())
-    assert run(cell, "state", "export", str(cell.directory / "one.state"))["digest"] == digest
+    assert cell.json("explain", "1")["outcome"] == "stable"
+    (digest,) = set(cell.json("checkpoint")["digests"].values())
+    assert cell.json("state", "export", str(cell.directory / "one.state"))["digest"] == digest
 
-    assert run(cell, "recover")["renewed"] == [0, 1, 2, 3]
-    assert run(cell, "checkpoint")["digests"] == {f"s{server}.g2": digest for server in range(4)}
+    assert cell.json("recover")["renewed"] == [0, 1, 2, 3]
+    assert cell.json("checkpoint")["digests"] == {f"s{server}.g2": digest for server in range(4)}
     assert cell.events("link_shut_out") == []
 
     former = {name: read_secrets(cell.paths.keys, name) for name in ("s1", "proxy", "operator")}
-    run(cell, "keys", "refresh", *former, "--yes")
+    cell.json("keys", "refresh", *former, "--yes")
     cell.wait("the erasure", lambda: all(len(read_secrets(cell.paths.keys, name)) == 1 for name in former))
     assert all(read_secrets(cell.paths.keys, name) != keys for name, keys in former.items())
     assert b"value" in cell.put_and_get(b"other", b"value")
-    assert len(run(cell, "checkpoint")["digests"]) == 4
-    assert run(cell, "history", "--verify")["ok"]
+    assert len(cell.json("checkpoint")["digests"]) == 4
+    assert cell.json("history", "--verify")["ok"]
 
 
 def replace_server_3_by_4(cell: LiveCell) -> None:
@@ -114,9 +103,9 @@ def test_servers_and_keys_are_replaced_under_load_and_no_request_fails(
 
     asyncio.run(both())
     cell.wait("a whole cell", lambda: cell.spare("status")[0] == 0)
-    confirmed = run(cell, "status")["confirmed"]
+    confirmed = cell.json("status")["confirmed"]
     assert (confirmed["epoch"], list(confirmed["weights"])) == (6, ["0", "1", "2", "4"])
-    assert len(run(cell, "checkpoint")["digests"]) == 4
+    assert len(cell.json("checkpoint")["digests"]) == 4
 
 
 @pytest.mark.long
@@ -126,8 +115,8 @@ def test_a_stopped_server_is_started_again(make_cell: Callable[..., LiveCell]) -
     ProcessRecords(cell.paths.processes).hold("server", 1)
     end_all([cell.manager_process(1)], 60, print)
     cell.put_and_get()
-    assert run(cell, "server", "join", "1")["state"] == "serving"
-    assert len(run(cell, "checkpoint")["digests"]) == 4
+    assert cell.json("server", "join", "1")["state"] == "serving"
+    assert len(cell.json("checkpoint")["digests"]) == 4
 
 
 @pytest.mark.long
@@ -136,17 +125,17 @@ def test_the_mode_and_f_change_and_a_backup_restores_the_cell(make_cell: Callabl
     cell.ok("cell", "up")
     cell.put_and_get(b"kept", b"value")
     cell.file.write_text(cell.file.read_text().replace('mode = "pbft"', 'mode = "rebft"\nf = 2'))
-    change, renewal = run(cell, "cell", "reconfigure", "--yes")["steps"]
+    change, renewal = cell.json("cell", "reconfigure", "--yes")["steps"]
     assert (change.startswith("use rebft, f = 2"), renewal) == (True, "renew the keys of the servers")
     cell.ok("cell", "down")
     cell.ok("cell", "up")
     cell.put_and_get()
     cell.wait("two passive servers", lambda: look(cell.config).newest["passive"] == [5, 6])
-    assert run(cell, "status")["confirmed"]["faults_tolerated"] == {"safety": 2, "liveness": 2}
-    written = run(cell, "backup", str(cell.directory / "backups"))
+    assert cell.json("status")["confirmed"]["faults_tolerated"] == {"safety": 2, "liveness": 2}
+    written = cell.json("backup", str(cell.directory / "backups"))
     cell.put_and_get(b"kept", b"lost")
     cell.ok("restore", written["file"], "--fresh", "--yes")
-    assert set(run(cell, "checkpoint")["digests"].values()) == {written["digest"]}
+    assert set(cell.json("checkpoint")["digests"].values()) == {written["digest"]}
 
 
 @pytest.mark.long
@@ -156,11 +145,11 @@ def test_an_image_is_rolled_out_and_survives_a_restart(make_cell: Callable[..., 
     cell.ok("cell", "up")
     cell.put_and_get()
     patched = put_version(cell, "patched")
-    assert run(cell, "image", "roll")["proved"] == [0, 1, 2, 3]
+    assert cell.json("image", "roll")["proved"] == [0, 1, 2, 3]
     put_version(cell, "deviating")
     cell.ok("cell", "down")
     cell.ok("cell", "up")
-    assert [row["image"] for row in run(cell, "replicas")["domains"]] == [patched] * 4
+    assert [row["image"] for row in cell.json("replicas")["domains"]] == [patched] * 4
 
 
 @pytest.mark.long
@@ -170,8 +159,8 @@ def test_the_operator_skips_a_request_that_stops_every_domain(make_cell: Callabl
     with ThreadPoolExecutor() as pool:
         skipped = pool.submit(cell.ask_for, POISON, Outcome.SKIPPED)
         cell.wait("the held request", lambda: all("request 1 " in str(cell.ask(one)) for one in cell.servers))
-        assert "request_held" in [one["kind"] for one in run(cell, "status", code=4)["conditions"]]
-        assert run(cell, "resolve", "1", "--skip", "--yes")["servers"] == [0, 1, 2, 3]
+        assert "request_held" in [one["kind"] for one in cell.json("status", code=4)["conditions"]]
+        assert cell.json("resolve", "1", "--skip", "--yes")["servers"] == [0, 1, 2, 3]
         skipped.result()
     cell.put_and_get()
-    assert run(cell, "explain", "1")["outcome"] == "skipped"
+    assert cell.json("explain", "1")["outcome"] == "skipped"

@@ -9,7 +9,7 @@ from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.protocol.image_sets import name_of
 from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import LiveCell
-from tests.operations.test_image_roll import CRASH_MS, REST, SERVICE, VERSIONS, StrictClients
+from tests.operations.rolling import CRASH_MS, REST, SERVICE, VERSIONS, StrictClients
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -17,11 +18,12 @@ from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.disputes.collection import read_dispute
 from replica_manager.admin.drills import DrillReport, plan_drill, run_drill
 from replica_manager.admin.pki.operators import add_operator
-from replica_manager.lab.cell import LocalCell, kill_and_wait, spare_command, wait_until, write_config
+from replica_manager.lab.cell import LocalCell, kill_and_wait, wait_until, write_config
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.drills import DrillKind
 from replica_manager.records.events.alarms import alarm_of
-from tests.operations.live_cell import LiveCell
+from tests.operations.command_line import run_forked
+from tests.operations.live_cell import COMMAND_S, UNSUPERVISED, LiveCell, live_cell
 from tests.replica_manager.hosts_cell import S1, running_hosts_cell
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, web_cell
 
@@ -52,13 +54,18 @@ def shop(shared_shop: WebCell) -> WebCell:
     return shared_shop
 
 
+@pytest.fixture(scope="module")
+def shared_framed() -> Iterator[LiveCell]:
+    with live_cell(cell=UNSUPERVISED, rest=ENABLED, crash_ms=30_000) as cell:
+        cell.up()
+        yield cell
+
+
 @pytest.fixture
-def framed(make_cell: Callable[..., LiveCell]) -> LiveCell:
-    """A cell for whose protocol no probe is known."""
-    cell = make_cell(cell='restart = "never"', rest=ENABLED, crash_ms=30_000)
-    cell.up()
-    wait_until(lambda: _is_ready(cell), "the cell accepts a drill")
-    return cell
+def framed(shared_framed: LiveCell) -> LiveCell:
+    """A cell for whose protocol no probe is known, with full redundancy and no drill."""
+    wait_until(lambda: _is_ready(shared_framed), "the cell accepts a drill")
+    return shared_framed
 
 
 def _is_ready(cell: LocalCell) -> bool:
@@ -97,8 +104,8 @@ def _readers(cell: WebCell) -> Iterator[list[bytes]]:
 
 
 def _spare(cell: LocalCell, *words: str) -> "subprocess.CompletedProcess[str]":
-    command = spare_command(*words, "-c", str(cell.file))
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    result = run_forked([*words, "-c", str(cell.file)], dict(os.environ), COMMAND_S)
+    return subprocess.CompletedProcess(words, *result)
 
 
 def _latest(cell: LocalCell, server: int) -> dict[str, Any]:
@@ -210,7 +217,9 @@ def test_nothing_fails_in_a_dry_run_or_without_confirmation(shop: WebCell) -> No
     assert shop.events_since(newest, ["drill_began"]) == []
 
 
+@pytest.mark.long
 def test_an_armed_lie_is_disarmed_by_timeout_disconnection_or_a_real_fault(framed: LiveCell) -> None:
+    newest = framed.newest_events()
     with _begun(framed, "lie", wait_s=0.1):
         assert "no suitable request" in _await_end(framed)["disturbance"]
     framed.put_and_get()
@@ -226,9 +235,9 @@ def test_an_armed_lie_is_disarmed_by_timeout_disconnection_or_a_real_fault(frame
         kill_and_wait([framed.domain_process(framed.domain(0, "active"))])
         assert _await_end(framed)["outcome"] == "cancelled"
         framed.put_and_get()
-    assert framed.events("drill_injected", "vote_diverged") == []
-    assert ["drill" in one["data"] for one in framed.events("domain_gone")] == [False]
-    assert not any("drill" in one["data"] for one in framed.events("role_changed"))
+    assert framed.events_since(newest, ["drill_injected", "vote_diverged"]) == []
+    assert ["drill" in one["data"] for one in framed.events_since(newest, ["domain_gone"])] == [False]
+    assert not any("drill" in one["data"] for one in framed.events_since(newest, ["role_changed"]))
 
 
 @pytest.mark.long
@@ -255,6 +264,7 @@ def test_a_cell_without_its_witness_refuses(framed: LiveCell) -> None:
     framed.kill("witness 0")
     wait_until(lambda: not _is_ready(framed), "the witness is missed")
     code, _, error = framed.spare("drill", "crash", "--yes")
+    framed.start_member("witness", 0)
     assert code == 1
     assert "a drill needs full redundancy, but witness 0" in error
 
@@ -293,9 +303,9 @@ def test_a_cell_that_repairs_only_in_recoveries_gets_one(make_cell: Callable[...
 @pytest.mark.long
 def test_a_real_fault_ends_a_freeze(framed: LiveCell) -> None:
     with _begun(framed, "hang") as domain:
-        kill_and_wait([framed.domain_process(framed.domain(0, "passive"))])
+        kill_and_wait([framed.domain_process(passive := framed.domain(0, "passive"))])
         state = _await_end(framed)
-    assert (state["outcome"], "s0.g2 was retired" in state["disturbance"]) == ("cancelled", True)
+    assert (state["outcome"], f"{passive} was retired" in state["disturbance"]) == ("cancelled", True)
     framed.put_and_get()
     assert framed.rows()[domain]["role"] == "active"
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.operations.live_cell import LiveCell
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +19,7 @@ def script(path: Path, text: str) -> Path:
     return path
 
 
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("victim", [0, long(1)])
 def test_a_killed_server_is_fenced_and_the_cell_goes_on(make_cell: Callable[..., LiveCell], victim: int) -> None:
     """Whichever it was: the lowest id, or the one that has to wait for its turn."""
     cell = make_cell(witnesses=0, cell='restart = "never"')
@@ -31,6 +32,7 @@ def test_a_killed_server_is_fenced_and_the_cell_goes_on(make_cell: Callable[...,
     assert changed[0]["threshold"] == 1  # a fenced server votes for nothing any more
 
 
+@pytest.mark.long
 def test_a_fencing_command_that_fails_blocks_the_cell_and_alarms_until_it_succeeds(
     make_cell: Callable[..., LiveCell], tmp_path: Path
 ) -> None:
@@ -60,30 +62,24 @@ def test_a_fencing_command_that_fails_blocks_the_cell_and_alarms_until_it_succee
     assert cell.put_and_get().endswith(b"1")
 
 
-def test_a_frozen_server_is_ended_before_the_other_goes_on_and_never_answers_again(
+@pytest.mark.long
+def test_a_frozen_server_is_ended_before_the_other_goes_on_and_rejoins_later(
     make_cell: Callable[..., LiveCell],
 ) -> None:
-    """The split, as far as processes allow: it would wake up as a member of the old configuration."""
-    cell = make_cell(witnesses=0, cell='restart = "never"')
-    cell.ok("cell", "up")
-    frozen = cell.record("server 1")
-    cell.kill("server 1", number=signal.SIGSTOP)
-    assert cell.put_and_get().endswith(b"1")
-    assert not frozen.is_alive
-    assert [event["data"]["suspect"] for event in cell.events("fenced")] == [1]
-
-
-def test_a_server_that_was_fenced_and_started_again_rejoins(make_cell: Callable[..., LiveCell]) -> None:
-    """The keeper starts it; it neither orders nor fences, and comes back as somebody new."""
+    """It would wake up as a member of the old configuration. Its next process neither orders nor fences."""
     cell = make_cell(witnesses=0)
     cell.ok("cell", "up")
+    frozen = cell.record("server 0")
     cell.kill("server 0", number=signal.SIGSTOP)
     assert cell.put_and_get().endswith(b"1")
+    assert not frozen.is_alive
+    assert [event["data"]["suspect"] for event in cell.events("fenced")] == [0]
     cell.wait("a new process", lambda: bool(cell.events("member_started")))
     cell.wait_whole()
     assert all(event["server"] == 1 for event in cell.events("fencing_began"))
 
 
+@pytest.mark.long
 def test_fencing_none_takes_the_thesis_at_its_word(make_cell: Callable[..., LiveCell]) -> None:
     """Silence is a crash; `cell check` warns of it."""
     cell = make_cell(witnesses=0, cell='restart = "never"\nfencing = "none"')

@@ -11,8 +11,7 @@ from replica_manager.cli.root import spare
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.records.processes import ProcessRecords
 from tests.operations.live_cell import LiveCell, Writers
-from tests.operations.test_byzantine_operations import run
-from tests.operations.test_scrubs import ROTTING, disk_of
+from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 MakeCell = Callable[..., LiveCell]
@@ -53,7 +52,7 @@ def refusal(cell: LiveCell, *options: str, code: int = 1) -> str:
 
 
 def back_up(cell: LiveCell, *options: str) -> tuple[list[int], int]:
-    done = run(cell, "backup", str(cell.directory / "saved"), "--halted", *options)
+    done = cell.json("backup", str(cell.directory / "saved"), "--halted", *options)
     assert (done["verified"], done["deleted"]) == (True, [])
     return done["vouching_servers"], done["liars_needed"]
 
@@ -66,7 +65,7 @@ def check_restore(cell: LiveCell, writers: Writers) -> None:
 
 @pytest.mark.parametrize(
     ("mode", "f", "survivors", "liars"),
-    [("rebft", 1, [2, 3], 1), pytest.param("pbft", 2, [1, 2, 3], 3, marks=pytest.mark.long)],
+    [("rebft", 1, [2, 3], 1), long("pbft", 2, [1, 2, 3], 3)],
 )
 def test_the_survivors_give_every_write(
     make_cell: MakeCell, mode: str, f: int, survivors: list[int], liars: int
@@ -116,19 +115,19 @@ def test_logs_that_may_be_incomplete_need_the_operators_consent(make_cell: MakeC
 @pytest.mark.long
 @both_modes
 def test_only_the_operator_chooses_between_split_states(make_cell: MakeCell, mode: str) -> None:
-    started(cell := make_cell(mode=mode, service=ROTTING))
+    started(cell := make_cell(mode=mode, service="tests.operations.rotting_service"))
     for domain in ("s0.g1", "s1.g1"):
-        (disk_of(cell, domain) / "rot").touch()
+        (cell.disk_of(domain) / "rot").touch()
     kill(cell)
     assert "none has won the vote: s0 = s1, s2 = s3" in refusal(cell, "--halted", "--accept-loss")
-    right = run(cell, "checkpoint", code=1)["digests"]["s3.g1"]
+    right = cell.json("checkpoint", code=1)["digests"]["s3.g1"]
     cell.wait("the condition", lambda: "replicas_split" in str(cell.ask(3)))
     for server, groups in enumerate(("s1, s2 = s3", "s2 = s3")):
         kill(cell, server)
         assert f"which is right: {groups}" in refusal(cell, "--halted")
     cell.wait("the halt", lambda: cell.ask(3)["state"] == "not_serving")
     assert "which is right" in refusal(cell, "--halted")
-    assert run(cell, "backup", str(cell.directory / "saved"), "--halted", "--accept-loss")["digest"] == right
+    assert cell.json("backup", str(cell.directory / "saved"), "--halted", "--accept-loss")["digest"] == right
 
 
 def test_options_that_do_not_fit(make_cell: MakeCell) -> None:

@@ -1,40 +1,30 @@
 """What a real cell says of itself, in every output, while it is degraded or answers no client."""
 
-import asyncio
 import json
 import re
 import signal
 from collections.abc import Callable
-from http.client import HTTPConnection
 
 import pytest
 
 from replica_manager.lab.paused_cell import paused
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.state.export import export_state
-from tests.operations.live_cell import LiveCell, SteadyClient
+from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON
+from tests.replica_manager.proxy.web_cell import fetch
 
 pytestmark = pytest.mark.slow
-
-
-def get(cell: LiveCell, server: int, target: str) -> tuple[int, str]:
-    connection = HTTPConnection(*parse_address(cell.config.server[server].admin_address), timeout=60)
-    try:
-        connection.request("GET", target)
-        reply = connection.getresponse()
-        return reply.status, reply.read().decode()
-    finally:
-        connection.close()
 
 
 def await_health(cell: LiveCell, code: int, tolerated: int, kind: str | None = None) -> None:
     """Wait until `/healthz` and `/metrics` of both servers say this."""
 
     def is_so(server: int) -> bool:
-        status, body = get(cell, server, "/healthz")
+        admin = parse_address(cell.config.server[server].admin_address)
+        status, body = fetch(admin, "/healthz")
         kinds = [one["kind"] for one in json.loads(body)["conditions"] or () if one["effect"] != "warning"]
-        gauge = re.findall(r"(?m)^spare_faults_tolerated_now (.*)", get(cell, server, "/metrics")[1])
+        gauge = re.findall(r"(?m)^spare_faults_tolerated_now (.*)", fetch(admin, "/metrics")[1])
         return (status, kinds[:1], gauge) == (code, [kind] if kind else [], [f"{tolerated}.0"])
 
     cell.wait(f"{code} with {kind}", lambda: is_so(0) and is_so(1))
@@ -66,18 +56,9 @@ def test_a_held_request_stops_the_cell_until_it_is_skipped(make_cell: Callable[.
     cell = make_cell(cell='held_requests = "wait"', service="tests.operations.poisonous_service")
     cell.ok("cell", "up")
     with pytest.raises(TimeoutError):
-        asyncio.run(send_poison(cell))
+        cell.send(POISON, patience_s=4.0)
     await_health(cell, 503, 0, "request_held")
     assert (cell.spare("status")[0], cell.is_silent(1.0)) == (4, True)
     cell.wait("the alarm", lambda: bool(cell.events("not_serving")))
     cell.ok("resolve", str(cell.events("request_held")[0]["data"]["sequence"]), "--skip", "--yes")
     await_health(cell, 200, 1)
-
-
-async def send_poison(cell: LiveCell) -> None:
-    client = SteadyClient(cell)
-    try:
-        await asyncio.wait_for(client.request(POISON), 4.0)
-    finally:
-        client.close()
-        await asyncio.sleep(0)

@@ -3,103 +3,25 @@
 Source: SPARE §4.5.4.
 """
 
-import asyncio
 import json
-import shutil
-import sys
-import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.trusted import roll_out_text
-from replica_manager.client.framed_client import FramedClient
-from replica_manager.protocol.addresses import parse_address
-from replica_manager.protocol.requests import Outcome
 from replica_manager.state.loading import running_images
-from tests.operations.live_cell import LiveCell
+from tests.operations.live_cell import UNSUPERVISED, LiveCell
+from tests.operations.rolling import CRASH_MS, REST, SERVICE, StrictClients, put_version
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
-
-VERSIONS = Path(__file__).parent / "versions"
-SERVICE = f"""\
-image = "shop"
-command = ["{sys.executable}", "-P", "{{program}}/main.py", "{{channel}}", "{{disk}}", "{{image}}"]
-"""
-REST = """\
-[recovery]
-proving_votes = 30
-[limits]
-state_part_bytes_max = 1024
-"""
-CRASH_MS = 30_000
-"""No server is to be taken for crashed on a busy machine: its clients' connections would end, as they should then."""
-REPLY_S = 60.0
-"""Longer than any reply takes: a request that is answered later has failed."""
-
-
-class StrictClients:
-    """One client at each server, who write and read back, and take every answer but the right one for a failure."""
-
-    def __init__(self, cell: LiveCell) -> None:
-        """Begin at once, in a thread of their own."""
-        self._addresses = [parse_address(server.public_address) for server in cell.config.server]
-        self.answered = 0
-        self.failures: list[str] = []
-        self._is_over = threading.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._write()))
-        self._thread.start()
-
-    async def _write(self) -> None:
-        await asyncio.gather(*(self._one(index) for index in range(len(self._addresses))))
-
-    async def _one(self, index: int) -> None:
-        address = self._addresses[index]
-        connection = await FramedClient.connect(address.host, address.port)
-        client = await connection.open_client()
-        number = 0
-        try:
-            while not self._is_over.is_set():
-                key, value = b"k%d-%d" % (index, number % 200), b"v%d" % number
-                for payload, wanted in ((encode_set(key, value), b""), (encode_get(key), value)):
-                    number += 1
-                    async with asyncio.timeout(REPLY_S):
-                        outcome, reply = await connection.request(client, number, payload)
-                    assert outcome is Outcome.ANSWERED, f"{number} of client {index}: {outcome}"
-                    assert reply[:1] == b"\x00", f"{number} of client {index}: {reply!r}"
-                    assert reply.endswith(wanted), f"{number} of client {index}: {reply!r}"
-                    self.answered += 1
-                await asyncio.sleep(0.01)
-        except Exception as failure:
-            self.failures.append(f"{type(failure).__name__}: {failure}")
-            raise
-        finally:
-            connection.close()
-
-    def stop(self) -> None:
-        """End, and insist that nothing has failed."""
-        self._is_over.set()
-        self._thread.join()
-        assert self.failures == []
-        assert self.answered > 100
-
-
-def put_version(cell: LiveCell, version: str) -> str:
-    """Make a version of the service the newest image; return its name."""
-    source = cell.directory / version
-    source.mkdir(exist_ok=True)
-    shutil.copy(VERSIONS / f"{version}.py", source / "main.py")
-    return cell.ok("image", "add", "shop", str(source)).strip()
 
 
 @pytest.fixture
 def cell(make_cell: Callable[..., LiveCell]) -> LiveCell:
     """A cell that runs the first version."""
-    made = make_cell(service_lines=SERVICE, rest=REST, crash_ms=CRASH_MS)
+    made = make_cell(cell=UNSUPERVISED, service_lines=SERVICE, rest=REST, crash_ms=CRASH_MS)
     made.first = put_version(made, "first")
     made.ok("cell", "up")
     return made
@@ -155,6 +77,7 @@ def test_a_patched_service_replaces_the_running_one_and_no_request_fails(cell: L
     assert (code, "already run that image" in err) == (1, True)
 
 
+@pytest.mark.long
 def test_a_wrong_patch_is_halted_and_the_former_one_is_back_and_no_request_fails(cell: LiveCell) -> None:
     """Also what is repaired and recovered afterwards boots the former one."""
     put_version(cell, "deviating")
@@ -180,6 +103,7 @@ def test_a_wrong_patch_is_halted_and_the_former_one_is_back_and_no_request_fails
     assert images(cell) == {patched}
 
 
+@pytest.mark.long
 def test_an_operator_halts_a_roll_out_that_waits_for_votes(cell: LiveCell) -> None:
     """Nobody asks anything: the new image can prove nothing."""
     put_version(cell, "patched")
@@ -197,6 +121,7 @@ def test_an_operator_halts_a_roll_out_that_waits_for_votes(cell: LiveCell) -> No
     assert (code, "no roll-out is in progress" in err) == (1, True)
 
 
+@pytest.mark.long
 def test_a_roll_out_goes_on_after_a_restart_of_the_cell(cell: LiveCell) -> None:
     """Power is gone while the new image proves itself: domains come back on the images of their disks."""
     patched = put_version(cell, "patched")

@@ -1,6 +1,5 @@
 """A cell of real processes loses all its domains, or is sent requests that kill them, and goes on by itself."""
 
-import asyncio
 import json
 import os
 import signal
@@ -12,8 +11,9 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.version import NEWEST_VERSION
-from tests.operations.live_cell import TIMEOUT_S, LiveCell, SteadyClient
+from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON, POISONOUS_READ
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -26,17 +26,7 @@ def start(cell: LiveCell) -> None:
 
 
 def read(cell: LiveCell, key: bytes) -> bytes:
-    """Read through whichever server answers."""
-
-    async def get() -> bytes:
-        client = SteadyClient(cell)
-        try:
-            return await client.request(encode_get(key))
-        finally:
-            client.close()
-            await asyncio.sleep(0)  # the loop closes what it was told to close
-
-    return asyncio.run(asyncio.wait_for(get(), TIMEOUT_S))
+    return cell.send(encode_get(key))[0]
 
 
 def kill_domains(cell: LiveCell) -> None:
@@ -51,7 +41,7 @@ def set_aside(cell: LiveCell) -> dict[str, dict[str, str]]:
     return {Path(one["path"]).name: one for one in json.loads(cell.ok("disks", "list", "-o", "json"))["set_aside"]}
 
 
-@pytest.mark.parametrize(("witnesses", "durability"), [(1, "sync"), pytest.param(0, "async", marks=pytest.mark.long)])
+@pytest.mark.parametrize(("witnesses", "durability"), [(1, "sync"), long(0, "async")])
 def test_domains_that_all_end_are_booted_again_from_their_disks(
     make_cell: Callable[..., LiveCell], witnesses: int, durability: str
 ) -> None:
@@ -68,9 +58,7 @@ def test_domains_that_all_end_are_booted_again_from_their_disks(
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 
-@pytest.mark.parametrize(
-    "remedy", ["join", *(pytest.param(x, marks=pytest.mark.long) for x in ("up", "up --without 1 --yes"))]
-)
+@pytest.mark.parametrize("remedy", ["join", *(long(x) for x in ("up", "up --without 1 --yes"))])
 def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable[..., LiveCell], remedy: str) -> None:
     cell = make_cell(cell='repair = "next-recovery"\nrestart = "never"', crash_ms=2000)
     start(cell)
@@ -89,6 +77,7 @@ def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 
+@pytest.mark.long
 def test_a_request_that_kills_is_skipped_however_often_it_is_sent(make_cell: Callable[..., LiveCell]) -> None:
     """Without repairs the second one ends the last domains."""
     cell = make_cell(service="tests.operations.poisonous_service", cell='repair = "next-recovery"', crash_ms=10_000)

@@ -10,31 +10,26 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from tests.exec_wrapper.reading_service import BLOCKED
-from tests.operations.live_cell import REPOSITORY, TIMEOUT_S, LiveCell, SteadyClient
+from tests.operations.live_cell import GATED, REPOSITORY, TIMEOUT_S, UNSUPERVISED, LiveCell, SteadyClient
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
-SERVICE = """\
-command = ["env", "PYTHONPATH={root}", "{python}", "-m", "exec_wrapper",
-           "--link", "unix:{{channel}}", "{module}", "{gates}"]
-lanes = 4
-unordered_reads = {unordered}
-"""
 ACTIVE_DOMAINS = 2
 
 
-@pytest.mark.parametrize("is_unordered", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_unordered", [True, long(False)])
 def test_a_blocked_read_does_not_delay_the_execution_of_other_reads(
     make_cell: Callable[..., LiveCell], tmp_path: Path, is_unordered: bool
 ) -> None:
     """Unordered reads are also answered meanwhile. Ordered ones are answered in the order of the log."""
-    lines = SERVICE.format(
+    lines = GATED.format(
         root=REPOSITORY,
         python=sys.executable,
         module="tests.exec_wrapper.reading_service",
         gates=tmp_path,
         unordered=str(is_unordered).lower(),
     )
-    cell = make_cell(service_lines=lines, rest="stall_start_ms = 30000", crash_ms=60_000)
+    cell = make_cell(cell=UNSUPERVISED, service_lines=lines, rest="stall_start_ms = 30000", crash_ms=60_000)
     cell.ok("cell", "up")
     cell.wait_whole()
 

@@ -2,7 +2,7 @@
 
 import json
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,7 +10,7 @@ import pytest
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.protocol.requests import Outcome
 from replica_manager.state.export import export_state
-from tests.operations.live_cell import LiveCell
+from tests.operations.live_cell import LiveCell, live_cell
 from tests.operations.poisonous_service import POISON
 
 pytestmark = pytest.mark.slow
@@ -21,29 +21,44 @@ def roles(cell: LiveCell) -> dict[str, str]:
     return {row["domain"]: row["role"] for row in cell.ask(0).get("domains", ())}
 
 
-def test_domains_are_activated_and_retired_by_order(make_cell: Callable[..., LiveCell]) -> None:
+@pytest.fixture(scope="module")
+def shared_cell() -> Iterator[LiveCell]:
+    with live_cell(
+        service="tests.operations.poisonous_service", cell='held_requests = "wait"', crash_ms=30_000
+    ) as cell:
+        cell.ok("cell", "up")
+        yield cell
+
+
+@pytest.fixture
+def cell(shared_cell: LiveCell) -> LiveCell:
+    """A whole cell. Earlier tests may have replaced its domains."""
+    shared_cell.wait("full redundancy", shared_cell.is_whole)
+    return shared_cell
+
+
+def test_domains_are_activated_and_retired_by_order(cell: LiveCell) -> None:
     """What the cell does afterwards is its own: the planner demotes, repair replaces; the history says why."""
-    cell = make_cell()
-    cell.ok("cell", "up")
-    assert "s1.g2 is active" in cell.ok("activate", "s1.g2")
+    old, passive = cell.domain(0, "active"), cell.domain(1, "passive")
+    assert f"{passive} is active" in cell.ok("activate", passive)
     cell.wait("the planner's demotion", lambda: sorted(roles(cell).values()).count("active") == 2)
-    assert "is retired" in cell.ok("retire", "s0.g1", "--reason", "its disk is old", "--yes")
+    assert "is retired" in cell.ok("retire", old, "--reason", "its disk is old", "--yes")
     cell.wait_whole()
-    assert roles(cell)["s0.g1"] == "retired"
+    assert roles(cell)[old] == "retired"
     assert cell.put_and_get().endswith(b"1")
     changes = json.loads(cell.ok("history", "-o", "json"))["changes"]
-    assert [c["evidence"] for c in changes if (c["subject"], c["what"]) == ("s0.g1", "retired")] == ["its disk is old"]
-    code, _, err = cell.spare("activate", "s0.g1")
+    assert [c["evidence"] for c in changes if (c["subject"], c["what"]) == (old, "retired")] == ["its disk is old"]
+    code, _, err = cell.spare("activate", old)
     assert (code, "is retired, not passive" in err) == (1, True)
     code, _, err = cell.spare("retire", "s9.g9", "--yes")
     assert (code, "no domain s9.g9" in err) == (1, True)
 
 
-def test_checkpoints_and_exports_wait_for_each_other_and_for_a_repair(make_cell, tmp_path) -> None:
-    cell = make_cell()
-    cell.ok("cell", "up")
+@pytest.mark.long
+def test_checkpoints_and_exports_wait_for_each_other_and_for_a_repair(cell, tmp_path) -> None:
     cell.put_and_get()
-    cell.ok("retire", "s0.g2", "--yes")
+    newest = cell.newest_events()
+    cell.ok("retire", cell.domain(0, "passive"), "--yes")
     with ThreadPoolExecutor(4) as pool:
 
         def is_repaired_after_a_round() -> bool:
@@ -51,15 +66,15 @@ def test_checkpoints_and_exports_wait_for_each_other_and_for_a_repair(make_cell,
             export = pool.submit(export_state, cell.config, tmp_path / "state", print, may_overwrite=True)
             assert all(checkpoint.result().is_equal for checkpoint in checkpoints)
             assert export.result()["parts"] > 0
-            return bool(cell.events("repaired"))
+            return bool(cell.events_since(newest, ["repaired"]))
 
         cell.wait("the repair", is_repaired_after_a_round)
 
 
-def test_a_server_leaves_for_maintenance_and_joins_again(make_cell: Callable[..., LiveCell]) -> None:
+@pytest.mark.long
+def test_a_server_leaves_for_maintenance_and_joins_again(cell: LiveCell) -> None:
     """The keeper lets it be in between; the cell answers all the time; the last one may not leave."""
-    cell = make_cell()
-    cell.ok("cell", "up")
+    starts = cell.events("member_started")
     assert "server 1 has left" in cell.ok("server", "leave", "1", "--yes")
     assert not cell.record("server 1").is_alive
     assert cell.put_and_get().endswith(b"1")
@@ -68,24 +83,20 @@ def test_a_server_leaves_for_maintenance_and_joins_again(make_cell: Callable[...
     assert cell.spare("status")[0] == 3
     assert "server 1 serves" in cell.ok("server", "join", "1")
     cell.wait_whole()
-    assert cell.events("member_started") == []
+    assert cell.events("member_started") == starts
     assert "server 1 serves" in cell.ok("server", "join", "1")
 
 
-def test_a_request_that_is_stable_cannot_be_resolved(make_cell: Callable[..., LiveCell]) -> None:
+def test_a_request_that_is_stable_cannot_be_resolved(cell: LiveCell) -> None:
     """Its client was told."""
-    cell = make_cell()
-    cell.ok("cell", "up")
     cell.put_and_get()
     code, _, err = cell.spare("resolve", "2", "--skip", "--yes")
     assert code == 1
     assert "sequence 2 is unchanged" in err
 
 
-def test_a_poisonous_request_is_held_and_skipped_by_order(make_cell: Callable[..., LiveCell]) -> None:
+def test_a_poisonous_request_is_held_and_skipped_by_order(cell: LiveCell) -> None:
     """It ends every replica that executes it: an alarm, a sentence in the status, one command, and all is well."""
-    cell = make_cell(service="tests.operations.poisonous_service", cell='held_requests = "wait"')
-    cell.ok("cell", "up")
     cell.put_and_get()
     poisoned = threading.Thread(target=cell.ask_for, args=(POISON, Outcome.SKIPPED))
     poisoned.start()

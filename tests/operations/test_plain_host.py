@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -11,11 +13,9 @@ from tests.operations.live_cell import LiveCell
 pytestmark = pytest.mark.slow
 
 NOBODY = 65534
-AS_NOBODY = (
-    *("setpriv", "--reuid", str(NOBODY), "--regid", str(NOBODY), "--clear-groups"),
-    # Only the right to read is left: the checkout may be below a directory that is root's alone.
-    *("--securebits", "+no_setuid_fixup", "--inh-caps", "+dac_read_search", "--ambient-caps", "+dac_read_search"),
-)
+AS_NOBODY = ("setpriv", "--reuid", str(NOBODY), "--regid", str(NOBODY), "--clear-groups")
+READER = ("--securebits", "+no_setuid_fixup", "--inh-caps", "+dac_read_search", "--ambient-caps", "+dac_read_search")
+"""Keeps the right to read, for a checkout below a directory that only root may enter."""
 PORTABLE_PYTHON = """\
 import os, signal
 
@@ -34,6 +34,11 @@ os.posix_spawnp = without_setsid
 """
 
 
+def can_run_spare(launcher: tuple[str, ...]) -> bool:
+    command = [*launcher, sys.executable, "-Pc", "import replica_manager"]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
 def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable[..., LiveCell]) -> None:
     """The background weight cannot work for that user; `status` and an event say so once it is needed."""
     cell = make_cell()
@@ -42,7 +47,11 @@ def test_an_ordinary_user_with_a_portable_python_runs_a_cell(make_cell: Callable
     cell.launcher = ("env", f"PYTHONPATH={cell.directory}:{cell.program}")
     if os.geteuid() == 0:
         shutil.chown(cell.directory, NOBODY, NOBODY)
-        cell.launcher += AS_NOBODY
+        cell.directory.parent.chmod(0o755)
+        launchers = [words for words in (AS_NOBODY, AS_NOBODY + READER) if can_run_spare(words)]
+        if not launchers:
+            pytest.skip("needs a checkout that other users can read, or CAP_DAC_READ_SEARCH")
+        cell.launcher += launchers[0]
     no_effect = "cpu_weight_background has no effect"
     assert no_effect not in "".join(cell.spare("cell", "check")[1:]), "the file does not set it"
     cell.ok("cell", "up")

@@ -110,9 +110,10 @@ def test_a_rolling_restart_is_quiet(make_cell: Callable[..., LiveCell], options:
     assert "no member had to change" in cell.ok("cell", "apply")
 
     def crash() -> None:
-        cell.kill(f"server {cell.leader()}")
+        leader = cell.record(f"server {cell.leader()}")
+        cell.kill(leader.name)
         cell.wait("the alarms of a crash", lambda: noise(cell, began_s))
-        time.sleep(3)
+        cell.wait("a new process", lambda: cell.record(leader.name) != leader)
         cell.wait_whole()
 
     crashed_s = slowest_during(cell, crash)

@@ -1,6 +1,5 @@
 """Backups to a repository, and restores to any point of the archive, on cells of processes."""
 
-import asyncio
 import json
 import signal
 import subprocess
@@ -31,11 +30,13 @@ from replica_manager.state.backups.off_site import OffSite, Turn
 from replica_manager.state.backups.replay import replay
 from replica_manager.state.backups.repository import Repository
 from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
-from tests.operations import test_image_roll
-from tests.operations.live_cell import COMMAND, REPOSITORY, SERVICE, LiveCell, SteadyClient
+from tests.operations import rolling
+from tests.operations.live_cell import COMMAND, REPOSITORY, SERVICE, UNSUPERVISED, LiveCell
 from tests.operations.mailing_site import create_mailing_site, domain_command
 from tests.replica_manager.hosts_cell import S0, S1, W0, running_hosts_cell
 from tests.replica_manager.state.backups.fake_restic import FakeRestic
+from tests.restores.vault import create_repository
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 BACKUP = '[backup]\nrepository = "repository"\narchive_interval_s = 1\n'
@@ -44,15 +45,7 @@ MakeCell = Callable[..., LiveCell]
 
 def append(cell: LiveCell, *words: str) -> None:
     """Write so that a lost, repeated or reordered update changes the digest."""
-
-    async def write() -> None:
-        client = SteadyClient(cell)
-        for word in words:
-            await client.request(encode_append(b"list", word.encode()))
-        client.close()
-        await asyncio.sleep(0)
-
-    asyncio.run(asyncio.wait_for(write(), 120))
+    cell.send(*(encode_append(b"list", word.encode()) for word in words))
 
 
 def digest_of(cell: LiveCell) -> str:
@@ -98,7 +91,7 @@ def service_lines(determinism: str) -> str:
     [
         ("spare", "strict"),
         *(
-            pytest.param(*case, marks=pytest.mark.long)
+            long(*case)
             for case in (("spare", "best-effort"), ("pbft", "strict"), ("rebft", "strict"), ("rebft", "best-effort"))
         ),
     ],
@@ -106,7 +99,9 @@ def service_lines(determinism: str) -> str:
 def test_the_state_before_a_request_is_restored_with_its_digest(
     make_cell: MakeCell, tmp_path: Path, mode: str, determinism: str
 ) -> None:
-    archive = Archive(make_cell(rest=BACKUP, mode=mode, service_lines=service_lines(determinism)), tmp_path)
+    archive = Archive(
+        make_cell(cell=UNSUPERVISED, rest=BACKUP, mode=mode, service_lines=service_lines(determinism)), tmp_path
+    )
     append(archive.cell, "a", "b")
     before = digest_of(archive.cell)
     append(archive.cell, "a mistake", "c")
@@ -194,15 +189,15 @@ def test_a_restore_with_another_image_names_that_of_the_backup(
     make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    cell = make_cell(service_lines=test_image_roll.SERVICE, rest=test_image_roll.REST + BACKUP, crash_ms=30_000)
-    test_image_roll.put_version(cell, "first")
+    cell = make_cell(service_lines=rolling.SERVICE, rest=rolling.REST + BACKUP, crash_ms=30_000)
+    rolling.put_version(cell, "first")
     cell.up()
     (running,) = {row["image"] for row in cell.status(0)["domains"]}
-    cell.ok("backup", "--init")
+    create_repository(cell.directory)
     cell.ok("backup", "--no-load")
     code, _, text = cell.spare("restore", "--fresh", "--dry-run")
     assert (code, "migration" in text) == (0, False), text
-    test_image_roll.put_version(cell, "patched")
+    rolling.put_version(cell, "patched")
     cell.ok("backup", "--no-load")  # The cell still runs the first image.
     code, _, text = cell.spare("restore", "--fresh", "--dry-run")
     assert (code, f"backup 2 was taken with the image {running}," in text) == (0, True), text
@@ -210,11 +205,11 @@ def test_a_restore_with_another_image_names_that_of_the_backup(
 
 @pytest.mark.long
 def test_the_archive_continues_through_a_roll_out(make_cell: MakeCell, tmp_path: Path) -> None:
-    cell = make_cell(service_lines=test_image_roll.SERVICE, rest=test_image_roll.REST + BACKUP, crash_ms=30_000)
-    test_image_roll.put_version(cell, "first")
-    archive, clients = Archive(cell, tmp_path), test_image_roll.StrictClients(cell)
+    cell = make_cell(service_lines=rolling.SERVICE, rest=rolling.REST + BACKUP, crash_ms=30_000)
+    rolling.put_version(cell, "first")
+    archive, clients = Archive(cell, tmp_path), rolling.StrictClients(cell)
     try:
-        test_image_roll.put_version(cell, "patched")
+        rolling.put_version(cell, "patched")
         cell.ok("image", "roll")
     finally:
         clients.stop()
@@ -240,6 +235,7 @@ def test_the_archive_has_no_gap_after_a_crashed_leader_and_a_restart(
     archive.require_whole()
 
 
+@pytest.mark.needs("restic")
 @pytest.mark.long
 def test_an_operator_undoes_a_request_with_the_commands_and_restic(
     make_cell: MakeCell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -287,7 +283,7 @@ def test_a_cell_that_is_paused_for_an_upgrade_is_archived_and_a_restore_names_it
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     (cell := make_cell(rest=BACKUP, mode=mode, crash_ms=30_000)).up()
     backup_repository.archive_before_upgrade(cell.config, ignore)  # There is no archive to continue yet.
-    cell.ok("backup", "--init")
+    create_repository(cell.directory)
     cell.ok("backup", "--no-load")
     append(cell, "the last write")
     digest, away = digest_of(cell), (cell.directory / "repository").rename(tmp_path / "away")

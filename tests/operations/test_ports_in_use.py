@@ -14,12 +14,9 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.up import issue_keys
 from replica_manager.protocol.addresses import parse_address
 from tests.operations.live_cell import LiveCell
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
-
-
-def long(*values: str) -> object:
-    return pytest.param(*values, marks=pytest.mark.long)
 
 
 @pytest.mark.parametrize(
@@ -54,6 +51,7 @@ def test_a_member_names_the_port(make_cell: Callable[..., LiveCell], mode: str, 
     require_one_sentence(cell, address, code, error)
 
 
+@pytest.mark.long
 def test_a_public_port_that_is_taken_while_the_server_starts_is_named_too(make_cell: Callable[..., LiveCell]) -> None:
     """A restarted server opens its public port only when its peer is back."""
     cell = make_cell(cell='restart = "never"')

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -17,14 +16,13 @@ import pytest
 from replica_manager.server.ordering.progress_exchange import SEEN_FILE
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
 from replica_manager.server.storage.stable_log import read_tail
-from tests.docs.test_runbook import DOCUMENT
-from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
-from tests.operations.test_restarted_cell import write
+from tests.operations.live_cell import REPOSITORY, LiveCell, Writers, write
+from tests.operations.runbook import commands
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
-long = pytest.mark.long
 MakeCell = Callable[..., LiveCell]
-ALL_DONORS_ATTEMPT = ("server 0", "server 1", "witness 0")
+MEMBERS = ("server 0", "server 1", "witness 0")
 FAILING_SYNC = """\
 import errno, os, threading
 def fdatasync(descriptor, real=os.fdatasync):
@@ -36,14 +34,6 @@ def fdatasync(descriptor, real=os.fdatasync):
     real(descriptor)
 os.fdatasync = fdatasync
 """
-
-
-def commands(entry: str, block: int = 0) -> list[list[str]]:
-    """Return the commands of one block of an entry, without the word `spare`."""
-    text = DOCUMENT.split(f"\n### {entry}\n", 1)[1].split("\n#", 1)[0]
-    lines = re.findall(r"```\n(.*?)```", text, re.DOTALL)[block].splitlines()
-    assert all(line.startswith("spare ") for line in lines)
-    return [line.partition("#")[0].split()[1:] for line in lines]
 
 
 def follow(cell: LiveCell, entry: str) -> str:
@@ -117,10 +107,10 @@ def by_hand(cell: LiveCell, *words: str) -> Iterator[None]:
             process.terminate()
 
 
-@pytest.mark.parametrize("witnesses", [1, pytest.param(0, marks=long)])
+@pytest.mark.parametrize("witnesses", [1, long(0)])
 def test_a_majority_is_lost(make_cell: MakeCell, witnesses: int) -> None:
     cell, writers = started(make_cell, witnesses=witnesses)
-    cell.kill(*ALL_DONORS_ATTEMPT[: 2 + witnesses])
+    cell.kill(*MEMBERS[: 2 + witnesses])
     flip_wal(directory(cell, "s1"))
     shutil.rmtree(directory(cell, "w0"), ignore_errors=True)
     said = refusal(cell)
@@ -131,7 +121,7 @@ def test_a_majority_is_lost(make_cell: MakeCell, witnesses: int) -> None:
     assert list(directory(cell, "s1").glob(f"former-log.damaged-*/{LOG}-wal"))
 
 
-@long
+@pytest.mark.long
 def test_a_majority_of_hosts_is_lost_while_the_cell_runs(make_cell: MakeCell) -> None:
     cell, writers = started(make_cell)
     cell.kill("witness 0", "server 1")
@@ -147,7 +137,7 @@ def test_a_majority_of_hosts_is_lost_while_the_cell_runs(make_cell: MakeCell) ->
             require_all(cell, writers)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(("how", "witnesses"), [("leaves", 1), ("crashes", 1), ("leaves", 0)])
 def test_only_a_server_that_had_left_is_there(make_cell: MakeCell, how: str, witnesses: int) -> None:
     cell, writers = started(make_cell, witnesses=witnesses)
@@ -167,7 +157,7 @@ def test_only_a_server_that_had_left_is_there(make_cell: MakeCell, how: str, wit
     require_all(cell, writers)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "damage"), [("s1", "bit in a record"), ("s0", "no -wal file"), ("w0", "bit in the -wal file")]
 )
@@ -178,7 +168,7 @@ def test_a_log_is_damaged(make_cell: MakeCell, name: str, damage: str) -> None:
         cell.ok("cell", "down")
         (place / LOG).write_bytes((place / LOG).read_bytes().replace(b"a/i\x93", b"a/i\x92"))
     else:
-        cell.kill(*ALL_DONORS_ATTEMPT)
+        cell.kill(*MEMBERS)
         flip_wal(place) if damage == "bit in the -wal file" else (place / f"{LOG}-wal").unlink()
     said = follow(cell, "A log is damaged")
     require_all(cell, writers)
@@ -187,7 +177,7 @@ def test_a_log_is_damaged(make_cell: MakeCell, name: str, damage: str) -> None:
     assert list(place.glob(f"*log.damaged-*/{LOG}"))
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "is_running"),
     [("s0", False), ("w0", False), ("s1", True)],
@@ -207,7 +197,7 @@ def test_a_member_was_restored_from_an_older_copy(make_cell: MakeCell, name: str
     assert "the log is an older copy" in (witness_events(cell) if name == "w0" else str(cell.events("memory_lost")))
 
 
-@long
+@pytest.mark.long
 def test_an_older_copy_and_the_witness_do_not_go_on_while_the_good_server_is_away(make_cell: MakeCell) -> None:
     """They are a majority.  The copy is of the running server, so only the reports of every second tell it apart."""
     cell, writers = started(make_cell)
@@ -226,7 +216,7 @@ def test_an_older_copy_and_the_witness_do_not_go_on_while_the_good_server_is_awa
             require_all(cell, writers)
 
 
-@long
+@pytest.mark.long
 def test_the_only_server_that_is_left_is_an_older_copy(make_cell: MakeCell) -> None:
     """`--without` alone does not roll the cell back."""
     cell, writers = started(make_cell)
@@ -242,7 +232,7 @@ def test_the_only_server_that_is_left_is_an_older_copy(make_cell: MakeCell) -> N
     assert len([name for name in kept if ".former-cell-" in name]) == 3, "the log and the disks of server 1"
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("names", [["s1"], ["w0"], ["s0", "s1"]])
 def test_a_sync_has_failed(make_cell: MakeCell, tmp_path: Path, names: list[str]) -> None:
     (tmp_path / "sitecustomize.py").write_text(FAILING_SYNC)

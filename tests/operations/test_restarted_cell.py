@@ -10,25 +10,9 @@ import pytest
 
 from replica_manager.server.storage.clean_stop import CLEAN
 from replica_manager.server.storage.member_log import MODE_FILE
-from tests.operations.live_cell import LiveCell, Writers
+from tests.operations.live_cell import LiveCell, write
 
 pytestmark = pytest.mark.slow
-
-
-def write(cell: LiveCell, count: int) -> Writers:
-    """Have `count` writes acknowledged."""
-    writers = Writers(cell)
-
-    async def scenario() -> None:
-        writing = asyncio.create_task(writers.write())
-        async with asyncio.timeout(120):
-            while len(writers.acknowledged) < count:
-                await asyncio.sleep(0.02)
-        writers.stop()
-        await writing
-
-    asyncio.run(scenario())
-    return writers
 
 
 def test_a_cell_killed_as_a_whole_restarts_with_every_acknowledged_write(make_cell: Callable[..., LiveCell]) -> None:
@@ -47,6 +31,7 @@ def test_a_cell_killed_as_a_whole_restarts_with_every_acknowledged_write(make_ce
     assert [change["what"] for change in changes if change["kind"] == "cell_restarted"] == ["restarted"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("durability", ["async", "none"])
 def test_after_a_clean_stop_a_log_that_is_not_synced_is_complete_too(
     make_cell: Callable[..., LiveCell], durability: str
@@ -63,6 +48,7 @@ def test_after_a_clean_stop_a_log_that_is_not_synced_is_complete_too(
     assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
 def test_a_whole_cell_without_complete_logs_refuses_unless_the_loss_is_accepted(
     make_cell: Callable[..., LiveCell],
 ) -> None:
@@ -82,6 +68,7 @@ def test_a_whole_cell_without_complete_logs_refuses_unless_the_loss_is_accepted(
     cell.ok("history", "--verify")
 
 
+@pytest.mark.long
 def test_servers_that_start_by_themselves_without_complete_logs_delete_nothing(
     make_cell: Callable[..., LiveCell],
 ) -> None:
@@ -97,6 +84,7 @@ def test_servers_that_start_by_themselves_without_complete_logs_delete_nothing(
     assert asyncio.run(writers.missing()) == []  # the machine itself went on: nothing was lost in truth
 
 
+@pytest.mark.long
 def test_one_server_whose_log_is_not_synced_comes_back_as_a_learner(make_cell: Callable[..., LiveCell]) -> None:
     """A peer serves: it takes part as somebody new, without any operator."""
     cell = make_cell(cell='durability = "async"')
@@ -108,6 +96,7 @@ def test_one_server_whose_log_is_not_synced_comes_back_as_a_learner(make_cell: C
     assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
 def test_without_witnesses_a_cell_restarts_only_with_all_servers_or_with_the_operators_word(
     make_cell: Callable[..., LiveCell],
 ) -> None:
@@ -129,6 +118,7 @@ def test_without_witnesses_a_cell_restarts_only_with_all_servers_or_with_the_ope
     assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
 def test_a_server_that_waits_for_the_others_orders_no_checkpoint(make_cell: Callable[..., LiveCell]) -> None:
     """Nobody would take the order, and the operator would wait for ever."""
     cell = make_cell(cell='restart = "never"')

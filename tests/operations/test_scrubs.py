@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -11,13 +10,18 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.scrubs import upkeep_of
 from replica_manager.server.control.scrubs import FILE, UNSUPPORTED, Timetable
 from tests.operations.live_cell import LiveCell
-from tests.operations.test_byzantine_operations import run
+from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROTTING = "tests.operations.rotting_service"
-LONG = pytest.mark.long
 DAY_S = 86_400
+SETTLES_SOON = """\
+import sys
+if "server" in sys.orig_argv:
+    from replica_manager.server.control import scrubs
+    scrubs.SETTLE_S = 3
+"""
 
 
 def started(cell: LiveCell) -> LiveCell:
@@ -25,10 +29,6 @@ def started(cell: LiveCell) -> LiveCell:
     cell.put_and_get(b"kept", b"precious")
     cell.wait_whole()
     return cell
-
-
-def disk_of(cell: LiveCell, domain: str) -> Path:
-    return next(one.parent for one in cell.paths.state_dir.rglob("log") if domain in str(one.parent))
 
 
 def wait_for_replacement(cell: LiveCell, domain: str) -> None:
@@ -40,79 +40,79 @@ def wait_for_replacement(cell: LiveCell, domain: str) -> None:
     assert domain in [one["data"]["domain"] for one in cell.events("replica_damaged")]
 
 
-@pytest.mark.parametrize(("mode", "victim"), [("spare", "s1.g2"), pytest.param("rebft", "s3.g1", marks=LONG)])
+@pytest.mark.parametrize(("mode", "victim"), [("spare", "s1.g2"), long("rebft", "s3.g1")])
 def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a_command(
     make_cell: Callable[..., LiveCell], mode: str, victim: str
 ) -> None:
     cell = started(make_cell(mode=mode, service=ROTTING, rest="[recovery]\nscrub_interval_s = 2\n"))
-    (disk_of(cell, victim) / "rot").touch()
+    (cell.disk_of(victim) / "rot").touch()
     wait_for_replacement(cell, victim)
     cell.wait("a scrub on every server", lambda: all(cell.ask(one)["last_scrub_s"] for one in cell.servers))
     view = look(cell.config)
     last_s = min(one["last_scrub_s"] for one in view.answers.values())
     assert upkeep_of(view, last_s + 5).lines[0] == "last scrub: 5 s ago  last recovery: never, not scheduled"
     assert upkeep_of(view, last_s + DAY_S).scrub.is_overdue
-    assert UNSUPPORTED in run(cell, "status")["upkeep"]["not_covered"][0]
+    assert UNSUPPORTED in cell.json("status")["upkeep"]["not_covered"][0]
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["spare", "pbft"])
 def test_a_checkpoint_finds_a_changed_byte_on_a_disk(make_cell: Callable[..., LiveCell], mode: str) -> None:
     cell = started(make_cell(mode=mode))
-    assert run(cell, "checkpoint")["damaged"] == {}
-    assert run(cell, "status")["upkeep"]["scrub"]["age_s"] is not None
-    with (disk_of(cell, "s1.g1") / "log").open("r+b") as log:
+    assert cell.json("checkpoint")["damaged"] == {}
+    assert cell.json("status")["upkeep"]["scrub"]["age_s"] is not None
+    with (cell.disk_of("s1.g1") / "log").open("r+b") as log:
         log.seek(log.read().index(b"precious"))
         log.write(b"P")
-    found = run(cell, "checkpoint", code=1)
+    found = cell.json("checkpoint", code=1)
     assert list(found["damaged"]) == ["s1.g1"]
     assert "s1.g1" not in found["digests"]
     cell.put_and_get()
     wait_for_replacement(cell, "s1.g1")
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["spare", "pbft"])
 def test_a_checkpoint_replaces_an_outvoted_replica_and_a_tie_outlasts_a_restart(
     make_cell: Callable[..., LiveCell], mode: str
 ) -> None:
     cell = started(make_cell(mode=mode, service=ROTTING))
     victim = "s1.g2" if mode == "spare" else "s2.g1"
-    (disk_of(cell, victim) / "rot").touch()
-    run(cell, "checkpoint", code=1)
+    (cell.disk_of(victim) / "rot").touch()
+    cell.json("checkpoint", code=1)
     wait_for_replacement(cell, victim)
 
-    marks = [disk_of(cell, domain) / "rot" for domain in ("s0.g1", "s1.g1")]
+    marks = [cell.disk_of(domain) / "rot" for domain in ("s0.g1", "s1.g1")]
     for mark in marks:
         mark.touch()
-    domains = run(cell, "checkpoint", code=1)["digests"].keys()
+    domains = cell.json("checkpoint", code=1)["digests"].keys()
     files = [cell.paths.state("server", server) / FILE for server in cell.servers]
     cell.wait("the stored tie", lambda: all(json.loads(file.read_text())["split"] for file in files))
     cell.ok("cell", "down", "--yes")
     for mark in marks:
         mark.unlink()
     cell.spare("cell", "up")
-    assert "replicas_split" in str(run(cell, "status", code=3))
-    assert run(cell, "checkpoint")["digests"].keys() == domains
+    assert "replicas_split" in str(cell.json("status", code=3))
+    assert cell.json("checkpoint")["digests"].keys() == domains
     cell.wait_whole()
 
 
-@LONG
+@pytest.mark.long
 def test_only_the_operator_decides_a_tie_in_pbft(make_cell: Callable[..., LiveCell]) -> None:
     cell = started(make_cell(mode="pbft", service=ROTTING))
     for domain in ("s0.g1", "s1.g1"):
-        (disk_of(cell, domain) / "rot").touch()
+        (cell.disk_of(domain) / "rot").touch()
     for words in (("recover", "--resilient"), ("recover",), ("backup", str(cell.directory / "saved"))):
         code, _, error = cell.spare(*words)
         assert (code, "none has won" in error) == (1, True), error
         cell.wait("the condition", lambda: "replicas_split" in str(cell.ask(0)))
-    right = run(cell, "checkpoint", code=1)["digests"]["s3.g1"]
+    right = cell.json("checkpoint", code=1)["digests"]["s3.g1"]
     cell.ok("retire", "s0.g1", "--yes")
     cell.ok("recover", "--resilient")
-    assert set(run(cell, "checkpoint")["digests"].values()) == {right}
+    assert set(cell.json("checkpoint")["digests"].values()) == {right}
 
 
-@LONG
+@pytest.mark.long
 def test_a_daily_scrub_and_recovery_that_were_missed_follow_soon_after_a_start(
     make_cell: Callable[..., LiveCell],
 ) -> None:
@@ -121,7 +121,9 @@ def test_a_daily_scrub_and_recovery_that_were_missed_follow_soon_after_a_start(
     cell.ok("cell", "down", "--yes")
     (cell.paths.state("server", 0) / FILE).write_bytes(msgspec.json.encode(Timetable(since_s - DAY_S)))
     (cell.paths.state("server", 1) / FILE).write_bytes(b"\xff")
+    (cell.directory / "sitecustomize.py").write_text(SETTLES_SOON)
+    cell.launcher = ("env", f"PYTHONPATH={cell.directory}:{cell.program}")
     cell.ok("cell", "up")
     keys = ("last_scrub_s", "last_recovery_s")
-    cell.wait("both", lambda: all(cell.ask(one).get(key) for one in cell.servers for key in keys), 600)
+    cell.wait("both", lambda: all(cell.ask(one).get(key) for one in cell.servers for key in keys))
     assert len(cell.events("scrub_file_failed")) == 1

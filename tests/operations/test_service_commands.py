@@ -1,16 +1,13 @@
 """Management commands and periodic jobs in a real cell of child processes with the generic adapter."""
 
 import asyncio
-import json
-import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 from exec_wrapper.adapters.outside import ledger
 from exec_wrapper.protocol import http_messages as http
-from exec_wrapper.protocol.description import Description, Periodic
+from exec_wrapper.protocol.description import Periodic
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
@@ -19,17 +16,7 @@ from replica_manager.server.control.service_requests import due_jobs
 from tests.exec_wrapper.adapters.http.test_adapter import Sites
 from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations.live_cell import LiveCell
-
-# Each domain gets the description with its own directory in place of the site's.
-WRAPPER = 'mkdir -p "$3/notes"; sed "s|$1|$3|g" "$2" >"$3/service.json"; shift 2; cd "$1"; shift; exec "$@"'
-
-
-def wrapped_cell(make_cell: Callable[..., LiveCell], sites: Sites, description: Description) -> LiveCell:
-    root, file = Path(description.run_directory).parent, sites.root / "service.json"
-    file.write_text(description.to_json())
-    serve = ["-m", "exec_wrapper.adapters", "--description", "service.json", "serve", "--link", "unix:{channel}"]
-    command = ["sh", "-ec", WRAPPER, "sh", str(root), str(file), "{disk}", sys.executable, *serve]
-    return make_cell(service_lines=f'command = {json.dumps(command)}\ndeterminism = "best-effort"', crash_ms=20_000)
+from tests.operations.wrapped_cell import wrapped_cell
 
 
 def test_a_job_is_due_once_when_the_clock_passes_a_multiple_of_its_interval() -> None:

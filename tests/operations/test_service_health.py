@@ -9,7 +9,7 @@ from tests.exec_wrapper.adapters.http.test_adapter import Sites, sites
 from tests.exec_wrapper.adapters.http.test_unruly_service import unruly
 from tests.exec_wrapper.conftest import shim_library
 from tests.operations.live_cell import LiveCell
-from tests.operations.test_service_commands import wrapped_cell
+from tests.operations.wrapped_cell import wrapped_cell
 
 __all__ = ["shim_library", "sites"]
 pytestmark = pytest.mark.slow

@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 
 from replica_manager.protocol.addresses import parse_address
-from tests.operations.live_cell import REPOSITORY, LiveCell
-from tests.operations.test_access_log import fetch
-from tests.operations.test_lanes import SERVICE
-from tests.replica_manager.proxy.web_cell import spare_proxy
+from tests.operations.live_cell import GATED, REPOSITORY, UNSUPERVISED, LiveCell
+from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -23,15 +22,16 @@ pytestmark = pytest.mark.slow
     [
         ("spare", ["GET"], 3000),
         # These outlast every timeout after which a client sends a request again or hangs up.
-        *(pytest.param(mode, ["GET", "POST"], 13_000, marks=pytest.mark.long) for mode in ("spare", "pbft", "rebft")),
+        *(long(mode, ["GET", "POST"], 13_000) for mode in ("spare", "pbft", "rebft")),
     ],
 )
 def test_a_slow_request_runs_once_and_is_named(
     make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, methods: list[str], slow_ms: int
 ) -> None:
     module = "tests.operations.slow_service"
-    lines = SERVICE.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
+    lines = GATED.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
     cell = make_cell(
+        cell=UNSUPERVISED,
         service_lines=f'{lines}listen = "http"\nrequest_timeout_s = 600\n',
         rest=f"stall_start_ms = 3000\nslow_request_ms = {slow_ms}",
         crash_ms=60_000,

@@ -8,21 +8,19 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from replica_manager.config.paths import CellPaths
 from replica_manager.records.processes import ProcessRecords
-from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
-from tests.operations.test_restarted_cell import write
+from tests.operations.live_cell import REPOSITORY, UNSUPERVISED, LiveCell, Writers, live_cell, write
+from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SMALL_PARTS = "[limits]\nstate_part_bytes_max = 1024\n"
-NEVER = 'restart = "never"'
 
 
 def checkpoint(cell: LiveCell) -> str:
@@ -43,12 +41,12 @@ def assert_not_started(cell: LiveCell) -> None:
     assert ProcessRecords(cell.paths.processes).read() == []
 
 
-@pytest.fixture
-def source(make_cell: Callable[..., LiveCell]) -> tuple[LiveCell, Writers]:
-    """A cell with some state, of several parts."""
-    cell = make_cell(cell=NEVER, rest=SMALL_PARTS)
-    cell.ok("cell", "up")
-    return cell, write(cell, 150)
+@pytest.fixture(scope="module")
+def source() -> Iterator[tuple[LiveCell, Writers]]:
+    """A cell with a state of several parts, which no test changes."""
+    with live_cell(cell=UNSUPERVISED, rest=SMALL_PARTS, crash_ms=60_000) as cell:
+        cell.ok("cell", "up")
+        yield cell, write(cell, 150)
 
 
 def test_a_service_moves_into_another_cell_which_keeps_it(
@@ -57,7 +55,7 @@ def test_a_service_moves_into_another_cell_which_keeps_it(
     """Equal digests: of the checkpoint there, the file, the checkpoint here, and after `kill -9` of everything here."""
     old, writers = source
     file = tmp_path / "shop.state"
-    done = exported(old, file)
+    earlier, done = len(old.events("state_exported")), exported(old, file)
     digest = checkpoint(old)
     assert done["digest"] == digest
     assert int(str(done["parts"])) > 2
@@ -68,7 +66,7 @@ def test_a_service_moves_into_another_cell_which_keeps_it(
     }
     assert (shown["cell"], shown["service"]) == (old.config.cell.name, "key-value")
 
-    new = make_cell(cell=NEVER, rest=SMALL_PARTS)
+    new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS)
     said = new.ok("state", "import", str(file), "--digest", digest)
     assert f"4 domains hold the imported state: equal to {file}, digest {digest}" in said
     assert checkpoint(new) == digest
@@ -82,7 +80,7 @@ def test_a_service_moves_into_another_cell_which_keeps_it(
     moved.acknowledged = writers.acknowledged
     assert asyncio.run(moved.missing()) == []
     assert new.put_and_get(b"after", b"42").endswith(b"42")
-    assert [event["data"]["file"] for event in old.events("state_exported")] == [str(file)]
+    assert [event["data"]["file"] for event in old.events("state_exported")[earlier:]] == [str(file)]
 
 
 def test_a_server_of_the_new_cell_that_loses_its_disk_learns_the_imported_state(
@@ -91,7 +89,7 @@ def test_a_server_of_the_new_cell_that_loses_its_disk_learns_the_imported_state(
     """The order has nothing of it; the domains of the others do."""
     old, _ = source
     digest = str(exported(old, tmp_path / "shop.state")["digest"])
-    new = make_cell(cell=NEVER, rest=SMALL_PARTS)
+    new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS)
     new.ok("cell", "up", "--import", str(tmp_path / "shop.state"))
     new.kill("server 1")
     new.wait("its departure", lambda: new.ask(0).get("f_prime") == 0)
@@ -109,7 +107,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     file, bad = tmp_path / "shop.state", tmp_path / "bad.state"
     done = exported(old, file)
     content = file.read_bytes()
-    new = make_cell(cell=NEVER, rest=SMALL_PARTS)
+    new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS)
 
     def refusal(path: Path, *words: str) -> str:
         code, _, err = new.spare("state", "import", str(path), *words)
@@ -122,7 +120,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
     bad.write_bytes(content[:1500])
     assert "part 2 is truncated" in refusal(bad)
     assert f"has the digest {done['digest']}, but ab is required" in refusal(file, "--digest", "ab")
-    large = make_cell(cell=NEVER)
+    large = make_cell(cell=UNSUPERVISED)
     code, _, err = large.spare("cell", "up", "--import", str(file))
     assert code == 1
     assert "set state_part_bytes_max = 1024 in [limits]" in err
@@ -144,7 +142,7 @@ def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     """Before any client is served; the next start is the birth of the cell again."""
     old, _ = source
     exported(old, tmp_path / "shop.state")
-    new = make_cell(cell=NEVER, rest=SMALL_PARTS, service="tests.operations.forgetful_service")
+    new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS, service="tests.operations.forgetful_service")
     code, _, err = new.spare("cell", "up", "--import", str(tmp_path / "shop.state"))
     assert code == 1
     assert "of the state that it returned differs from the file" in err
@@ -168,10 +166,7 @@ def test_an_export_replaces_nothing_unasked_and_ctrl_c_leaves_nothing(
     words = [sys.executable, "-m", "replica_manager", "state", "export", str(file), "--overwrite", "--server", "0"]
     environment = {**os.environ, "SPARE_CONFIG": str(cell.file), "PYTHONPATH": str(REPOSITORY)}
     with subprocess.Popen(words, env=environment, stderr=subprocess.PIPE) as command:
-        deadline_s = time.monotonic() + 30
-        while len(os.listdir(tmp_path)) < 2:
-            assert time.monotonic() < deadline_s
-            time.sleep(0.01)
+        until(lambda: len(os.listdir(tmp_path)) >= 2, "the export has begun")
         command.send_signal(signal.SIGINT)
         command.communicate()
     cell.kill("server 1", number=signal.SIGCONT)

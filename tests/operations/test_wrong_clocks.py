@@ -1,6 +1,5 @@
 """The runbook's entry `clock_wrong`, on a cell of processes. Only the servers' view of the time is changed."""
 
-import asyncio
 import time
 from collections.abc import Callable
 
@@ -8,8 +7,8 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.admin.commands import send_command
-from tests.operations.live_cell import LiveCell, SteadyClient
-from tests.operations.test_recovery_runbook import commands
+from tests.operations.live_cell import UNSUPERVISED, LiveCell
+from tests.operations.runbook import commands
 
 pytestmark = pytest.mark.slow
 DAY_US = 86_400_000_000
@@ -29,22 +28,14 @@ def await_conditions(cell: LiveCell, *kinds: str) -> None:
 
 def service_lead_s(cell: LiveCell) -> float:
     """Order a request, and return how far its time is ahead of this machine's."""
-
-    async def write() -> None:
-        client = SteadyClient(cell)
-        await client.request(encode_set(b"key", b"value"))
-        client.close()
-        await asyncio.sleep(0)
-
-    asyncio.run(write())
+    cell.send(encode_set(b"key", b"value"))
     numbers = range(cell.ask(0)["delivered"], 0, -1)
     explained = (send_command(cell.config, 0, "explain", sequence=number) for number in numbers)
     return float(next(one["timestamp_us"] for one in explained if one["kind"] == "request") / 1e6 - time.time())
 
 
 def make(make_cell: Callable[..., LiveCell]) -> LiveCell:
-    cell = make_cell()
-    cell.file.write_text("fault_injection = true\n" + cell.file.read_text())
+    cell = make_cell(cell=UNSUPERVISED, fault_injection=True)
     cell.ok("cell", "up")
     return cell
 

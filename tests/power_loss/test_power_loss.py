@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.harness.environment import PROJECT
 from tests.power_loss.rounds import COMMON_CAUSES, moment_of
+from tests.tiers import release
 
 pytestmark = [pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -47,11 +48,13 @@ def test_nothing_acknowledged_is_lost_in_power_cuts(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("cause", COMMON_CAUSES)
-def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, tmp_path: Path) -> None:
-    code, rows = _play(tmp_path, "--rounds", "3", "--seed", "5", "--cause", cause)
-    assert (code, [row["moment"] for row in rows]) == (0, [cause] * 3), rows
+@pytest.mark.parametrize("rounds", [1, release(3)])
+def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, rounds: int, tmp_path: Path) -> None:
+    code, rows = _play(tmp_path, "--rounds", str(rounds), "--seed", "5", "--cause", cause)
+    assert (code, [row["moment"] for row in rows]) == (0, [cause] * rounds), rows
 
 
+@pytest.mark.long
 def test_a_log_that_is_never_synced_loses_what_was_acknowledged(tmp_path: Path) -> None:
     """This shows that the test would detect a loss."""
     for rounds in range(1, LOST_ROUNDS_MAX + 1):  # the same command again goes on

@@ -11,7 +11,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.control_errors import ControlUnavailable
+from tests.waiting import until
 
 TIMEOUT_S = 120.0
 SPARE = (sys.executable, "-P", "-m", "replica_manager")
@@ -47,13 +47,14 @@ command = ["{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}",
 
 def wait_until(is_done: Callable[[], object], what: str) -> None:
     """Wait until `is_done` returns something true. A member that cannot be reached counts as not yet."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while True:
-        with contextlib.suppress(ControlUnavailable):
-            if is_done():
-                return
-        assert time.monotonic() < deadline_s, f"timed out waiting until {what}"
-        time.sleep(0.1)
+
+    def look() -> object:
+        try:
+            return is_done()
+        except ControlUnavailable:
+            return False
+
+    until(look, what)
 
 
 class HostsCell:

@@ -1,6 +1,5 @@
 """A cell with its operator's machine, and the record of what it has acknowledged."""
 
-import asyncio
 import json
 import sys
 from dataclasses import dataclass, field
@@ -13,7 +12,7 @@ from click.testing import CliRunner, Result
 from replica_manager.cli.root import spare
 from replica_manager.lab.cell import LocalCell, write_config
 from replica_manager.records.state_files.state_disk import OpenStateFile
-from tests.operations.live_cell import COMMAND, REPOSITORY, TIMEOUT_S, LiveCell, SteadyClient
+from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
 from tests.restores.vault import Vault
 
 
@@ -68,14 +67,8 @@ class Site(LiveCell):
         return done
 
     def write(self, name: str, filler: bytes = b"") -> None:
-        async def send() -> bytes:
-            client = SteadyClient(self)
-            reply = await client.request(b"%s %s" % (name.encode(), filler))
-            client.close()
-            await asyncio.sleep(0)
-            return reply
-
-        self.history.writes.append(Write(name, *map(int, asyncio.run(asyncio.wait_for(send(), TIMEOUT_S)).split())))
+        (reply,) = self.send(b"%s %s" % (name.encode(), filler))
+        self.history.writes.append(Write(name, *map(int, reply.split())))
 
     def restored(self, *words: str) -> tuple[list[str] | None, str]:
         """Return the names in the restored state, or None after a refusal, and the output."""

@@ -1,10 +1,16 @@
 """Fixed seeds of the check of restores."""
 
+from itertools import product
+
 import pytest
 
+from replica_manager.state.backups import restic
 from tests.restores.checker import MODES, STEPS, check
+from tests.tiers import release, sample
 
 pytestmark = pytest.mark.slow
+EACH_STEP_ONCE = [("pbft", 0), ("rebft", 1), ("spare", 2), ("spare", 3)]
+"""Part 2 has the step `wrong_clock`, which changes the clocks only in the mode `spare`."""
 
 
 def test_a_restore_is_exact_after_files_were_put_back() -> None:
@@ -12,7 +18,8 @@ def test_a_restore_is_exact_after_files_were_put_back() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("part", range(4))
-def test_a_restore_is_exact_or_refused_after_every_kind_of_step(mode: str, part: int) -> None:
+@pytest.mark.parametrize(("mode", "part"), sample(product(MODES, range(4)), keep=EACH_STEP_ONCE, rest=release))
+def test_a_restore_is_exact_or_refused_after_every_kind_of_step(mode: str, part: int, monkeypatch) -> None:
+    if "lock" in STEPS[part::4]:  # no wait would outlast that lock
+        monkeypatch.setattr(restic, "LOCK_DELAYS_S", (0.5, 1.0))
     check(part, mode, STEPS[part::4])

@@ -15,6 +15,8 @@ from typing import Any
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
+from tests.needs import need
+
 PASSWORD = "only for tests"
 HANG, HANG_S = -1, 300
 _POLYNOMIAL = "25b468838dcb75"
@@ -25,6 +27,7 @@ class Vault(ThreadingHTTPServer):
     """An empty repository. Its key is cheap to derive, whereas one of `restic init` costs each call half a second."""
 
     def __init__(self) -> None:
+        need("restic")
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"rest:http://127.0.0.1:{self.server_port}/"
         self.fault: Callable[[str, str], int | None] | None = None
@@ -69,6 +72,16 @@ class Vault(ThreadingHTTPServer):
     def _add(self, kind: str, data: bytes) -> str:
         self.files[name := f"/{kind}/{hashlib.sha256(data).hexdigest()}"] = data
         return name
+
+
+def create_repository(directory: Path) -> None:
+    """Write `repository` and `backup-keys` as `spare backup --init` does, but with a key that is cheap to derive."""
+    for kind in ("data", "index", "keys", "locks", "snapshots"):
+        (directory / "repository" / kind).mkdir(parents=True)
+    with Vault() as vault:
+        vault.write_keys(directory)
+        for name, data in vault.files.items():
+            (directory / f"repository{name}").write_bytes(data)
 
 
 def _text(data: bytes) -> str:

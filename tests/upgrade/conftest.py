@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from tests.operations.conftest import make_cell
-from tests.upgrade.recordings import unpack_program
+from tests.upgrade.recordings import VERSIONS, unpack_program
 
-__all__ = ["make_cell", "old_program"]
+__all__ = ["make_cell"]
 
 
 @pytest.fixture(scope="session")
-def old_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The program of version 1."""
-    return unpack_program(1, tmp_path_factory.mktemp("version-1"))
+def programs(tmp_path_factory: pytest.TempPathFactory) -> dict[int, Path]:
+    """The program of each version. The tests share them, so that each module is compiled once."""
+    return {version: unpack_program(version, tmp_path_factory.mktemp("release")) for version in VERSIONS}

@@ -19,7 +19,7 @@ from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import COMMAND_S, LiveCell
 from tests.operations.poisonous_service import POISON
-from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
+from tests.replica_manager.cli.approval_desk import FILE, Desk
 from tests.upgrade.stored_files import add_image
 from tests.upgrade.vocabulary import metric_names
 

@@ -29,7 +29,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import read_checkpoint
 from tests.operations.live_cell import LiveCell, SteadyClient
-from tests.replica_manager.cli.test_cli_image_approval import FILE, Desk
+from tests.replica_manager.cli.approval_desk import FILE, Desk
 from tests.upgrade.python_names import ROOT
 from tests.upgrade.recordings import archive_of
 

@@ -30,6 +30,7 @@ from exec_wrapper.protocol.description import Description, parse_description
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from images.services.front_key import public_half
 from replica_manager.lab.loopback_ports import free_port
+from tests.needs import need
 from tests.operations.live_cell import LiveCell
 from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules
 from tests.upgrade.recordings import RECORDED
@@ -56,6 +57,11 @@ QUERIES = (
     *(f"SELECT md5(t::text) FROM {table} t ORDER BY 1" for table in ("notes", "visits", "owners")),
     "SELECT last_value FROM notes_id_seq",
 )
+NEEDS = {
+    "repository": ["restic"],
+    "outbox": ["gcc"],
+    "postgresql": ["gcc", "root", "/usr/lib/postgresql/*/bin/postgres"],
+}
 RECIPIENTS = ["first@example.test", "second@example.test"]
 APPENDS = [b"in the backup,", b"archived,", b"archived later,", b"only in the cell,"]
 _WRAPPED = 'listen = "http"\ndeterminism = "best-effort"\ncommand = '
@@ -91,6 +97,7 @@ def _is_of_this_machine(path: Path) -> bool:
 
 def restore_service(cell: LiveCell, version: int, name: str) -> dict:
     """Put the stored cell in the place of `cell`, with today's code in its domains. Return the recorded facts."""
+    need("xz", *NEEDS[name])
     subprocess.run(["tar", "-xf", RECORDED / f"version-{version}/{name}.tar.xz", "-C", cell.directory], check=True)
     _install(cell, name)
     configure(cell, (cell.directory / "template.toml").read_text().replace("HERE", str(cell.directory)))

@@ -27,6 +27,7 @@ from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.file_subject import FileSubject
 from tests.exec_wrapper.stores.redis.servers import running_instance
 from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
+from tests.needs import need
 from tests.replica_manager.records.state_files.memory_file import file_of
 from tests.upgrade.recordings import archive_of
 
@@ -124,6 +125,7 @@ def empty_subject(kind: str, directory: Path) -> Iterator[Any]:
         yield FileSubject(directory)
         return
     if kind == "redis":
+        need("gcc", "redis-server")
         subprocess.run(compile_command(f"{directory}/shim.so"), check=True)
         with running_instance(f"{directory}/shim.so") as instance:
             instance.reset()

@@ -8,16 +8,18 @@ from typing import Any
 import pytest
 
 from tests.operations.live_cell import LiveCell
+from tests.tiers import sample
 from tests.upgrade.json_keys import KeyCollector
 from tests.upgrade.recordings import is_contained, unpack_recorded, versions_with
 from tests.upgrade.stored_byzantine import APPENDS, MODES
 from tests.upgrade.stored_files import require_every_write, restore_cell, state_digests
 
+VERSIONS = versions_with("byzantine.tar.xz")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(1200),
-    pytest.mark.parametrize("version", versions_with("byzantine.tar.xz")),
-    pytest.mark.parametrize("mode", MODES),
+    pytest.mark.parametrize("version", sample(VERSIONS, keep=VERSIONS[-1:])),
+    pytest.mark.parametrize("mode", sample(MODES, keep=["pbft"])),
 ]
 
 

@@ -14,15 +14,10 @@ from exec_wrapper.protocol import image_interface
 from exec_wrapper.stores.dumps.errors import Notes
 from images.overlay import GUEST_ROOT
 from tests.upgrade.python_names import PROGRAMS, ROOT
-from tests.upgrade.recordings import RELEASES, content, unpack_program
+from tests.upgrade.recordings import RELEASES, content
 
 pytestmark = pytest.mark.slow
 RELEASE_0_2_0, RELEASE_0_3_0 = 3, 4
-
-
-@pytest.fixture(scope="module")
-def programs(tmp_path_factory):
-    return {version: unpack_program(version, tmp_path_factory.mktemp("release")) for version in RELEASES}
 
 
 @pytest.fixture

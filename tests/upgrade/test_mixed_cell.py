@@ -19,8 +19,9 @@ from replica_manager.config.paths import MemberKind
 from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.protocol.version import NEWEST_VERSION, VersionRange
-from tests.operations.live_cell import REPOSITORY, LiveCell, Writers
-from tests.upgrade.recordings import VERSIONS, unpack_program
+from tests.operations.live_cell import REPOSITORY, LiveCell, Writers, write
+from tests.tiers import sample
+from tests.upgrade.recordings import VERSIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -78,20 +79,12 @@ def write_during(cell: LiveCell, work: Callable[[Writers], Awaitable[None]]) -> 
     asyncio.run(scenario())
 
 
-async def writes_go_on(writers: Writers, count: int = 20) -> None:
-    """Wait until more is acknowledged."""
-    there = len(writers.acknowledged)
-    async with asyncio.timeout(120):
-        while len(writers.acknowledged) < there + count:
-            await asyncio.sleep(0.05)
-
-
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", sample(VERSIONS, keep=VERSIONS[-1:]))
 def test_a_cell_is_upgraded_member_by_member_under_load(
-    make_cell: Callable[..., LiveCell], tmp_path: Path, version: int
+    make_cell: Callable[..., LiveCell], programs: dict[int, Path], version: int
 ) -> None:
     """It serves with both programs, says who is old, and goes over by itself with the last member."""
-    old_program = unpack_program(version, tmp_path)
+    old_program = programs[version]
     reported = None if version == 1 else version  # version 1 reports no version
     cell = make_cell(cell=CELL)
     cell.program = old_program
@@ -100,10 +93,10 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     cell.wait("the older program's version", lambda: versions(cell) == [reported, reported])
 
     async def upgrade(writers: Writers) -> None:
-        await writes_go_on(writers)
+        await writers.wait_for_more()
         for kind, number in MEMBERS:
             await asyncio.to_thread(replace, cell, kind, number, REPOSITORY)
-            await writes_go_on(writers)
+            await writers.wait_for_more()
             if kind == "server" and number == 1:
                 assert versions(cell) == [reported, version]
                 trouble = "\n".join(cell.spare_status()["trouble"])
@@ -112,7 +105,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
                     "s0 on an older release or with a version limit" in trouble
                 )
         await asyncio.to_thread(cell.wait, "the newest version", lambda: versions(cell) == ALL_NEWEST)
-        await writes_go_on(writers)
+        await writers.wait_for_more()
 
     write_during(cell, upgrade)
     status = cell.spare_status()
@@ -142,38 +135,30 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_cell_comes_back_from_the_disks_that_the_older_program_left(
-    make_cell: Callable[..., LiveCell], tmp_path: Path, version: int
+    make_cell: Callable[..., LiveCell], programs: dict[int, Path], version: int
 ) -> None:
     """All at once: stopped as a whole, started again as this program; logs with checkpoints, domains with data."""
     cell = make_cell(cell=CELL, rest="[limits]\nlog_entries_max = 1000\n")
-    cell.program = unpack_program(version, tmp_path)
+    cell.program = programs[version]
     cell.ok("cell", "up")
-
-    async def much(writers: Writers) -> None:
-        await writes_go_on(writers, 1500)
-
-    writers_done: list[Writers] = []
-
-    async def remember(writers: Writers) -> None:
-        writers_done.append(writers)
-        await much(writers)
-
-    write_during(cell, remember)
+    writers = write(cell, 1500)
     cell.ok("cell", "down")
     cell.program = REPOSITORY
     assert "restarting the cell from its disks" in cell.ok("cell", "up")
-    assert asyncio.run(writers_done[0].missing()) == []
+    assert asyncio.run(writers.missing()) == []
     cell.wait("the newest version", lambda: versions(cell) == ALL_NEWEST)
     cell.ok("cell", "down")
     assert cell.ok("cell", "up"), "and from its own"
     assert versions(cell) == ALL_NEWEST
-    assert asyncio.run(writers_done[0].missing()) == []
+    assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
 def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
-    make_cell: Callable[..., LiveCell], old_program: Path
+    make_cell: Callable[..., LiveCell], programs: dict[int, Path]
 ) -> None:
     """`speak_at_most = 1`: one server goes to and fro between the programs; afterwards it ends, with exit code 6."""
     cell = make_cell(cell=f"{CELL}\nspeak_at_most = 1")
@@ -181,7 +166,7 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     held_back = cell.file.read_text()
     newest = held_back.replace("speak_at_most = 1\n", "")
     cell.file.write_text(newest)  # the older program does not know the key
-    replace(cell, "server", 1, old_program)
+    replace(cell, "server", 1, programs[1])
     assert versions(cell) == [1, None]
     assert cell.put_and_get().endswith(b"1")
     for kind, number in MEMBERS:
@@ -199,10 +184,10 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
 
 @pytest.mark.long
 def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
-    make_cell: Callable[..., LiveCell], tmp_path: Path
+    make_cell: Callable[..., LiveCell], programs: dict[int, Path]
 ) -> None:
     cell = make_cell(cell=CELL, mode="pbft", byzantine={"clients": ["proxy", "new"]})
-    cell.program = unpack_program(3, tmp_path)
+    cell.program = programs[3]
     cell.ok("cell", "up")
 
     async def unordered_count(value: bytes) -> int:

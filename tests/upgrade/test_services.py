@@ -9,6 +9,7 @@ from benchmarks.sites.outside_costs import SENDER
 from tests.operations.mailing_site import set_rules
 from tests.outside.servers import MailServer
 from tests.postgres.conftest import sqlstate, value
+from tests.tiers import long
 from tests.upgrade.recordings import versions_with
 from tests.upgrade.stored_files import append_all, require_every_write, state_digests
 from tests.upgrade.stored_services import APPENDS, RECIPIENTS, restore_service, rows_of, sql_session
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 @pytest.mark.db
-@pytest.mark.parametrize("source", ["disks", pytest.param("backup", marks=pytest.mark.long)])
+@pytest.mark.parametrize("source", ["disks", long("backup")])
 @pytest.mark.parametrize("version", versions_with("postgresql.tar.xz"))
 def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, version, source) -> None:
     cell = make_cell()
@@ -50,7 +51,7 @@ def test_waiting_mail_is_sent_once(make_cell, version, tmp_path) -> None:
         assert sorted(mail.recipients for mail in relay.mails) == [[recipient] for recipient in RECIPIENTS]
 
 
-@pytest.mark.parametrize("count", [pytest.param(2, marks=pytest.mark.long), 3])
+@pytest.mark.parametrize("count", [long(2), 3])
 @pytest.mark.parametrize("version", versions_with("repository.tar.xz"))
 def test_the_repository_alone_restores_its_archived_writes(make_cell, version, count) -> None:
     cell = make_cell()

@@ -22,7 +22,8 @@ from replica_manager.records.recording.file import Recording
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import read_checkpoint
 from replica_manager.system.event_loop import run as run_event_loop
-from tests.operations.live_cell import SERVICE, LiveCell
+from tests.operations.live_cell import SERVICE, UNSUPERVISED, LiveCell
+from tests.tiers import sample
 from tests.upgrade.json_keys import KeyCollector
 from tests.upgrade.recordings import RELEASES, content, is_contained, unpack_recorded
 from tests.upgrade.stored_files import (
@@ -34,7 +35,8 @@ from tests.upgrade.stored_files import (
     wait_for_the_operator,
 )
 
-pytestmark = pytest.mark.parametrize("version", RELEASES)
+all_releases = pytest.mark.parametrize("version", RELEASES)
+older_releases_long = pytest.mark.parametrize("version", sample(RELEASES, keep=RELEASES[-1:]))
 
 
 @pytest.fixture
@@ -49,6 +51,7 @@ def facts(stored: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@older_releases_long
 def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
     make_cell: Callable[..., LiveCell], stored: Path, facts: dict[str, Any], version: int
 ) -> None:
@@ -72,6 +75,7 @@ def test_the_cell_restarts_with_every_write_and_prints_the_same_json_keys(
 
 
 @pytest.mark.slow
+@all_releases
 def test_the_logs_begin_at_a_checkpoint_of_that_version(stored: Path, version: int) -> None:
     for server in ("s0", "s1"):
         with closing(
@@ -83,16 +87,18 @@ def test_the_logs_begin_at_a_checkpoint_of_that_version(stored: Path, version: i
 
 
 @pytest.mark.slow
+@older_releases_long
 def test_the_state_file_starts_a_cell_with_every_write(
     make_cell: Callable[..., LiveCell], stored: Path, facts: dict[str, Any]
 ) -> None:
-    cell, digest = make_cell(crash_ms=30_000), facts["export"]["digest"]
+    cell, digest = make_cell(cell=UNSUPERVISED, crash_ms=30_000), facts["export"]["digest"]
     cell.ok("state", "import", str(stored / "cell/shop.state"), "--digest", digest)
     require_every_write(cell)
     assert set(state_digests(cell)) == {digest}
 
 
 @pytest.mark.slow
+@older_releases_long
 def test_the_recording_replays_with_the_same_bytes(stored: Path, facts: dict[str, Any], tmp_path: Path) -> None:
     recording = Recording(stored / "cell/recordings/s0.recording")
     assert recording.torn_bytes == 0
@@ -104,6 +110,7 @@ def test_the_recording_replays_with_the_same_bytes(stored: Path, facts: dict[str
     assert result.states
 
 
+@all_releases
 def test_the_manifest_keeps_its_digest_and_the_approval_is_valid(stored: Path, facts: dict[str, Any]) -> None:
     file, row = stored / "catalog/spare.toml", facts["image"]
     image = boot_image(load(file), 0, "key-value")  # raises unless the image is approved

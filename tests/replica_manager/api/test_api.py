@@ -100,6 +100,7 @@ def test_the_refusal_of_a_drill_is_explained(dashboard: Dashboard) -> None:
     assert texts == ["the cell has no running domain 's7.g7'", "see `spare replicas`"]
 
 
+@pytest.mark.long
 def test_a_hung_server_does_not_stop_the_observation_of_the_others(dashboard: Dashboard) -> None:
     def states() -> list[str]:
         return [server["state"] for server in dashboard.get("cell")["servers"]]

@@ -100,6 +100,7 @@ def test_a_command_to_a_stopped_cell_exits_with_code_4(cell: FakeCell) -> None:
     assert not ProcessRecords(cell.paths.processes).is_held("server", 1)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_command_avoids_a_server_that_hangs(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
     """That server still accepts connections, but would never report the result."""

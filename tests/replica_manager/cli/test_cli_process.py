@@ -7,7 +7,6 @@ import os
 import select
 import signal
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -19,51 +18,12 @@ import pytest
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import find_marked
-from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import ProcessRecords
 from replica_manager.server.control.control_socket import ControlSocket
+from tests.replica_manager.cli.processes import SPARE, TIMEOUT_S, cell_file, finish, run, start
 from tests.replica_manager.conftest import LoopThread
 from tests.replica_manager.fake_cell import FakeCell
-
-SPARE = [sys.executable, "-m", "replica_manager"]
-TIMEOUT_S = 120.0
-CELL = """\
-[cell]
-name = "{name}"
-network = "{network}"
-state_dir = "state"
-runtime_dir = "run"
-restart = "{restart}"
-[service]
-command = ["{python}", "-m", "exec_wrapper", "--link", "unix:{{channel}}", "exec_wrapper.examples.key_value"]
-[hypervisor]
-driver = "subprocess"
-isolation = "none"
-"""
-
-
-def start(*words: str, **environment: str) -> "subprocess.Popen[str]":
-    """Start `spare` with `words`, its outputs in pipes, as leader of a process group as a shell does."""
-    return subprocess.Popen(
-        [*SPARE, *words],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env={**os.environ, **environment},
-        process_group=0,
-    )
-
-
-def finish(process: "subprocess.Popen[str]") -> tuple[int, str, str]:
-    """Wait for the end; return exit code and outputs."""
-    out, err = process.communicate(timeout=TIMEOUT_S)
-    return process.returncode, out, err
-
-
-def run(*words: str) -> tuple[int, str, str]:
-    """Run `spare` with `words`."""
-    return finish(start(*words))
+from tests.tiers import long
 
 
 @pytest.fixture
@@ -72,20 +32,6 @@ def fake_cell(tmp_path: Path, loop_thread: LoopThread) -> Iterator[FakeCell]:
     it = FakeCell(tmp_path, loop_thread)
     yield it
     it.close()
-
-
-def cell_file(directory: Path, network: str, name: str, restart: str = "always") -> Path:
-    """Write the configuration of a key-value cell; on loopback with ports of its own."""
-    text = CELL.format(name=name, network=network, python=sys.executable, restart=restart)
-    if network == "loopback":
-        for number in (0, 1):
-            text += f"[[server]]\nid = {number}\n"
-            for key in ("public_address", "private_address", "admin_address"):
-                text += f'{key} = "127.0.0.1:{free_port()}"\n'
-        text += f'[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n'
-    file = directory / "spare.toml"
-    file.write_text(text)
-    return file
 
 
 @pytest.fixture
@@ -231,7 +177,7 @@ def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("numbers", [[signal.SIGINT], [signal.SIGHUP, signal.SIGHUP]])
+@pytest.mark.parametrize("numbers", [[signal.SIGINT], long([signal.SIGHUP, signal.SIGHUP])])
 def test_an_interrupt_while_a_cell_starts_leaves_nothing(short_directory: Path, numbers: list[signal.Signals]) -> None:
     """The signal follows a member's first progress line. Both the shell and the kernel send SIGHUP."""
     file = cell_file(short_directory, "loopback", "stop")
@@ -252,6 +198,7 @@ def test_an_interrupt_while_a_cell_starts_leaves_nothing(short_directory: Path, 
     assert not paths.runtime_dir.exists()
 
 
+@pytest.mark.long
 @pytest.mark.netns
 @pytest.mark.slow
 def test_a_cell_of_namespaces_is_gone_after_kill_9_and_down(short_directory: Path) -> None:

@@ -19,7 +19,7 @@ from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import ControlSocket
 from replica_manager.server.control.image_requests import image_handlers
-from tests.replica_manager.cli.test_cli_image_approval import Desk
+from tests.replica_manager.cli.approval_desk import Desk
 from tests.replica_manager.conftest import LoopThread
 
 MEMBERS = """

@@ -36,8 +36,9 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.voting_server import VotingProxy, VotingProxySettings
 from replica_manager.system import event_loop
 from tests.agreement.pbft.fake_signer import handover_of
-from tests.replica_manager.config.test_loader import SMALLEST
+from tests.replica_manager.config.examples import SMALLEST
 from tests.replica_manager.proxy.test_proxy_command import refusal
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -111,7 +112,7 @@ class FakeCell:
                 for server, address in client_ports(self.config).items():
                     await stack.enter_async_context(self._listening(server, address))
                 await scenario()
-                await until(lambda: all(writer.is_closing() for writer in self.writers.values()))
+                await eventually(lambda: all(writer.is_closing() for writer in self.writers.values()))
 
         event_loop.run(main())
 
@@ -119,11 +120,6 @@ class FakeCell:
 @pytest.fixture
 def cell(tmp_path: Path) -> FakeCell:
     return FakeCell(tmp_path)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
 
 
 @pytest.mark.parametrize("lie", ["replayed proof", "other name", "garbage", "huge frame", "many proofs"])
@@ -141,7 +137,7 @@ def test_a_server_that_misbehaves_on_its_link_is_not_counted(cell: FakeCell, lie
     async def scenario() -> None:
         async with cell.client() as client:
             assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
-            await until(lambda: cell.noted("misbehaved") and len(client.core.connected) == 3)
+            await eventually(lambda: cell.noted("misbehaved") and len(client.core.connected) == 3)
 
     cell.greet = greet
     cell.run(scenario)
@@ -155,9 +151,9 @@ def test_a_handover_is_remembered_and_passed_on_and_its_replaced_key_is_not_hear
 
     async def scenario() -> None:
         async with cell.client(tmp_path) as client:
-            await until(lambda: len(client.core.connected) == 4)
+            await eventually(lambda: len(client.core.connected) == 4)
             cell.writers[0].write(frame_of(handover))
-            await until(lambda: (1, handover) in cell.received)
+            await eventually(lambda: (1, handover) in cell.received)
             assert client.core.connected == {0, 1, 2}
         async with cell.client(tmp_path) as client:
             assert client.membership.epoch == 1
@@ -180,12 +176,12 @@ def test_a_key_that_is_copied_after_its_handover_is_used_without_a_restart(cell:
 
     async def scenario() -> None:
         async with cell.client() as client:
-            await until(lambda: len(client.core.connected) == 4)
+            await eventually(lambda: len(client.core.connected) == 4)
             cell.writers[0].write(frame_of(handover))
-            await until(lambda: client.membership.epoch)
+            await eventually(lambda: client.membership.epoch)
             write_secret(cell.keys, "proxy", key, secret)
             client.look_for_key()
-            await until(lambda: len(proved()) == len(client.core.connected) == 4)
+            await eventually(lambda: len(proved()) == len(client.core.connected) == 4)
             assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
 
     cell.run(scenario)
@@ -194,13 +190,13 @@ def test_a_key_that_is_copied_after_its_handover_is_used_without_a_restart(cell:
 def test_a_closed_link_is_opened_again_and_closing_the_client_ends_its_requests(cell: FakeCell) -> None:
     async def scenario() -> None:
         async with cell.client() as client:
-            await until(lambda: len(client.core.connected) == 4)
+            await eventually(lambda: len(client.core.connected) == 4)
             cell.answering = {0, 1}
             cell.writers[1].transport.abort()
             assert await client.request(GET) == (Outcome.ANSWERED, PAGE)
             cell.answering = {0}
             unanswered = asyncio.create_task(client.request(GET))
-            await until(lambda: client.core.open_count)
+            await eventually(lambda: client.core.open_count)
         with pytest.raises(ClientClosed):
             await unanswered
 

@@ -22,7 +22,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.services.description_check import load_description
 from tests.docs.test_examples import EXAMPLES
-from tests.replica_manager.config.test_loader import HOSTS, SMALLEST, errors_of, findings_of, with_cell
+from tests.replica_manager.config.examples import HOSTS, SMALLEST, errors_of, findings_of, with_cell
 
 DEVELOPMENT = next(example for example in EXAMPLES if 'name = "try"' in example)
 LOOPBACK = DEVELOPMENT + "[[server]]\nid = 0\npublic_address = '127.0.0.1:9000'\n[[server]]\nid = 1\n"

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -10,6 +9,7 @@ from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from tests.waiting import eventually
 
 TIMEOUT_S = 60.0
 REQUEST_BYTES_MAX = 10_000
@@ -99,7 +99,7 @@ class Served:
         self.listener.close()
         for client in self._clients:
             await client.close()
-        await until(lambda: not self.listener.connections)
+        await eventually(lambda: not self.listener.connections)
 
     def sweep_after(self, ms: float) -> None:
         """Let time pass, and have the listener look."""
@@ -153,14 +153,6 @@ class Client:
         self.writer.close()
         with contextlib.suppress(OSError):  # the other side was first
             await self.writer.wait_closed()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` holds."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "waited too long"
-        await asyncio.sleep(0.002)
 
 
 def serve(

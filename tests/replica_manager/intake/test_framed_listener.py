@@ -18,7 +18,8 @@ from replica_manager.protocol.framed_messages import (
     encode,
 )
 from replica_manager.protocol.requests import Outcome, Submission
-from tests.replica_manager.intake.served_port import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Client, Served, serve, until
+from tests.replica_manager.intake.served_port import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Client, Served, serve
+from tests.waiting import eventually
 
 
 def upper(submission: Submission) -> tuple[Outcome, bytes]:
@@ -144,7 +145,7 @@ def test_one_connection_too_many_is_refused_by_name() -> None:
         assert await (await served.connect()).rest() == b""
         assert served.rejected == [f"more than {CONNECTIONS_MAX} connections"]
         await clients[0].close()
-        await until(lambda: len(served.listener.connections) < CONNECTIONS_MAX)
+        await eventually(lambda: len(served.listener.connections) < CONNECTIONS_MAX)
         assert await opened(await served.connect()) != b""
 
     serve(FramedListener, scenario, upper)
@@ -157,7 +158,7 @@ def test_a_request_in_drops_is_swept_away() -> None:
         client = await served.connect()
         me = await opened(client)
         client.send(encode(Request(me, 1, b"slow"))[:-1])
-        await until(lambda: served.listener.held.byte_count > 0)
+        await eventually(lambda: served.listener.held.byte_count > 0)
         served.sweep_after(PARTIAL_MS_MAX)
         assert served.rejected == []
         served.sweep_after(1)
@@ -189,7 +190,7 @@ def test_bytes_of_incomplete_requests_are_bounded_over_all_connections() -> None
         first, second = await served.connect(), await served.connect()
         request = encode(Request(b"c" * 24, 1, b"a" * 900))
         first.send(request[:-1])
-        await until(lambda: served.listener.held.byte_count > 900)
+        await eventually(lambda: served.listener.held.byte_count > 900)
         second.send(request[:-1])
         assert await second.rest() == b""
         assert served.rejected == ["more than 1000 bytes of incomplete requests"]
@@ -207,8 +208,8 @@ def test_a_client_that_does_not_read_its_replies_is_cut_off() -> None:
         client.writer.transport.pause_reading()
         for number in range(1, 4):
             client.send(encode(Request(b"c" * 24, number, b"a")))
-            await until(lambda: len(served.port.submissions) == number)  # noqa: B023  (awaited at once)
-        await until(lambda: served.listener.unread.byte_count > BACKLOG_BYTES_MAX)
+            await eventually(lambda: len(served.port.submissions) == number)  # noqa: B023  (awaited at once)
+        await eventually(lambda: served.listener.unread.byte_count > BACKLOG_BYTES_MAX)
         served.sweep_after(0)
         served.sweep_after(PAUSE_MS_MAX)
         assert served.rejected == []
@@ -227,7 +228,7 @@ def test_a_client_that_reads_on_is_served_however_much_waits_for_it() -> None:
         client = await served.connect()
         for number in range(1, count + 1):
             client.send(encode(Request(b"c" * 24, number, b"a")))
-            await until(lambda: len(served.port.submissions) == number)  # noqa: B023  (awaited at once)
+            await eventually(lambda: len(served.port.submissions) == number)  # noqa: B023  (awaited at once)
         for number in range(1, count + 1):
             answer = await message(client)
             assert isinstance(answer, Reply)
@@ -246,7 +247,7 @@ def test_a_connection_that_never_sent_anything_is_closed_when_its_place_is_neede
         speaking = [await served.connect() for _ in range(CONNECTIONS_MAX - 2)]
         for client in speaking:
             await opened(client)
-        await until(lambda: len(served.listener.connections) == CONNECTIONS_MAX - 1)
+        await eventually(lambda: len(served.listener.connections) == CONNECTIONS_MAX - 1)
         served.sweep_after(2 * SILENT_MS_MAX)
         speaking.append(await served.connect())
         await opened(speaking[-1])
@@ -264,7 +265,7 @@ def test_a_full_port_gives_a_new_connection_time_to_speak() -> None:
 
     async def scenario(served: Served) -> None:
         clients = [await served.connect() for _ in range(CONNECTIONS_MAX)]
-        await until(lambda: len(served.listener.connections) == CONNECTIONS_MAX)
+        await eventually(lambda: len(served.listener.connections) == CONNECTIONS_MAX)
         served.sweep_after(SILENT_MS_MAX)
         for client in clients:
             await opened(client)
@@ -280,7 +281,7 @@ def test_a_client_that_sends_no_more_ends_its_connection() -> None:
         await opened(client)
         client.writer.write_eof()
         assert await client.rest() == b""
-        await until(lambda: served.port.forgotten == 1)
+        await eventually(lambda: served.port.forgotten == 1)
 
     serve(FramedListener, scenario, upper)
 
@@ -293,9 +294,9 @@ def test_a_reply_to_a_client_that_has_gone_is_dropped_without_harm() -> None:
         me = await opened(client)
         served.port.held = []
         client.send(encode(Request(me, 1, b"a")))
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         await client.close()
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
         served.port.let_go()
         assert await opened(await served.connect()) != b""
 

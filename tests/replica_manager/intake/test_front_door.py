@@ -23,7 +23,8 @@ from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.system import event_loop
 from replica_manager.system.errors import CertificateUnusable
 from tests.replica_manager.intake.certificates import issue
-from tests.replica_manager.intake.served_port import TIMEOUT_S, Run, ServicePort, until
+from tests.replica_manager.intake.served_port import TIMEOUT_S, Run, ServicePort
+from tests.waiting import eventually
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 PROXY_LINE = b"PROXY TCP4 192.0.2.7 10.0.0.1 4711 80\r\n"
@@ -51,7 +52,7 @@ def talk(client: Callable[[socket.socket], bytes], run: Run = asyncio.run, **doo
         server = await loop.create_server(listener.connection, "127.0.0.1", 0)
         with contextlib.closing(server), socket.create_connection(server.sockets[0].getsockname(), TIMEOUT_S) as link:
             result = await asyncio.to_thread(client, link)
-        await until(lambda: not listener.connections)
+        await eventually(lambda: not listener.connections)
         assert listener.held.byte_count == listener.held.spooled_bytes == 0
         return result.removeprefix(b"HTTP/1.1 200 OK\r\n\r\n"), rejected
 

@@ -14,15 +14,8 @@ from replica_manager.intake.unread_replies import BACKLOG_BYTES_MAX, PAUSE_MS_MA
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.system import event_loop
-from tests.replica_manager.intake.served_port import (
-    CONNECTIONS_MAX,
-    REQUEST_BYTES_MAX,
-    Run,
-    Served,
-    http_echo,
-    serve,
-    until,
-)
+from tests.replica_manager.intake.served_port import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Run, Served, http_echo, serve
+from tests.waiting import eventually
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "chosen"])
@@ -59,7 +52,7 @@ def test_a_client_that_pipelines_more_than_may_wait_is_read_again_when_they_are_
         served.port.held = []
         client = await served.connect()
         client.send(GET * (PIPELINED_MAX + 10))
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         client.send(GET * 20)
         served.port.let_go()
         for _ in range(PIPELINED_MAX + 30):
@@ -78,7 +71,7 @@ def test_thousands_of_tiny_requests_are_not_looked_at_at_once(monkeypatch: pytes
         served.port.held = []
         client = await served.connect()
         client.send(GET * 2_000)
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         assert len(looked_at) <= PIPELINED_MAX + 2, "as many as wait, and the one that is under way"
         served.port.let_go()
         for _ in range(2_000):
@@ -111,7 +104,7 @@ def test_100_continue_follows_the_replies_to_earlier_requests() -> None:
         client = await served.connect()
         request = post(b"hello", b"Expect: 100-continue\r\n")
         client.send(GET + request[:-5])
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         served.port.let_go()
         assert (await client.reply())[0] == 200
         assert await client.line() == b"HTTP/1.1 100 Continue"
@@ -131,7 +124,7 @@ def test_the_connection_ends_after_the_reply_to_its_last_request() -> None:
         assert (await client.reply())[0] == 200
         assert await client.rest() == b""
         assert len(served.port.submissions) == 1
-        await until(lambda: served.port.forgotten == 1)
+        await eventually(lambda: served.port.forgotten == 1)
 
     serve(HttpListener, scenario)
 
@@ -156,9 +149,9 @@ def test_a_client_that_hangs_up_in_a_request_leaves_nothing_behind() -> None:
     async def scenario(served: Served) -> None:
         client = await served.connect()
         client.send(post(b"hello")[:-2])
-        await until(lambda: served.listener.held.byte_count > 0)
+        await eventually(lambda: served.listener.held.byte_count > 0)
         await client.close()
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
         assert (served.listener.held.byte_count, served.port.submissions) == (0, [])
 
     serve(HttpListener, scenario)
@@ -169,7 +162,7 @@ def test_one_connection_too_many_is_asked_to_retry() -> None:
 
     async def scenario(served: Served) -> None:
         clients = [await served.connect() for _ in range(CONNECTIONS_MAX)]
-        await until(lambda: len(served.listener.connections) == CONNECTIONS_MAX)
+        await eventually(lambda: len(served.listener.connections) == CONNECTIONS_MAX)
         status, headers, _ = await (await served.connect()).reply()
         assert (status, headers[b"retry-after"], headers[b"connection"]) == (503, b"1", b"close")
         assert served.rejected == [f"more than {CONNECTIONS_MAX} connections"]
@@ -187,7 +180,7 @@ def test_a_request_in_drops_is_swept_away_however_steadily_it_drips() -> None:
         for letter in b"GET /a HT":
             client.send(bytes((letter,)))
             before = served.listener.held.byte_count
-            await until(lambda: served.listener.held.byte_count > before)  # noqa: B023  (awaited at once)
+            await eventually(lambda: served.listener.held.byte_count > before)  # noqa: B023  (awaited at once)
             served.sweep_after(PARTIAL_MS_MAX / 10)
         assert served.rejected == []
         served.sweep_after(PARTIAL_MS_MAX / 5)
@@ -210,7 +203,7 @@ def test_a_slow_body_is_served_unless_the_configuration_forbids_it(door: FrontDo
         for _ in range(9):
             before = served.listener.held.byte_count
             client.send(b"x")
-            await until(lambda: served.listener.held.byte_count > before)  # noqa: B023  (awaited at once)
+            await eventually(lambda: served.listener.held.byte_count > before)  # noqa: B023  (awaited at once)
             served.sweep_after(PARTIAL_MS_MAX * 0.9)
             if served.rejected:
                 break
@@ -228,7 +221,7 @@ def test_each_request_has_its_own_time() -> None:
         for _ in range(5):
             client.send(GET + GET[:10])
             assert (await client.reply())[0] == 200
-            await until(lambda: served.listener.held.byte_count == 10)
+            await eventually(lambda: served.listener.held.byte_count == 10)
             served.sweep_after(PARTIAL_MS_MAX * 0.9)
             client.send(GET[10:])
             assert (await client.reply())[0] == 200
@@ -260,7 +253,7 @@ def test_a_client_that_waits_for_the_cell_is_not_silent() -> None:
         served.port.held = []
         client = await served.connect()
         client.send(GET)
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         served.sweep_after(2 * IDLE_MS_MAX)
         served.port.let_go()
         assert (await client.reply())[0] == 200
@@ -395,7 +388,7 @@ def test_a_client_that_uploads_too_much_reads_why_it_was_rejected(run: Run) -> N
         assert (status, headers[b"connection"]) == (413, b"close")
         assert await client.rest() == b""
         await client.close()
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
         assert served.port.submissions == []
 
     serve(HttpListener, scenario, run=run)
@@ -408,12 +401,12 @@ def test_a_rejected_client_that_stays_holds_its_place_for_seconds_and_no_memory(
     async def scenario(served: Served) -> None:
         client = await served.connect()
         client.send(post(bytes(REQUEST_BYTES_MAX))[:-1])
-        await until(lambda: bool(served.rejected))
+        await eventually(lambda: bool(served.rejected))
         assert (await client.reply())[0] == 413
         served.sweep_after(LINGER_MS_MAX)
         assert (len(served.listener.connections), served.listener.held.byte_count) == (1, 0)
         served.sweep_after(1)
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
 
     serve(HttpListener, scenario, run=run)
 
@@ -427,7 +420,7 @@ def test_a_client_that_leaves_before_its_rejection_does_no_harm(run: Run) -> Non
             client = await served.connect()
             client.send(b"nonsense\r\n\r\n")
             client.writer.transport.abort()
-            await until(lambda: not served.listener.connections)
+            await eventually(lambda: not served.listener.connections)
 
     serve(HttpListener, scenario, run=run)
 
@@ -439,12 +432,12 @@ def test_a_client_that_does_not_read_its_replies_is_cut_off() -> None:
         client = await served.connect()
         client.writer.transport.pause_reading()
         client.send(GET * 3)
-        await until(lambda: len(served.port.submissions) == 3)
-        await until(lambda: served.listener.unread.byte_count > BACKLOG_BYTES_MAX)
+        await eventually(lambda: len(served.port.submissions) == 3)
+        await eventually(lambda: served.listener.unread.byte_count > BACKLOG_BYTES_MAX)
         served.sweep_after(0)
         served.sweep_after(PAUSE_MS_MAX + 1)
         assert served.rejected == [STUCK]
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
         client.writer.transport.resume_reading()
 
     serve(HttpListener, scenario, lambda _: (Outcome.ANSWERED, large_reply(BACKLOG_BYTES_MAX)))
@@ -497,9 +490,9 @@ def test_unread_replies_are_bounded_over_all_connections() -> None:
         for client in clients:
             client.writer.transport.pause_reading()
             client.send(GET)
-        await until(lambda: bool(served.rejected))
+        await eventually(lambda: bool(served.rejected))
         assert served.rejected == [f"the unread replies of all clients exceed {limit} bytes"]
-        await until(lambda: len(served.listener.connections) == 2)
+        await eventually(lambda: len(served.listener.connections) == 2)
         assert 0 < served.listener.unread.byte_count <= limit
         for client in clients:
             client.writer.transport.resume_reading()
@@ -532,14 +525,14 @@ def test_bytes_of_incomplete_requests_are_bounded_over_all_connections() -> None
         served.listener.held.bytes_max = 1000
         first, second = await served.connect(), await served.connect()
         first.send(post(b"a" * 900)[:-1])
-        await until(lambda: served.listener.held.byte_count > 900)
+        await eventually(lambda: served.listener.held.byte_count > 900)
         second.send(post(b"b" * 900)[:-1])
         assert (await second.reply())[0] == 503
         assert served.rejected == ["more than 1000 bytes of incomplete requests"]
         await second.close()
         first.send(b"a")
         assert (await first.reply())[0] == 200
-        await until(lambda: served.listener.held.byte_count == 0)
+        await eventually(lambda: served.listener.held.byte_count == 0)
 
     serve(HttpListener, scenario)
 
@@ -557,7 +550,7 @@ def test_a_listener_that_finishes_lets_clients_have_their_replies_and_submits_no
         busy.send(GET)
         pipelining.send(GET * (PIPELINED_MAX + 2))
         uploading.send(post(b"hello")[:-1])
-        await until(lambda: len(served.port.submissions) == 5 and served.listener.held.byte_count > len(GET) * 17)
+        await eventually(lambda: len(served.port.submissions) == 5 and served.listener.held.byte_count > len(GET) * 17)
         served.listener.finish()
         assert await idle.rest() == b""
         assert (await uploading.reply())[0] == 503
@@ -568,7 +561,7 @@ def test_a_listener_that_finishes_lets_clients_have_their_replies_and_submits_no
         for client in (pipelining, uploading):
             assert await client.rest() == b""
             await client.close()
-        await until(lambda: not served.listener.connections)
+        await eventually(lambda: not served.listener.connections)
         assert await (await served.connect()).rest() == b""
         assert len(served.port.submissions) == 5
 
@@ -582,7 +575,7 @@ def test_a_request_that_still_waits_for_an_identity_is_not_submitted_by_a_listen
         served.port.held = []
         client = await served.connect()
         client.send(GET)
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
         served.listener.finish()
         served.port.let_go()
         assert (await client.reply())[0] == 503

@@ -1,48 +1,56 @@
 """A member's process as `spare cell up` sees it: a control socket and signals, nothing behind them.
 
-python fake_member.py BEHAVIOUR SOCKET; behaviours: serve, slow, fail, stubborn, quiet (no socket), importing (for a
-while), or =STATE: a server that stays in a state.
+python fake_member.py BEHAVIOUR SOCKET; behaviours: serve, slow, fail, stubborn (ignores signals), child (starts one),
+quiet (no socket), importing (for a while), or =STATE: a server that stays in a state.
+
+The tests start hundreds of these, so it imports little.
 """
 
-import asyncio
-import contextlib
+import itertools
+import json
+import os
 import signal
-import subprocess
+import socket
 import sys
-from pathlib import Path
 
-from replica_manager.server.control.control_socket import ControlSocket
+PARTS = 40
 
 
-async def main(behaviour: str, socket: Path) -> None:
-    """Live until SIGINT or SIGTERM; `stubborn` ignores both."""
+def status(behaviour: str, call_count: int) -> dict[str, object]:
+    if behaviour.startswith("="):
+        return {"state": behaviour[1:], "waits_for": [1] if behaviour == "=returning" else []}
+    if behaviour == "importing" and call_count < PARTS:
+        return {"state": "starting", "import": {"domain": "s0.g1", "parts": call_count, "parts_total": PARTS}}
+    return {"state": "starting" if behaviour == "slow" and call_count < 3 else "serving"}
+
+
+def serve(behaviour: str, path: str) -> None:
+    if os.path.exists(path):
+        os.unlink(path)
+    listener, calls = socket.create_server(path, family=socket.AF_UNIX), itertools.count()
+    while True:
+        with listener.accept()[0] as connection, connection.makefile() as lines:
+            for request in map(json.loads, lines):
+                assert request["method"] == "status", request
+                response = {"id": request["id"], "result": status(behaviour, next(calls))}
+                connection.sendall(f"{json.dumps(response)}\n".encode())
+
+
+def main(behaviour: str, path: str) -> None:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN if behaviour == "stubborn" else lambda *_: os._exit(0))
     print(f"behaving: {behaviour}", flush=True)
     if behaviour == "fail":
         print("the disk is on fire", flush=True)
         raise SystemExit(7)
-    ended = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, (lambda: None) if behaviour == "stubborn" else ended.set)
     if behaviour == "child":
+        import subprocess
+
         subprocess.Popen(["sleep", "1000"], start_new_session=True)
-    calls, imported = iter(range(3)), iter(range(40))
-
-    def status(_params: object) -> dict[str, object]:
-        if behaviour.startswith("="):
-            return {"state": behaviour[1:], "waits_for": [1] if behaviour == "=returning" else []}
-        parts = next(imported, None) if behaviour == "importing" else None
-        if parts is not None:
-            return {"state": "starting", "import": {"domain": "s0.g1", "parts": parts, "parts_total": 40}}
-        return {"state": "starting" if behaviour == "slow" and next(calls, None) is not None else "serving"}
-
-    control = ControlSocket(socket, {"status": status}, lambda _kind, _data: None)
-    if behaviour != "quiet":
-        await control.open()
-    await ended.wait()
-    await control.close()
+    if behaviour == "quiet":
+        signal.pause()
+    serve(behaviour, path)
 
 
 if __name__ == "__main__":
-    with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(main(sys.argv[1], Path(sys.argv[2])))
+    main(*sys.argv[1:3])

@@ -13,7 +13,7 @@ from replica_manager.lab.cleanup import find_marked
 from replica_manager.lab.directories import require_own
 from replica_manager.lab.up import bring_up, is_running
 from replica_manager.protocol.control_errors import ForeignDirectory
-from tests.replica_manager.lab.test_cell_processes import FILE, Cell
+from tests.replica_manager.lab.fake_members import FILE, Cell
 
 pytestmark = pytest.mark.slow
 

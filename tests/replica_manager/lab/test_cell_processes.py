@@ -7,83 +7,24 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from replica_manager.admin.cell_view import look
-from replica_manager.config.loader import load
-from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths, MemberKind
-from replica_manager.config.schema import Config
+from replica_manager.config.paths import OWNER_MARK, SERVED_MARK
 from replica_manager.lab.cleanup import find_machines, find_marked, find_mounts, has_leftovers
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
-from replica_manager.lab.network.cell_network import LoopbackNetwork
 from replica_manager.lab.restart_plan import Restart
 from replica_manager.lab.up import bring_up, is_running, stored_config
 from replica_manager.protocol.control_errors import ControlTimeout, ForeignDirectory, ProcessError
 from replica_manager.records.processes import ProcessRecords
 from replica_manager.system.processes import identify, is_alive
+from tests.replica_manager.lab.fake_members import FILE, Cell
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
-
-FILE = """\
-[cell]
-name = "proc"
-network = "loopback"
-state_dir = "state"
-runtime_dir = "run"
-restart = "never"
-[service]
-command = ["true", "{channel}"]
-[hypervisor]
-driver = "subprocess"
-isolation = "none"
-"""
-FAKE_MEMBER = Path(__file__).parent / "fake_member.py"
-
-
-class Cell:
-    """A cell whose members are fakes with a behaviour each."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.config = self.load(FILE)
-        self.paths = CellPaths.of(self.config)
-        self.behaviour: dict[tuple[MemberKind, int], str] = {}
-        self.lines: list[str] = []
-        self.network = LoopbackNetwork()
-
-    def load(self, text: str) -> Config:
-        """Write and load a configuration."""
-        file = self.directory / "spare.toml"
-        file.write_text(text)
-        return load(file)
-
-    def command(self, kind: MemberKind, member: int, _config_file: Path) -> Sequence[str]:
-        """Return the command of a fake member."""
-        behaviour = self.behaviour.get((kind, member), "serve" if kind == "server" else "quiet")
-        socket_path = self.paths.runtime(kind, member) / "control.sock"
-        return [sys.executable, "-P", str(FAKE_MEMBER), behaviour, str(socket_path)]
-
-    def up(self) -> None:
-        """Start the cell."""
-        bring_up(self.config, self.network, self.lines.append, self.command)
-
-    def down(self, *, purge: bool = False) -> None:
-        """Stop the cell."""
-        take_down(self.config, self.network, plan_down(self.config, purge=purge), self.lines.append)
-
-    def kill(self, pid: int) -> None:
-        """Kill a member as `kill -9` does, and wait until it is dead."""
-        os.kill(pid, signal.SIGKILL)
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-
-    @property
-    def pids(self) -> list[int]:
-        """The members' processes as recorded."""
-        return [record.identity.pid for record in ProcessRecords(self.paths.processes).read()]
 
 
 def test_up_returns_when_every_server_serves_and_down_leaves_nothing(cell: Cell) -> None:
@@ -189,30 +130,30 @@ def test_a_server_that_never_serves_causes_a_timeout(cell: Cell) -> None:
 
 
 def impatient(cell: Cell) -> str:
-    """Start the cell with half a second's patience; return how it is then."""
+    """Start the cell with a short timeout; return how it is then."""
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
-    return bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=3.0)
+    return bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=1.5)
 
 
 @pytest.mark.parametrize(
     ("state", "shown", "hint"),
     [
         ("returning", "returning; waiting for server 1", "--without N"),
-        ("restarting", "restarting", "console"),
-        ("learning", "learning", "--accept-loss"),
+        long("restarting", "restarting", "console"),
+        long("learning", "learning", "--accept-loss"),
     ],
 )
 def test_a_restart_that_does_not_end_says_what_it_waits_for(cell: Cell, state: str, shown: str, hint: str) -> None:
     """The members are stopped, the state is kept, and the hint says how to continue."""
     cell.behaviour["server", 0] = cell.behaviour["server", 1] = f"={state}"
-    with pytest.raises(ControlTimeout, match=f"server 0 is not serving after 3.001 s: {shown}") as raised:
+    with pytest.raises(ControlTimeout, match=f"server 0 is not serving after 1.501 s: {shown}") as raised:
         impatient(cell)
     assert hint in raised.value.hint
     assert f"server 0: {shown}" in cell.lines
 
 
-@pytest.mark.parametrize("state", ["degraded", "learning"])
+@pytest.mark.parametrize("state", ["degraded", long("learning")])
 def test_a_cell_that_serves_while_it_repairs_is_not_stopped(cell: Cell, state: str) -> None:
     cell.behaviour["server", 1] = f"={state}"
     assert impatient(cell) == "degraded"

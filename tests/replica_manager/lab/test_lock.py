@@ -14,8 +14,8 @@ from replica_manager.lab.directories import claim
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.up import is_running
 from replica_manager.protocol.control_errors import ProcessError
-from tests.replica_manager.cli.test_cli_process import SPARE, TIMEOUT_S, cell_file, finish, run, start
-from tests.replica_manager.lab.test_cell_processes import FILE, Cell
+from tests.replica_manager.cli.processes import SPARE, TIMEOUT_S, cell_file, finish, run, start
+from tests.replica_manager.lab.fake_members import FILE, Cell
 
 pytestmark = pytest.mark.slow
 

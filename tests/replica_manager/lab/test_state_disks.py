@@ -283,6 +283,7 @@ def test_a_cell_goes_up_on_its_disks_and_down_without_a_trace(cell: Cell) -> Non
     assert os.stat(cell.paths.state_disk("server", 0)).st_ino == log, "the cell goes on from its state"
 
 
+@pytest.mark.long
 def test_a_cell_one_of_whose_disks_is_cut_off_goes_down_without_a_trace(cell: Cell) -> None:
     cell.spare("cell", "up")
     cut_off(cell.directories[0])
@@ -290,6 +291,7 @@ def test_a_cell_one_of_whose_disks_is_cut_off_goes_down_without_a_trace(cell: Ce
     assert cell.leaves_nothing()
 
 
+@pytest.mark.long
 def test_nothing_is_left_of_a_cell_whose_processes_were_killed(cell: Cell) -> None:
     """Mounts outlive processes, so `down` and `up --fresh` have to find them."""
     cell.spare("cell", "up")

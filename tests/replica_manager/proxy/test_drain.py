@@ -10,8 +10,7 @@ import pytest
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.listeners import UNUSED_S
-from tests.operations.test_access_log import fetch
-from tests.replica_manager.proxy.web_cell import spare_proxy
+from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
 from tests.waiting import until
 
 CELL = '[cell]\nname = "drain"\nnetwork = "loopback"\n[service]\nimage = "none"\n'

@@ -31,7 +31,8 @@ from replica_manager.server.listeners import ServerListeners
 from replica_manager.server.peers.proxy_judge import CellProxies
 from replica_manager.server.peers.tls import peer_credentials
 from replica_manager.system import event_loop
-from tests.replica_manager.intake.served_port import ServicePort, until
+from tests.replica_manager.intake.served_port import ServicePort
+from tests.waiting import eventually
 
 CELL = "shop"
 SERVER, WITNESS = MemberId.server(0), MemberId.witness(0)
@@ -206,7 +207,7 @@ def test_a_revocation_closes_open_links_and_refuses_new_ones(port: Port) -> None
         assert not port.rejected
         revoke_proxy_key(port.keys, CELL, "web")
         port.listener.sweep()
-        await until(link.is_closing)
+        await eventually(link.is_closing)
         assert "this key of spare://shop/proxy/web is revoked" in await port.refusal(port.dial)
         renewed = port.dial_with(ensure_proxy_key(port.keys, CELL, "web"))
         assert await port.outcomes(renewed, REQUEST) == [Outcome.ANSWERED]
@@ -218,12 +219,12 @@ def test_idle_connections_cannot_lock_a_proxy_out(port: Port) -> None:
     async def scenario() -> None:
         link = await port.dial(asyncio.Protocol(), port.address)
         idle = [await dial_plain(asyncio.Protocol(), port.address) for _ in range(STRANGERS_MAX + 5)]
-        await until(lambda: sum(one.is_closing() for one in idle) == 5)
+        await eventually(lambda: sum(one.is_closing() for one in idle) == 5)
         assert await port.outcomes(port.dial, REQUEST) == [Outcome.ANSWERED]
         later_ms = port.listener.now_ms() + HANDSHAKE_MS_MAX + 1
         port.listener.now_ms = lambda: later_ms
         port.listener.sweep()
-        await until(lambda: all(one.is_closing() for one in idle))
+        await eventually(lambda: all(one.is_closing() for one in idle))
         assert not link.is_closing()
         link.abort()
 

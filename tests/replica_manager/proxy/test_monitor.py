@@ -22,7 +22,8 @@ from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.http.access_log import Access, AccessFormat
 from replica_manager.proxy.monitor import AccessLog, ProxyMonitor, ProxyState
 from replica_manager.system.line_writer import LineWriter
-from tests.replica_manager.intake.served_port import Served, http_echo, serve, until
+from tests.replica_manager.intake.served_port import Served, http_echo, serve
+from tests.waiting import eventually
 
 TIME = datetime.datetime(2027, 3, 4, 5, 6, 7, 89_000, datetime.UTC)
 COMBINED = re.compile(r'\S+ - - \[[^\]]+\] "[^"]+" \d+ \d+ "[^"]+" "[^"]+" sequence=\S+ outcome=\w+ duration_ms=[\d.]+')
@@ -153,7 +154,7 @@ def test_every_end_of_a_request_is_logged_and_counted(tmp_path: Path) -> None:
         await client.rest()
         served.port.held = []
         (await served.connect()).send(b"GET /gone HTTP/1.1\r\nHost: x\r\n\r\n")
-        await until(lambda: bool(served.port.held))
+        await eventually(lambda: bool(served.port.held))
 
     watched = Watched(tmp_path)
     entries = watched.run(scenario)

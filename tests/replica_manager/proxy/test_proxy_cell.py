@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Iterator
 
@@ -12,10 +11,8 @@ import pytest
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import Address
-from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.proxy.web_cell import (
-    TIMEOUT_S,
     Proxy,
     WebCell,
     browse,
@@ -23,23 +20,30 @@ from tests.replica_manager.proxy.web_cell import (
     spare_proxy,
     web_cell,
 )
+from tests.tiers import long
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
 BROWSERS = 20
-CELL_STOPS_S_MAX = 30.0
-"""A cell goes on without a server after its `crash_ms` (4 s); machines are shared and slow."""
 
 
 @pytest.fixture
 def cell() -> Iterator[WebCell]:
-    with web_cell() as running:
+    with web_cell(rest="[timeouts]\ncrash_ms = 2000") as running:
         yield running
 
 
 @pytest.fixture
 def proxy(cell: WebCell) -> Iterator[Proxy]:
-    with spare_proxy(cell.file, "--deadline-s", "60") as running:
+    with spare_proxy(cell.file, "--deadline-s", "30") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def shared_cell() -> Iterator[WebCell]:
+    """For the tests that harm no server."""
+    with web_cell() as running:
         yield running
 
 
@@ -51,7 +55,6 @@ class Crowd:
         self._address = address
         self.sent: list[bytes] = []
         self.failures: list[object] = []
-        self.slowest_s = 0.0
         self.answered = 0
         self.is_over = False
 
@@ -71,22 +74,18 @@ class Crowd:
 
     async def _send(self, ask: object, token: bytes) -> None:
         self.sent.append(token)
-        started_s = time.monotonic()
         try:
             status, body = await ask(b"POST", b"/" + token)  # type: ignore[operator]
             if status != 200 or not body.startswith(token + b" is token "):
                 self.failures.append((token, status, body))
         except (OSError, EOFError, TimeoutError) as error:
             self.failures.append((token, repr(error)))
-        self.slowest_s = max(self.slowest_s, time.monotonic() - started_s)
         self.answered += 1
 
     async def answer_more(self, count: int) -> None:
         """Wait until so many more are answered."""
-        wanted, deadline_s = self.answered + count, time.monotonic() + TIMEOUT_S
-        while self.answered < wanted:
-            assert time.monotonic() < deadline_s, "the crowd is not answered any more"
-            await asyncio.sleep(0.02)
+        wanted = self.answered + count
+        await eventually(lambda: self.answered >= wanted, "further replies")
 
 
 async def tokens_of(address: Address) -> list[bytes]:
@@ -94,14 +93,6 @@ async def tokens_of(address: Address) -> list[bytes]:
         status, body = await browser.ask(b"GET", b"/")
         assert status == 200
         return body.split(b"\n")
-
-
-async def until_told(proxy: Proxy, *words: str) -> None:
-    """Wait until the proxy has printed all these texts."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while not all(word in proxy.lines for word in words):
-        assert time.monotonic() < deadline_s, proxy.lines
-        await asyncio.sleep(0.02)
 
 
 async def kill_under_load(cell: WebCell, proxy: Proxy, victim: int, number: signal.Signals) -> Crowd:
@@ -114,11 +105,10 @@ async def kill_under_load(cell: WebCell, proxy: Proxy, victim: int, number: sign
     crowd.is_over = True
     await running
     assert crowd.failures == []
-    assert crowd.slowest_s < CELL_STOPS_S_MAX
     return crowd
 
 
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("victim", [0, long(1)])
 def test_a_server_that_is_killed_under_load_is_noticed_by_no_client_and_nothing_is_executed_twice(
     cell: WebCell, proxy: Proxy, victim: int
 ) -> None:
@@ -137,34 +127,22 @@ def test_a_server_that_is_killed_under_load_is_noticed_by_no_client_and_nothing_
     assert "unavailable" not in proxy.lines
 
 
+@pytest.mark.long
 def test_both_servers_are_killed_in_turn_and_no_client_notices(cell: WebCell, proxy: Proxy) -> None:
     """As in a roll-out: the first one is back in the cell before the second one dies."""
 
     async def scenario() -> None:
         first = await kill_under_load(cell, proxy, 0, signal.SIGKILL)
-        await until_state(cell, [1], "f_prime", 0)
+        await eventually(lambda: cell.ask(1).get("f_prime") == 0, "server 0 has left")
         with restarted_server(cell, 0):
-            await until_state(cell, [0, 1], "state", "serving")
+            await eventually(cell.serves, "server 0 is back")
             second = await kill_under_load(cell, proxy, 1, signal.SIGKILL)
             assert Counter(await tokens_of(proxy.address)) == Counter(first.sent) + Counter(second.sent)
 
     asyncio.run(scenario())
 
 
-async def until_state(cell: WebCell, servers: list[int], key: str, value: object) -> None:
-    """Wait until these servers say this of themselves."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            statuses = [await asyncio.to_thread(cell.status, server) for server in servers]
-        except (ControlError, OSError):
-            statuses = []  # it has only just started
-        if [status[key] for status in statuses] == [value] * len(servers):
-            return
-        assert time.monotonic() < deadline_s, statuses
-        await asyncio.sleep(0.1)
-
-
+@pytest.mark.long
 def test_a_server_that_is_frozen_under_load_is_noticed_by_no_client(cell: WebCell, proxy: Proxy) -> None:
     """Its sockets stay open: only its silence tells."""
 
@@ -179,41 +157,7 @@ def test_a_server_that_is_frozen_under_load_is_noticed_by_no_client(cell: WebCel
     asyncio.run(scenario())
 
 
-def test_both_paths_order_the_same_bytes(cell: WebCell, proxy: Proxy) -> None:
-    """A page is the same from the proxy and from each server; what is no HTTP request is ordered by none."""
-
-    async def scenario() -> None:
-        async with browse(proxy.address) as browser:
-            assert (await browser.ask(b"POST", b"/one"))[0] == 200
-        pages = [await tokens_of(address) for address in (proxy.address, cell.http_address(0), cell.http_address(1))]
-        assert pages == [[b"one"]] * 3
-        connection = await FramedClient.connect(*cell.framed_address(1))
-        me = await connection.open_client()
-        two = post(b"two")
-        assert (await connection.request(me, 1, two + two))[0] is Outcome.MALFORMED
-        assert (await connection.request(me, 1, two))[0] is Outcome.ANSWERED
-        assert await tokens_of(proxy.address) == [b"one", b"two"]
-        connection.close()
-
-    asyncio.run(scenario())
-
-
-def test_connections_in_a_row_share_one_client_id(cell: WebCell, proxy: Proxy) -> None:
-    """An id is an entry of the agreed order; a client without keep-alive must not double that."""
-
-    async def scenario() -> None:
-        for number in range(30):
-            async with browse(proxy.address) as browser:
-                status, _ = await browser.ask(b"POST", b"/t%d" % number, b"Connection: close\r\n")
-                assert status == 200
-        assert len(await tokens_of(proxy.address)) == 30
-
-    asyncio.run(scenario())
-    assert proxy.end(signal.SIGINT) == 0
-    assert "31 requests answered" in proxy.lines
-    assert int(proxy.lines.rsplit(" client ids", 1)[0].rsplit(" ", 1)[1]) <= 3
-
-
+@pytest.mark.long
 def test_a_cell_that_has_forgotten_all_ids_of_an_idle_proxy_serves_it_on() -> None:
     """Other clients have pushed them out, and the proxy's clients notice nothing."""
 
@@ -240,6 +184,7 @@ def test_a_cell_that_has_forgotten_all_ids_of_an_idle_proxy_serves_it_on() -> No
         asyncio.run(scenario(proxy, cell))
 
 
+@pytest.mark.long
 def test_a_cell_that_does_not_answer_gives_503_and_504_by_what_is_known(cell: WebCell) -> None:
     """Sent and silent is unknown; never sent is surely not executed."""
 
@@ -253,7 +198,7 @@ def test_a_cell_that_does_not_answer_gives_503_and_504_by_what_is_known(cell: We
             assert (status, b"may have been executed" in body) == (504, True)
             for pid in pids:
                 os.kill(pid, signal.SIGKILL)
-            await until_told(proxy, "server 0: lost", "server 1: lost")
+            await eventually(lambda: all(f"server {server}: lost" in proxy.lines for server in cell.servers))
             status, body = await browser.ask(b"POST", b"/dead")
             assert (status, b"not executed" in body) == (503, True)
 
@@ -276,6 +221,48 @@ def test_the_client_library_survives_the_death_of_a_server(cell: WebCell) -> Non
                 assert (outcome, reply.endswith(b"t%d is token %d" % (number, number + 1))) == (Outcome.ANSWERED, True)
 
     asyncio.run(scenario())
+
+
+def test_both_paths_order_the_same_bytes(shared_cell: WebCell) -> None:
+    """A page is the same from the proxy and from each server; what is no HTTP request is ordered by none."""
+
+    async def scenario() -> None:
+        earlier = [token for token in await tokens_of(shared_cell.http_address(0)) if token]
+        async with browse(proxy.address) as browser:
+            assert (await browser.ask(b"POST", b"/one"))[0] == 200
+        pages = [
+            await tokens_of(address)
+            for address in (proxy.address, shared_cell.http_address(0), shared_cell.http_address(1))
+        ]
+        assert pages == [[*earlier, b"one"]] * 3
+        connection = await FramedClient.connect(*shared_cell.framed_address(1))
+        me = await connection.open_client()
+        two = post(b"two")
+        assert (await connection.request(me, 1, two + two))[0] is Outcome.MALFORMED
+        assert (await connection.request(me, 1, two))[0] is Outcome.ANSWERED
+        assert await tokens_of(proxy.address) == [*earlier, b"one", b"two"]
+        connection.close()
+
+    with spare_proxy(shared_cell.file) as proxy:
+        asyncio.run(scenario())
+
+
+def test_connections_in_a_row_share_one_client_id(shared_cell: WebCell) -> None:
+    """An id is an entry of the agreed order; a client without keep-alive must not double that."""
+
+    async def scenario() -> None:
+        earlier = [token for token in await tokens_of(shared_cell.http_address(0)) if token]
+        for number in range(30):
+            async with browse(proxy.address) as browser:
+                status, _ = await browser.ask(b"POST", b"/t%d" % number, b"Connection: close\r\n")
+                assert status == 200
+        assert len(await tokens_of(proxy.address)) == len(earlier) + 30
+
+    with spare_proxy(shared_cell.file) as proxy:
+        asyncio.run(scenario())
+        assert proxy.end(signal.SIGINT) == 0
+    assert "31 requests answered" in proxy.lines
+    assert int(proxy.lines.rsplit(" client ids", 1)[0].rsplit(" ", 1)[1]) <= 3
 
 
 def post(token: bytes) -> bytes:

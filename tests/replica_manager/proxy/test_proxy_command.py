@@ -13,7 +13,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
 from replica_manager.cli.output import progress
 from replica_manager.cli.root import spare
-from tests.replica_manager.config.test_loader import HOSTS, SMALLEST
+from tests.replica_manager.config.examples import HOSTS, SMALLEST
 
 
 def refusal(directory: Path, text: str, *options: str) -> tuple[str, int]:

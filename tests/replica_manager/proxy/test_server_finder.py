@@ -13,7 +13,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.proxy import server_finder
 from replica_manager.proxy.server_finder import ServerFinder
 from tests.replica_manager.client.false_server import FalseServer, Honest
-from tests.replica_manager.server.peers.peers import until
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ class Site:
         async with FailoverClient(list(finder.addresses.values())) as client:
             task = asyncio.create_task(finder.follow(client))
             try:
-                await until(lambda: client.is_connected(0) and client.is_connected(1))
+                await eventually(lambda: client.is_connected(0) and client.is_connected(1))
                 yield client
                 assert not task.done()
             finally:
@@ -72,7 +72,7 @@ def test_a_proxy_leaves_a_replaced_host_that_still_runs_and_remembers_the_new_on
         site.stays.listed, site.old.listed = {0: stays, 1: old}, {1: old}
         async with site.proxy():
             site.stays.listed = {0: stays, 1: new}
-            await until(lambda: site.new.connections > 0 and site.memory.exists())
+            await eventually(lambda: site.new.connections > 0 and site.memory.exists())
         assert site.lines == [f"server 1: is at {new.text}, according to server 0"]
         assert site.finder().addresses == {0: stays, 1: new}
         site.file.write_text(CELL.format(stays, Address("127.0.0.1", 1025)))
@@ -85,10 +85,10 @@ def test_a_proxy_keeps_asking_while_a_connected_server_is_silent(site: Site, mon
     async def scenario(stays: Address, old: Address, new: Address) -> None:
         site.stays.listed, site.old.ignores_questions = {0: stays, 1: old}, True
         async with site.proxy():
-            await until(lambda: site.old.questions > 0)
+            await eventually(lambda: site.old.questions > 0)
             monkeypatch.setattr(server_finder, "ASK_S", 3600)
             site.stays.listed = {0: stays, 1: new}
-            await until(lambda: site.new.connections > 0)
+            await eventually(lambda: site.new.connections > 0)
 
     site.run(scenario)
 
@@ -96,10 +96,10 @@ def test_a_proxy_keeps_asking_while_a_connected_server_is_silent(site: Site, mon
 def test_a_proxy_reads_its_file_again_and_does_not_keep_asking_an_old_release(site: Site) -> None:
     async def scenario(stays: Address, _old: Address, new: Address) -> None:
         async with site.proxy():
-            await until(lambda: site.stays.questions > 0)
+            await eventually(lambda: site.stays.questions > 0)
             await site.old.close()
             site.file.write_text(CELL.format(stays, new))
-            await until(lambda: site.new.questions > 0)
+            await eventually(lambda: site.new.questions > 0)
         assert (site.stays.questions, site.memory.exists()) == (1, False)
 
     site.run(scenario)
@@ -114,7 +114,7 @@ def test_a_report_that_does_not_fit_the_proxy_is_ignored(site: Site, case: str) 
             "unknown server": {0: stays, 7: new},
         }[case]
         async with site.proxy():
-            await until(lambda: site.stays.questions > 2)
+            await eventually(lambda: site.stays.questions > 2)
         assert (site.new.connections, site.lines) == (0, [])
 
     site.run(scenario)
@@ -125,7 +125,7 @@ def test_a_proxy_that_cannot_save_an_address_uses_it_and_warns(site: Site) -> No
         site.memory.parent.write_text("not a directory")
         site.stays.listed = {0: stays, 1: new}
         async with site.proxy():
-            await until(lambda: site.new.connections > 0 and len(site.lines) == 2)
+            await eventually(lambda: site.new.connections > 0 and len(site.lines) == 2)
         assert "cannot be written" in site.lines[1]
 
     site.run(scenario)

@@ -7,14 +7,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 from replica_manager.lab.cell import LocalCell, loopback_members, spare_command, write_config
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address, parse_address
+from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 90.0
@@ -136,21 +137,13 @@ def spare_proxy(file: Path, *options: str, host: str = "127.0.0.1") -> Iterator[
         )
     proxy = Proxy(process, Address(host, port), log)
     try:
-        until_listening(proxy)
+        until(lambda: "listening for HTTP" in proxy.lines or process.poll() is not None, "the proxy listens")
+        assert process.poll() is None, proxy.lines
         yield proxy
     finally:
         if process.poll() is None:
             process.kill()
         process.wait(TIMEOUT_S)
-
-
-def until_listening(proxy: Proxy) -> None:
-    """Wait for its first line."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while "listening for HTTP" not in proxy.lines:
-        assert proxy.process.poll() is None, proxy.lines
-        assert time.monotonic() < deadline_s, proxy.lines
-        time.sleep(0.02)
 
 
 class Browser:
@@ -179,3 +172,10 @@ async def browse(address: Address) -> AsyncIterator[Browser]:
         yield Browser(reader, writer)
     finally:
         writer.close()
+
+
+def fetch(address: Address, target: str, method: str = "GET") -> tuple[int, str]:
+    with closing(HTTPConnection(*address, timeout=60)) as connection:
+        connection.request(method, target)
+        reply = connection.getresponse()
+        return reply.status, reply.read().decode()

@@ -18,7 +18,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.intake.kept_sockets import PUBLISH_VARIABLE
-from replica_manager.lab.loopback_ports import free_port
+from replica_manager.lab.cell import loopback_members
 from replica_manager.lab.up import issue_keys
 from replica_manager.server.main import run_server
 from replica_manager.system import event_loop
@@ -45,10 +45,7 @@ command = ["{python}", "-P", "-m", "exec_wrapper", "--link", "unix:{{channel}}",
 def make_config(directory: Path, adapter: str) -> Config:
     file = directory / "cell.toml"
     text = TEMPLATE.format(directory=directory, python=sys.executable, adapter=adapter)
-    for server in range(2):
-        text += f'\n[[server]]\nid = {server}\npublic_address = "127.0.0.1:{free_port()}"\n'
-        text += f'private_address = "127.0.0.1:{free_port()}"\nadmin_address = "127.0.0.1:{free_port()}"\n'
-    file.write_text(f'{text}\n[[witness]]\nid = 0\nprivate_address = "127.0.0.1:{free_port()}"\n')
+    file.write_text(text + loopback_members())
     config = load(file)
     issue_keys(config, CellPaths.of(config).keys)
     return config

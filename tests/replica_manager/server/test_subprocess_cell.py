@@ -4,8 +4,7 @@ import asyncio
 import os
 import signal
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,14 +14,15 @@ from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
-TIMEOUT_S = 60.0
 
 
-@pytest.fixture
-def cell(tmp_path: Path) -> Iterator[MeasuredCell]:
-    with null_cell(tmp_path, lambda _: None) as running:
+@pytest.fixture(scope="module")
+def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeasuredCell]:
+    """Shared by the tests, which are in the order of the harm that they do."""
+    with null_cell(tmp_path_factory.mktemp("cell"), lambda _: None) as running:
         yield running
 
 
@@ -40,13 +40,6 @@ async def write_values(cell: MeasuredCell, server: int, count: int, prefix: byte
         replies.append(reply)
     connection.close()
     return replies
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come to be in time"
-        time.sleep(0.05)
 
 
 def role_of(cell: MeasuredCell, asked: int, domain: str) -> str:
@@ -91,18 +84,6 @@ def passive_rows(cell: MeasuredCell) -> list[dict[str, object]]:
     ]
 
 
-def test_a_server_that_is_killed_leaves_and_the_other_goes_on_with_its_passive_domain(cell: MeasuredCell) -> None:
-    asyncio.run(write_values(cell, 0, 20, b"before"))
-    os.kill(cell.manager_pid(1), signal.SIGKILL)
-    until(lambda: cell.status(0)["f_prime"] == 0)
-    until(lambda: role_of(cell, 0, "s0.g2") == "active")
-    status = cell.status(0)
-    assert status["threshold"] == 2, "an unfenced server may in truth be running"
-    replies = asyncio.run(write_values(cell, 0, 20, b"after"))
-    assert all(reply.endswith(b"value %d" % number) for number, reply in enumerate(replies))
-    assert len(set(cell.checkpoint()["digests"].values())) == 1
-
-
 def test_a_domain_that_is_killed_is_retired_and_replaced(cell: MeasuredCell) -> None:
     asyncio.run(write_values(cell, 0, 20, b"before"))
     os.kill(cell.domain_pid("s0.g1"), signal.SIGKILL)
@@ -110,3 +91,18 @@ def test_a_domain_that_is_killed_is_retired_and_replaced(cell: MeasuredCell) -> 
     until(lambda: sum(row["role"] == "active" for row in cell.status(1)["domains"]) == 2)
     replies = asyncio.run(write_values(cell, 1, 20, b"after"))
     assert all(reply.endswith(b"value %d" % number) for number, reply in enumerate(replies))
+
+
+@pytest.mark.long
+def test_a_server_that_is_killed_leaves_and_the_other_goes_on_with_its_passive_domain(cell: MeasuredCell) -> None:
+    cell.wait_until_whole()
+    passive = cell.domain(0, "passive")
+    asyncio.run(write_values(cell, 0, 20, b"before"))
+    os.kill(cell.manager_pid(1), signal.SIGKILL)
+    until(lambda: cell.status(0)["f_prime"] == 0)
+    until(lambda: role_of(cell, 0, passive) == "active")
+    status = cell.status(0)
+    assert status["threshold"] == 2, "an unfenced server may in truth be running"
+    replies = asyncio.run(write_values(cell, 0, 20, b"alone"))
+    assert all(reply.endswith(b"value %d" % number) for number, reply in enumerate(replies))
+    assert len(set(cell.checkpoint()["digests"].values())) == 1

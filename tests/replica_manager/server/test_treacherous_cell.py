@@ -4,49 +4,41 @@ import asyncio
 import itertools
 import json
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import pytest
 
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from images.fault_orders import FaultKind, FaultOrder, key_value_read, key_value_write, treacherous_command
 from replica_manager.client.framed_client import FramedClient
-from replica_manager.lab.cell import LocalCell, loopback_members, wait_until, write_config
-from replica_manager.lab.loopback_ports import free_port
+from replica_manager.lab.cell import LocalCell, wait_until
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.requests import Outcome
+from tests.operations.live_cell import UNSUPERVISED, LiveCell, live_cell
+from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 TIMEOUT_S = 120.0
 COMMAND = treacherous_command("exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.examples.key_value")
-ACTIVE, PASSIVE = "s1.g1", "s1.g2"
 REFRESH_UPDATES = 10
-TEXT = f"""fault_injection = true
-[cell]
-name = "treacherous"
-network = "loopback"
-state_dir = "cell"
-restart = "never"
-[hypervisor]
-cpu_weight_background = 1.0  # or boots wait for every load on this machine
-driver = "subprocess"
-isolation = "none"
-[updates]
-refresh_updates_max = {REFRESH_UPDATES}
-applied_timeout_ms = 1000
-[service]
-listen = "framed"
-command = {json.dumps(list(COMMAND))}
-"""
+UPDATES = f"[updates]\nrefresh_updates_max = {REFRESH_UPDATES}\napplied_timeout_ms = 1000\n"
+SERVICE = f"command = {json.dumps(list(COMMAND))}"
+
+
+@pytest.fixture(scope="module")
+def shared_cell() -> Iterator[LiveCell]:
+    with live_cell(
+        cell=UNSUPERVISED, service_lines=SERVICE, rest=UPDATES, crash_ms=30_000, fault_injection=True
+    ) as cell:
+        cell.ok("cell", "up")
+        yield cell
 
 
 @pytest.fixture
-def cell(tmp_path: Path) -> Iterator[LocalCell]:
-    """A cell all of whose domains would obey."""
-    text = TEXT.replace('"treacherous"', f'"treacherous-{free_port()}"')
-    with LocalCell(write_config(tmp_path / "cell.toml", text + loopback_members())).running() as running:
-        yield running
+def cell(shared_cell: LiveCell) -> LiveCell:
+    """A whole cell whose domains obey fault commands. Those that did so in earlier tests are replaced."""
+    shared_cell.wait("full redundancy", shared_cell.is_whole)
+    return shared_cell
 
 
 class User:
@@ -71,9 +63,9 @@ class User:
         return replies
 
 
-def writes_and_reads(count: int) -> tuple[list[bytes], list[bytes]]:
+def writes_and_reads(count: int, prefix: str) -> tuple[list[bytes], list[bytes]]:
     """Return requests and the right replies."""
-    keys = [b"key %d" % number for number in range(count)]
+    keys = [f"{prefix} {number}".encode() for number in range(count)]
     requests = itertools.chain.from_iterable((encode_set(key, key * 2), encode_get(key)) for key in keys)
     replies = itertools.chain.from_iterable((OK, OK + encode_field(key * 2)) for key in keys)
     return list(requests), list(replies)
@@ -87,33 +79,33 @@ def role_of(cell: LocalCell, domain: str) -> str:
 @pytest.mark.parametrize(
     "kind",
     [
-        FaultKind.WRONG_REPLY,
+        long(FaultKind.WRONG_REPLY),
         FaultKind.WRONG_UPDATE,
-        FaultKind.HIDDEN_UPDATE,
+        long(FaultKind.HIDDEN_UPDATE),
         FaultKind.HANG,
-        FaultKind.CRASH,
-        FaultKind.FLOOD,
-        FaultKind.GARBAGE,
-        FaultKind.EQUIVOCATION,
+        long(FaultKind.CRASH),
+        long(FaultKind.FLOOD),
+        long(FaultKind.GARBAGE),
+        long(FaultKind.EQUIVOCATION),
     ],
     ids=lambda kind: kind.value,
 )
 def test_clients_notice_nothing_of_an_active_domain_that_turns_treacherous(cell: LocalCell, kind: FaultKind) -> None:
     """From the fifth occasion on; the domain loses its role, and those that stay have equal states."""
-    user = User(cell)
-    requests, replies = writes_and_reads(40)
-    order = key_value_read(FaultOrder(1, ACTIVE, kind, first=5, amount=1000))
+    user, victim = User(cell), cell.domain(1, "active")
+    requests, replies = writes_and_reads(40, kind.value)
+    order = key_value_read(FaultOrder(1, victim, kind, first=5, amount=1000))
     answers = user.ask([order, *requests])
     assert answers[1:] == replies
-    wait_until(lambda: role_of(cell, ACTIVE) != "active", f"{ACTIVE} is replaced", TIMEOUT_S)
+    wait_until(lambda: role_of(cell, victim) == "retired", f"{victim} is replaced", TIMEOUT_S)
     assert user.ask(requests) == replies
 
 
 def test_a_passive_domain_that_crashes_in_a_refresh_is_noticed(cell: LocalCell) -> None:
     """The order reaches it with an update; clients notice nothing."""
-    user = User(cell)
-    requests, replies = writes_and_reads(4 * REFRESH_UPDATES)
-    answers = user.ask([key_value_write(FaultOrder(1, PASSIVE, FaultKind.CRASH)), *requests])
+    user, victim = User(cell), cell.domain(1, "passive")
+    requests, replies = writes_and_reads(4 * REFRESH_UPDATES, "refresh")
+    answers = user.ask([key_value_write(FaultOrder(1, victim, FaultKind.CRASH)), *requests])
     assert answers[1:] == replies
-    wait_until(lambda: role_of(cell, PASSIVE) == "retired", f"{PASSIVE} is retired", TIMEOUT_S)
+    wait_until(lambda: role_of(cell, victim) == "retired", f"{victim} is retired", TIMEOUT_S)
     assert user.ask(requests) == replies

@@ -22,7 +22,8 @@ from replica_manager.server.peers.errors import RefusalReason, TransportError
 from replica_manager.server.peers.interface import PeerRefused
 from replica_manager.server.witness import WitnessServer, named
 from replica_manager.system.errors import CellHasServed
-from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport, until
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, make_transport
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ async def life_of(config: Config, *, is_born: bool = True) -> Identity:
     """Start a witness, wait until its birth record is durable, stop it; return who it was."""
     server = WitnessServer(config, 0, ignore, is_born=is_born)
     await server.open()
-    await until(lambda: server.driver.counters.write_count > 0)
+    await eventually(lambda: server.driver.counters.write_count > 0)
     await server.close()
     identity = server.core.identity
     content = list(server.storage.scan(PREFIX, PREFIX_END))
@@ -159,11 +160,11 @@ def test_a_witness_talks_to_servers_and_ends_links_that_make_no_sense(tmp_path: 
         recorder = Recorder()
         server = make_transport(S0, members, keys, recorder)
         await server.open()
-        await until(lambda: server.is_up(W0) and ("peer_up", {"member": "s0"}) in events)
+        await eventually(lambda: server.is_up(W0) and ("peer_up", {"member": "s0"}) in events)
         server.send(W0, b"\xc1")
         server.flush()
-        await until(lambda: any(kind == "peer_refused" for kind, _ in events))
-        await until(lambda: recorder.log == [("up", W0), ("down", W0), ("up", W0)])
+        await eventually(lambda: any(kind == "peer_refused" for kind, _ in events))
+        await eventually(lambda: recorder.log == [("up", W0), ("down", W0), ("up", W0)])
         await server.close()
         await witness.close()
         witness.close_storage()

@@ -21,8 +21,9 @@ from tests.agreement.pbft.removed_rules import edit
 from tests.replica_manager.byzantine.lockstep import Cell
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 from tests.replica_manager.server.byzantine.test_keys import may_vote, wipe
-from tests.replica_manager.server.byzantine.test_links import Bench, on_bench, until
+from tests.replica_manager.server.byzantine.test_links import Bench, on_bench
 from tests.scenarios.byzantine.trap import trap
+from tests.waiting import eventually
 
 REMOVALS = {
     "any_key_names_a_link": edit(Links._judge, "proof.fits(self._membership)", "True"),
@@ -39,7 +40,7 @@ def test_a_replaced_key_opens_a_link() -> None:
         assert bench.epochs.accept(bench.replace_key(3))
         bench.links.follow_epoch()
         (await bench.join("s3", bench.first)).send(Fetch(1))
-        await until(lambda: bench.links.counters.received_frame_count == 2)
+        await eventually(lambda: bench.links.counters.received_frame_count == 2)
         assert bench.received == [], "the replaced key speaks for the server"
         assert not bench.links.is_up(3)
 

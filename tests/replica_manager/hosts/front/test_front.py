@@ -30,6 +30,7 @@ from replica_manager.hosts.new_cell import LETS_ENCRYPT
 from replica_manager.hosts.playbook import Options
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
+from tests.needs import need
 from tests.replica_manager.intake.certificates import issue
 from tests.waiting import until
 
@@ -226,6 +227,7 @@ class Proxy(http.server.ThreadingHTTPServer):
 @contextlib.contextmanager
 def haproxy(file: Path, text: str, keys: Path) -> Iterator[None]:
     file.write_text(text)
+    need("/usr/sbin/haproxy")
     command = ["/usr/sbin/haproxy", "-db", "-n", "100", "-f", str(file)]
     with subprocess.Popen(command, env={"CREDENTIALS_DIRECTORY": str(keys)}) as process:
         try:

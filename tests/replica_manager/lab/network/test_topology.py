@@ -25,11 +25,6 @@ CONNECT_TIMEOUT_S = 20.0
 DROPPED_TIMEOUT_S = 0.7
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _root() -> None:
-    assert os.geteuid() == 0, "network namespaces need root: run the tests as root"
-
-
 def make_config(cell: str = CELL) -> Config:
     return Config(
         cell=CellSection(name=cell),
@@ -178,6 +173,7 @@ def test_two_cells_on_one_machine_do_not_meet(before: dict[str, str]) -> None:
         local_cell.down(other)
 
 
+@pytest.mark.long
 def test_a_killed_up_leaves_nothing_that_down_does_not_remove(before: dict[str, str]) -> None:
     """The setup is killed at ten different moments."""
     script = (

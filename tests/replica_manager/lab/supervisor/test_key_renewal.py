@@ -10,7 +10,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
 from replica_manager.lab.supervisor.supervisor import keep_renewed
 from replica_manager.lab.up import issue_keys
-from tests.replica_manager.lab.test_cell_processes import Cell
+from tests.replica_manager.lab.fake_members import Cell
 
 
 def first_events(cell: Cell) -> list[tuple[str, Mapping[str, Any]]]:

@@ -25,7 +25,8 @@ from replica_manager.lab.supervisor.supervisor import (
 from replica_manager.lab.up import is_running
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, find_supervisor
 from replica_manager.system.processes import is_alive
-from tests.replica_manager.lab.test_cell_processes import Cell
+from tests.replica_manager.lab.fake_members import Cell
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -81,13 +82,7 @@ class Kept:
     async def rounds(self, count: int) -> None:
         """Wait until the supervisor has looked `count` times more."""
         wanted = self.supervisor.look_count + count
-        await self.until(lambda: self.supervisor.look_count >= wanted)
-
-    async def until(self, is_so: Callable[[], bool]) -> None:
-        """Wait for a condition."""
-        async with asyncio.timeout(60):
-            while not is_so():
-                await asyncio.sleep(0.02)
+        await eventually(lambda: self.supervisor.look_count >= wanted)
 
 
 def keep(cell: Cell, scenario: Callable[[Kept], Awaitable[None]]) -> Kept:
@@ -97,7 +92,7 @@ def keep(cell: Cell, scenario: Callable[[Kept], Awaitable[None]]) -> Kept:
 
     async def both() -> None:
         running = asyncio.create_task(kept.supervisor.run())
-        await kept.until(lambda: "keeper_started" in kept.kinds())
+        await eventually(lambda: "keeper_started" in kept.kinds())
         await scenario(kept)
         kept.supervisor.stop()
         await running
@@ -113,7 +108,7 @@ def test_a_killed_member_is_restarted_without_a_bootstrap(cell: Cell) -> None:
         for name in ("server 1", "witness 0"):
             old = kept.record(name)
             os.kill(old.identity.pid, signal.SIGKILL)
-            await kept.until(lambda old=old, name=name: kept.record(name) != old)  # type: ignore[misc]
+            await eventually(lambda old=old, name=name: kept.record(name) != old)  # type: ignore[misc]
             assert kept.record(name).is_alive
 
     kept = keep(cell, scenario)
@@ -122,12 +117,13 @@ def test_a_killed_member_is_restarted_without_a_bootstrap(cell: Cell) -> None:
     assert "--born" not in words
 
 
+@pytest.mark.long
 def test_the_third_early_exit_is_reported_and_the_delay_grows(cell: Cell) -> None:
 
     async def scenario(kept: Kept) -> None:
         cell.behaviour["server", 0] = "fail"
         os.kill(kept.record("server 0").identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_keeps_ending" in kept.kinds())
+        await eventually(lambda: "member_keeps_ending" in kept.kinds())
 
     kept = keep(cell, scenario)
     delays = [data["restart_in_s"] for kind, data in kept.events if kind == "member_ended"]
@@ -141,7 +137,7 @@ def test_a_member_that_has_left_is_not_restarted(cell: Cell) -> None:
     async def scenario(kept: Kept) -> None:
         records.hold("server", 1)
         os.kill(kept.record("server 1").identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_ended" in kept.kinds())
+        await eventually(lambda: "member_ended" in kept.kinds())
         assert "restart_in_s" not in kept.events[-1][1]
         await kept.rounds(2)
         assert not kept.record("server 1").is_alive
@@ -151,7 +147,7 @@ def test_a_member_that_has_left_is_not_restarted(cell: Cell) -> None:
         started = start_member(cell.paths, cell.network, "server", 1, command)
         await kept.rounds(2)
         os.kill(started.identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_started" in kept.kinds())
+        await eventually(lambda: "member_started" in kept.kinds())
 
     assert keep(cell, scenario).kinds().count("member_started") == 1
 
@@ -163,26 +159,27 @@ def test_a_server_that_dies_during_a_failed_leave_is_restarted(cell: Cell) -> No
     async def scenario(kept: Kept) -> None:
         records.hold("server", 1)
         os.kill(kept.record("server 1").identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_ended" in kept.kinds())
+        await eventually(lambda: "member_ended" in kept.kinds())
         records.release("server", 1)
-        await kept.until(lambda: "member_started" in kept.kinds())
+        await eventually(lambda: "member_started" in kept.kinds())
         assert kept.record("server 1").is_alive
 
     keep(cell, scenario)
 
 
+@pytest.mark.long
 def test_a_failed_leave_only_delays_a_pending_restart(cell: Cell) -> None:
     """The server had crashed unnoticed, so the command was refused."""
     records = ProcessRecords(cell.paths.processes)
 
     async def scenario(kept: Kept) -> None:
         os.kill(kept.record("server 1").identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_ended" in kept.kinds())
+        await eventually(lambda: "member_ended" in kept.kinds())
         records.hold("server", 1)
         await kept.rounds(3)  # the restart was due after one
         assert "member_started" not in kept.kinds()
         records.release("server", 1)
-        await kept.until(lambda: "member_started" in kept.kinds())
+        await eventually(lambda: "member_started" in kept.kinds())
 
     keep(cell, scenario)
 
@@ -192,7 +189,7 @@ def test_a_stopping_supervisor_starts_no_member(cell: Cell) -> None:
 
     async def scenario(kept: Kept) -> None:
         os.kill(kept.record("server 0").identity.pid, signal.SIGKILL)
-        await kept.until(lambda: "member_ended" in kept.kinds())
+        await eventually(lambda: "member_ended" in kept.kinds())
 
     kept = keep(cell, scenario)
     assert "member_started" not in kept.kinds()
@@ -207,7 +204,7 @@ def test_a_member_that_exited_before_the_supervisor_started_is_restarted(cell: C
 
     async def scenario() -> None:
         running = asyncio.create_task(kept.supervisor.run())
-        await kept.until(lambda: "member_started" in kept.kinds())
+        await eventually(lambda: "member_started" in kept.kinds())
         kept.supervisor.stop()
         await running
 
@@ -225,9 +222,9 @@ def test_a_member_is_restarted_although_the_supervisors_log_is_full(
         async with supervisor_events(cell.config) as report:
             kept = Kept(cell, report)
             running = asyncio.create_task(kept.supervisor.run())
-            await kept.until(lambda: "keeper_started" in kept.kinds())
+            await eventually(lambda: "keeper_started" in kept.kinds())
             os.kill(kept.record("server 1").identity.pid, signal.SIGKILL)
-            await kept.until(lambda: "member_started" in kept.kinds())
+            await eventually(lambda: "member_started" in kept.kinds())
             kept.supervisor.stop()
             await running
 

@@ -9,7 +9,7 @@ import signal
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
@@ -21,6 +21,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address, parse_address
 from tests.replica_manager.intake.certificates import issue
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, restarted_server, spare_proxy, web_cell
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -91,13 +92,6 @@ def peak_mib(pid: int) -> int:
     found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return int(found[1]) // 1024
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + UPLOADS_S_MAX
-    while not condition():
-        assert time.monotonic() < deadline_s, "waited too long"
-        time.sleep(0.1)
 
 
 def events_of(cell: WebCell, server: int) -> str:

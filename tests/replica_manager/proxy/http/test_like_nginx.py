@@ -24,10 +24,10 @@ from exec_wrapper.adapters.http.exchange import accepts_connections
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from tests.replica_manager.proxy.http.request_forms import FILE_MODIFIED_S, FORMS, Form, get
-from tests.replica_manager.proxy.http.test_front_door_cell import until
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, spare_proxy, web_cell
+from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("/usr/sbin/nginx")]
 
 NGINX = """
 daemon off; master_process off; pid nginx.pid; events {{}}

@@ -25,8 +25,9 @@ from replica_manager.proxy.postgresql.listener import (
 )
 from replica_manager.system import event_loop
 from tests.replica_manager.intake.certificates import issue
-from tests.replica_manager.intake.served_port import TIMEOUT_S, Run, until
+from tests.replica_manager.intake.served_port import TIMEOUT_S, Run
 from tests.replica_manager.proxy.postgresql.test_scram import stored
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 both_loops = pytest.mark.parametrize("run", [asyncio.run, event_loop.run], ids=["asyncio", "uvloop"])
@@ -76,7 +77,7 @@ class Front:
                 try:
                     return await asyncio.to_thread(client)
                 finally:
-                    await until(lambda: not self.listener.connections)
+                    await eventually(lambda: not self.listener.connections)
                     assert not uncaught
 
         return run(main())
@@ -194,7 +195,7 @@ def test_a_full_listener_refuses_sessions_but_takes_cancellations() -> None:
 def test_an_idle_session_learns_that_the_proxy_stops(run: Run, certificate: SiteCertificate) -> None:
     async def stop() -> None:
         front.listener.close()
-        await until(lambda: not front.listener.connections)
+        await eventually(lambda: not front.listener.connections)
 
     def client() -> None:
         with contextlib.closing(front.connect()) as session:

@@ -5,7 +5,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,10 +20,12 @@ from replica_manager.byzantine.link_proof import LinkProof, prove
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.signing_files import read_membership, read_secrets
 from replica_manager.lab.cell import kill_and_wait, write_config
-from tests.operations.live_cell import TIMEOUT_S, LiveCell, SteadyClient
+from tests.operations.live_cell import TIMEOUT_S, LiveCell
 from tests.replica_manager.server.byzantine.keyed_cell import dial
+from tests.tiers import release
 
 pytestmark = pytest.mark.slow
+FEW_BYTES, FEW_ENTRIES = "log_bytes_max = 8_000_000", "log_entries_max = 10"
 NewCell = Callable[..., LiveCell]
 
 
@@ -43,32 +45,18 @@ def new_cell() -> Iterator[NewCell]:
         yield make
 
 
-def send(cell: LiveCell, payloads: Sequence[bytes]) -> list[bytes]:
-    """Return the replies to requests that are sent one after another."""
-
-    async def run() -> list[bytes]:
-        client = SteadyClient(cell)
-        try:
-            return [await client.request(payload) for payload in payloads]
-        finally:
-            client.close()
-            await asyncio.sleep(0)
-
-    return asyncio.run(asyncio.wait_for(run(), TIMEOUT_S))
-
-
 class Journal:
     """Appends numbers to one value, so that a lost, doubled or reordered write shows."""
 
     def __init__(self, cell: LiveCell) -> None:
         self.cell, self._written = cell, [b"<"]
-        send(cell, [encode_set(b"journal", b"<")])
+        cell.send(encode_set(b"journal", b"<"))
 
     def write(self, count: int = 12) -> None:
         """Write across checkpoints, and read everything back."""
         new = [b"%d," % number for number in range(len(self._written), len(self._written) + count)]
         self._written += new
-        replies = send(self.cell, [*(encode_append(b"journal", one) for one in new), encode_get(b"journal")])
+        replies = self.cell.send(*(encode_append(b"journal", one) for one in new), encode_get(b"journal"))
         assert replies[-1].endswith(b"".join(self._written))
 
 
@@ -127,16 +115,16 @@ def test_reads_are_not_ordered_even_without_a_server_and_a_large_request_crosses
 ) -> None:
     cell = new_cell("pbft", rest="election_ms = 30000")
     cell.up()
-    send(cell, [encode_set(b"key", b"value")])
+    cell.send(encode_set(b"key", b"value"))
     size, before = 512 * 1024, cell.counters()
-    send(cell, [encode_set(b"large", bytes(size))] * 4)
+    cell.send(*[encode_set(b"large", bytes(size))] * 4)
     cell.wait("every server's execution", lambda: {cell.status(one)["stable"] for one in cell.servers} == {5})
     copies = {name: (count - before[name]) / (4 * size) for name, count in cell.counters().items()}
     assert (copies["client_bytes_received"], copies["peer_bytes_sent"]) == pytest.approx((1, 3), abs=0.2)
 
     def are_reads_unordered() -> bool:
         earlier = cell.status(0)
-        assert all(reply.endswith(b"value") for reply in send(cell, [encode_get(b"key")] * 20))
+        assert all(reply.endswith(b"value") for reply in cell.send(*[encode_get(b"key")] * 20))
         later = cell.status(0)
         return later["delivered"] == earlier["delivered"] and later["reads"]["answered"] > 0
 
@@ -163,14 +151,16 @@ def test_three_of_five_servers_serve_if_they_are_the_heavy_ones(new_cell: NewCel
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["pbft", "rebft"])
-@pytest.mark.parametrize("limit", ["log_bytes_max = 8_000_000", "log_entries_max = 10"])
+@pytest.mark.parametrize(
+    ("mode", "limit"),
+    [("pbft", FEW_BYTES), ("rebft", FEW_ENTRIES), release("pbft", FEW_ENTRIES), release("rebft", FEW_BYTES)],
+)
 def test_a_server_that_missed_a_large_state_gets_it_by_transfer(new_cell: NewCell, mode: str, limit: str) -> None:
     cell = new_cell(mode, rest=f"[limits]\n{limit}")
     cell.up()
     journal = Journal(cell)
     kill(cell, 3)
-    send(cell, [encode_set(b"large%d" % number, os.urandom(500_000)) for number in range(200)])
+    cell.send(*(encode_set(b"large%d" % number, os.urandom(500_000)) for number in range(200)))
 
     def is_cut() -> bool:
         journal.write()

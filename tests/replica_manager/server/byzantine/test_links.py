@@ -31,6 +31,7 @@ from replica_manager.server.peers.connection import READ_BUFFER_BYTES
 from replica_manager.system import event_loop
 from tests.agreement.pbft.fake_signer import handover_of
 from tests.replica_manager.server.byzantine.keyed_cell import End, dial, keyed_config
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 60.0
@@ -95,11 +96,6 @@ class Bench:
         return handover_of(self.first, self.first.successor(servers=tuple(servers)), self.signer)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.002)
-
-
 def on_bench(test: Callable[[Bench], Awaitable[None]]) -> Callable[[Path], None]:
     """Run a test against the open ports of server 0."""
 
@@ -127,7 +123,7 @@ def on_bench(test: Callable[[Bench], Awaitable[None]]) -> Callable[[Path], None]
 async def test_a_large_request_may_follow_the_proof_at_once(bench: Bench) -> None:
     end, submit = await bench.dial("proxy"), Submit(Request("proxy", 0, 1, 0, (bytes(1_000_000),)))
     end.send(prove(bench.first, bench.signer, "proxy", end.binding), submit)
-    await until(lambda: bench.received)
+    await eventually(lambda: bench.received)
     assert bench.received == [("proxy", submit)]
 
 
@@ -139,14 +135,14 @@ async def test_a_proof_from_another_session_is_refused_and_does_not_harm_its_own
         replayed.send(prove(bench.first, bench.signer, "s1", genuine.binding), Fetch(1))
         await replayed.closed()
     genuine.send(Fetch(2))
-    await until(lambda: bench.received)
+    await eventually(lambda: bench.received)
     assert (bench.received, bench.links.is_paused("s1")) == ([(1, Fetch(2))], False)
 
 
 @on_bench
 async def test_a_new_link_of_a_key_replaces_the_former(bench: Bench) -> None:
     former = await bench.join("proxy")
-    await until(lambda: bench.links.clients)
+    await eventually(lambda: bench.links.clients)
     await bench.join("proxy")
     await former.closed()
     assert bench.links.clients == ["proxy"]
@@ -155,19 +151,19 @@ async def test_a_new_link_of_a_key_replaces_the_former(bench: Bench) -> None:
 @on_bench
 async def test_a_replaced_key_gets_only_the_handover_and_replaces_no_link(bench: Bench) -> None:
     stolen, handover = await bench.join("s3"), bench.replace_key(3)
-    await until(lambda: bench.links.is_up(3))
+    await eventually(lambda: bench.links.is_up(3))
     (await bench.join("s1")).send(handover)
     assert await stolen.receive() == handover
     assert not bench.links.is_up(3)
     genuine = await bench.join("s3", handover.state.membership)
-    await until(lambda: bench.links.is_up(3))
+    await eventually(lambda: bench.links.is_up(3))
     again = await bench.join("s3")
     assert await again.receive() == handover
     await stolen.closed()
     count = bench.links.counters.received_frame_count
     again.send(Fetch(1))
     genuine.send(Fetch(2))
-    await until(lambda: bench.links.counters.received_frame_count == count + 2)
+    await eventually(lambda: bench.links.counters.received_frame_count == count + 2)
     bench.links.send("s3", Fetch(3))
     bench.flush()
     assert (bench.received, await genuine.receive()) == ([(3, Fetch(2))], Fetch(3))
@@ -179,7 +175,7 @@ async def test_a_key_of_the_next_epoch_counts_once_its_handover_has_come(bench: 
     end = await bench.join("s3", handover.state.membership)
     end.send(Fetch(1), handover, Fetch(2))
     assert (await end.receive()).epoch == 1
-    await until(lambda: bench.received)
+    await eventually(lambda: bench.received)
     assert bench.received == [(3, Fetch(2))]
 
 
@@ -188,7 +184,7 @@ async def test_each_violation_closes_the_link_and_doubles_the_pause(bench: Bench
     handover = bench.replace_key(3)
     forged = replace(handover, certificate=replace(handover.certificate, signatures=()))
     for violation in (LENGTH.pack(1) + b"\xc1", frame_of(forged)):
-        await until(lambda: not bench.links.is_paused("s1"))
+        await eventually(lambda: not bench.links.is_paused("s1"))
         end = await bench.join("s1")
         end.writer.write(violation)
         await end.closed()
@@ -196,7 +192,7 @@ async def test_each_violation_closes_the_link_and_doubles_the_pause(bench: Bench
     for _ in range(7):
         bench.links._pauses["s1"] = (time.monotonic(), bench.links._pauses["s1"][1])
         await bench.join("s1")
-        await until(lambda: bench.links.is_up(1))
+        await eventually(lambda: bench.links.is_up(1))
         bench.links.shut_out("s1", "")
     await (await bench.join("s1")).closed()
     assert (bench.logged("link_shut_out", "pause_s")[-1], bench.links.is_up(1)) == (60, False)
@@ -216,7 +212,7 @@ async def test_a_paused_certificate_admits_only_the_owner_of_the_current_key(ben
     assert (await genuine.receive()).fits(current)
     large = StateFetched(bytes(32), 0, data=bytes(1 << 20))
     genuine.send(prove(current, bench.signer, "s3", genuine.binding), large)
-    await until(lambda: bench.received)
+    await eventually(lambda: bench.received)
     events = list(bench.events)
     for first_bytes in (
         lambda binding: 2 * frame_of(prove(bench.first, bench.signer, "s3", binding)),
@@ -251,10 +247,10 @@ async def test_floods_wait_in_the_network_while_others_get_their_turns(bench: Be
     submit, bench.cost_s = Submit(Request("proxy", 0, 1, 0, ())), 0.001
     server.writer.write(frame_of(Fetch(1)) * 300_000)
     client.writer.write(frame_of(submit) * 150_000)
-    await until(lambda: {sender for sender, _ in bench.received} == {3, "other"})
+    await eventually(lambda: {sender for sender, _ in bench.received} == {3, "other"})
     bench.received.clear()
     calm.send(*[submit] * 10)
-    await until(lambda: Counter(sender for sender, _ in bench.received)["proxy"] == 10)
+    await eventually(lambda: Counter(sender for sender, _ in bench.received)["proxy"] == 10)
     assert len(bench.received) < 500
     assert max(len(link.session.plain) for link in bench.links.connections) < READ_AHEAD_BYTES + 2 * READ_BUFFER_BYTES
 
@@ -262,7 +258,7 @@ async def test_floods_wait_in_the_network_while_others_get_their_turns(bench: Be
 @on_bench
 async def test_replies_to_a_client_that_does_not_read_are_dropped(bench: Bench) -> None:
     await bench.join("proxy")
-    await until(lambda: bench.links.clients)
+    await eventually(lambda: bench.links.clients)
     for index in range(40):
         bench.links.send("proxy", StateFetched(bytes(32), index, data=bytes(1 << 20)))
         bench.flush()
@@ -273,7 +269,7 @@ async def test_replies_to_a_client_that_does_not_read_are_dropped(bench: Bench) 
 @on_bench
 async def test_a_server_gets_no_reply_to_its_own_request(bench: Bench) -> None:
     end = await bench.join("s1")
-    await until(lambda: bench.links.is_up(1))
+    await eventually(lambda: bench.links.is_up(1))
     bench.links.reply("s1", Reply(0, bytes(32), 0, ()))
     bench.links.send("s1", Fetch(1))
     bench.flush()
@@ -285,7 +281,7 @@ async def test_a_server_that_has_moved_is_found_through_the_file(bench: Bench) -
     config, address = bench.config, bench.config.server[0].private_address
     stale = [replace(config.server[0], private_address=f"127.0.0.1:{free_port()}"), *config.server[1:]]
     links = await bench.open(1, replace(config, server=stale))
-    await until(lambda: links.is_up(0))
+    await eventually(lambda: links.is_up(0))
     assert bench.logged("peer_moved", "address") == [address]
 
 
@@ -294,7 +290,7 @@ async def test_a_server_of_release_0_2_0_gets_only_messages_that_it_reads(bench:
     old, handover = await dial(bench.config, "s1", bench._stack, is_of_version_1=True), bench.replace_key(3)
     old.send(prove(bench.first, bench.signer, "s1", old.binding))
     await old.receive()
-    await until(lambda: bench.links.is_of_version_1(1))
+    await eventually(lambda: bench.links.is_of_version_1(1))
     for message in (AskVotes(0), LastVotes(0), Beacon(1, 0, False), Cosigned(0, bytes(32), b""), handover):
         bench.links.send("s1", message)
     bench.flush()
@@ -313,12 +309,12 @@ async def shut_certificate_out(bench: Bench, name: str) -> None:
 async def test_the_thief_of_a_certificate_cannot_lock_out_an_owner_that_has_missed_its_handover(bench: Bench) -> None:
     handover = bench.replace_key(3)
     (await bench.join("s1")).send(handover)
-    await until(lambda: bench.epochs.membership.epoch)
+    await eventually(lambda: bench.epochs.membership.epoch)
     await shut_certificate_out(bench, "s3")
     owner = await bench.join("s3")
     assert await owner.receive() == handover
     owner.send(prove(handover.state.membership, bench.signer, "s3", owner.binding), Fetch(2))
-    await until(lambda: bench.received)
+    await eventually(lambda: bench.received)
     assert bench.received == [(3, Fetch(2))]
 
 
@@ -330,4 +326,4 @@ async def test_a_server_that_has_missed_a_handover_takes_it_under_a_certificate_
     owner.send(handover)
     await owner.closed()
     await bench.join("s3", handover.state.membership)
-    await until(lambda: bench.links.is_up(3))
+    await eventually(lambda: bench.links.is_up(3))

@@ -10,6 +10,7 @@ from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.suspension import CHECK_INTERVAL_S, Suspension
 from tests.simulation.fake_hypervisor import FakeHypervisor
+from tests.waiting import eventually
 
 DOMAIN = DomainId("s0.g2")
 RELEASE = ["page out", "running", "ping", "suspended", "evict", "memory_released"]
@@ -58,22 +59,16 @@ class Host:
         """Run any release up to its warm-up."""
         self.log.clear()
         self.suspension.maybe_release(self, now_s)
-        await until(lambda: self.suspension.owes_pong or self.suspension.memory != "releasing")
+        await eventually(lambda: self.suspension.owes_pong or self.suspension.memory != "releasing")
 
     async def finish(self) -> list[str]:
         self.suspension.without_pong([Pong(WARM_TOKEN)])
-        await until(lambda: self.suspension.memory != "releasing")
+        await eventually(lambda: self.suspension.memory != "releasing")
         return self.log
 
     async def release(self, now_s: float = 0.0) -> list[str]:
         await self.begin(now_s)
         return await self.finish()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 def run(scenario: Callable[[Host], Awaitable[None]], wait_s_max: float = 600) -> None:
@@ -129,7 +124,7 @@ def test_a_refresh_neither_waits_for_a_warm_up_nor_cuts_it_short() -> None:
 def test_a_silent_domain_is_suspended_again_and_may_still_answer_once() -> None:
     async def scenario(host: Host) -> None:
         await host.begin()
-        await until(lambda: host.log == RELEASE)
+        await eventually(lambda: host.log == RELEASE)
         assert host.suspension.owes_pong
         frames = host.suspension.without_pong([Applied(WARM_TOKEN), Pong(1), Pong(WARM_TOKEN), Pong(WARM_TOKEN)])
         assert list(map(type, frames)) == [Applied, Pong, Pong]

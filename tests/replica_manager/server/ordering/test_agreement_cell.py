@@ -24,7 +24,8 @@ from replica_manager.server.peers.interface import PeerHandler
 from replica_manager.server.peers.transport import TlsPeerTransport
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.system.clock import monotonic_ms
-from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of, until
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, addresses, make_keys, tls_of
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +120,7 @@ async def open_cell(place: Place) -> dict[MemberId, Member]:
     for member in members.values():
         await member.open()
     zero, one = members[S0].server.core, members[S1].server.core
-    await until(lambda: zero.leader is not None and zero.leader == one.leader)
+    await eventually(lambda: zero.leader is not None and zero.leader == one.leader)
     return members
 
 
@@ -149,7 +150,7 @@ def test_both_servers_deliver_the_same_entries_in_the_same_order_and_the_witness
             one.server.propose(b"one %d" % number)
             if number % 10 == 0:
                 await asyncio.sleep(0)
-        await until(lambda: len(zero.payloads) == 600 and len(one.payloads) == 600)
+        await eventually(lambda: len(zero.payloads) == 600 and len(one.payloads) == 600)
         assert zero.delivered == one.delivered
         assert [delivery.sequence for delivery in zero.delivered] == list(range(1, 601))
         for name in (b"zero", b"one"):
@@ -176,14 +177,14 @@ def test_the_cell_continues_with_the_witness_when_a_server_is_lost(run: Runner, 
         lost = leader if is_leader_lost else next(own for own in (S0, S1) if own != leader)
         stays = next(own for own in (S0, S1) if own != lost)
         members[stays].server.propose(b"before")
-        await until(lambda: len(members[lost].payloads) == 1)
+        await eventually(lambda: len(members[lost].payloads) == 1)
         await members.pop(lost).close()
         members[stays].server.propose(b"after")
-        await until(lambda: members[stays].payloads == [b"before", b"after"])
-        await until(lambda: bool(members[stays].changes))
+        await eventually(lambda: members[stays].payloads == [b"before", b"after"])
+        await eventually(lambda: bool(members[stays].changes))
         assert members[stays].changes == [ServerLeft(lost.number, False)]
         members[stays].server.propose(b"alone")
-        await until(lambda: members[stays].payloads[-1] == b"alone")
+        await eventually(lambda: members[stays].payloads[-1] == b"alone")
         for member in members.values():
             await member.close()
 
@@ -196,15 +197,15 @@ def test_a_server_that_restarts_with_its_log_catches_up(run: Runner) -> None:
         follower = next(own for own in (S0, S1) if own != members[S0].server.core.leader)
         leader = next(own for own in (S0, S1) if own != follower)
         members[leader].server.propose(b"before")
-        await until(lambda: all(len(members[own].payloads) == 1 for own in (S0, S1)))
+        await eventually(lambda: all(len(members[own].payloads) == 1 for own in (S0, S1)))
         await members[follower].close()
         members[leader].server.propose(b"meanwhile")
         members[follower] = Member(place, follower, is_restart=True)
         await members[follower].open()
-        await until(lambda: members[follower].payloads == [b"before", b"meanwhile"])
+        await eventually(lambda: members[follower].payloads == [b"before", b"meanwhile"])
         members[follower].server.propose(b"again")
-        await until(lambda: members[leader].payloads == [b"before", b"meanwhile", b"again"])
-        await until(lambda: members[follower].delivered == members[leader].delivered)
+        await eventually(lambda: members[leader].payloads == [b"before", b"meanwhile", b"again"])
+        await eventually(lambda: members[follower].delivered == members[leader].delivered)
         for member in members.values():
             await member.close()
 
@@ -219,8 +220,8 @@ def test_a_link_that_is_ended_again_and_again_loses_nothing(run: Runner) -> None
             for _ in range(10):
                 one.server.propose(b"x%d" % number)
             zero.channel.transport.disconnect(S1, RefusalReason.MESSAGE, "test")
-            await until(lambda: zero.channel.transport.is_up(S1) and one.channel.transport.is_up(S0))
-        await until(lambda: len(zero.payloads) == 100 and len(one.payloads) == 100)
+            await eventually(lambda: zero.channel.transport.is_up(S1) and one.channel.transport.is_up(S0))
+        await eventually(lambda: len(zero.payloads) == 100 and len(one.payloads) == 100)
         assert zero.delivered == one.delivered
         assert zero.payloads == [b"x%d" % (number // 10) for number in range(100)]
         for member in members.values():

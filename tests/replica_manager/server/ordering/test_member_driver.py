@@ -13,7 +13,8 @@ from agreement.output import NOTHING, Delivery, LeaderChanged, Output, SnapshotI
 from agreement.paxos.messages import Announce, Message
 from agreement.storage import Put, Write
 from replica_manager.server.ordering.member_driver import AgreementDriver, DriverHandler, MemberDriver
-from tests.replica_manager.server.peers.peers import S1, until
+from tests.replica_manager.server.peers.peers import S1
+from tests.waiting import eventually
 
 HELLO = Announce(1, 1)
 
@@ -131,13 +132,13 @@ def test_an_output_is_carried_out_in_the_fixed_order() -> None:
         bench.storage.gate.clear()
         event = LeaderChanged(1, None)
         bench.input(Output(((S1, HELLO),), writes(1), 1, (delivery(1), delivery(2)), (event,)))
-        await until(lambda: "flush" in bench.log)
+        await eventually(lambda: "flush" in bench.log)
         assert bench.log == ["send s1", "deliver 1", "deliver 2", "LeaderChanged", "flush"]
         # What relies on the write waits for `on_persisted`.
         assert bench.storage.is_entered.wait(30)
         assert ("persisted", 1) not in bench.core.inputs
         bench.storage.gate.set()
-        await until(lambda: ("persisted", 1) in bench.core.inputs)
+        await eventually(lambda: ("persisted", 1) in bench.core.inputs)
 
     run(scenario)
 
@@ -148,7 +149,7 @@ def test_a_snapshot_is_reported_before_the_deliveries_of_the_same_output() -> No
     async def scenario(bench: Bench) -> None:
         events = (LeaderChanged(1, None), SnapshotInstalled(40, b""))
         bench.input(Output((), (), None, (delivery(41),), events))
-        await until(lambda: "flush" in bench.log)
+        await eventually(lambda: "flush" in bench.log)
         assert bench.log == ["SnapshotInstalled", "deliver 41", "LeaderChanged", "flush"]
 
     run(scenario)
@@ -172,13 +173,13 @@ def test_writes_that_come_while_one_is_in_flight_are_merged_in_order() -> None:
     async def scenario(bench: Bench) -> None:
         bench.storage.gate.clear()
         bench.input(Output(writes=writes(1), token=1))
-        await until(bench.storage.is_entered.is_set)
+        await eventually(bench.storage.is_entered.is_set)
         for token in (2, 3, 4):
             bench.input(Output(writes=writes(token), token=token))
             await asyncio.sleep(0)
-        await until(lambda: not bench.core.outputs)
+        await eventually(lambda: not bench.core.outputs)
         bench.storage.gate.set()
-        await until(lambda: ("persisted", 4) in bench.core.inputs)
+        await eventually(lambda: ("persisted", 4) in bench.core.inputs)
         assert bench.storage.batches == [[*writes(1)], [*writes(2), *writes(3), *writes(4)]]
         # A token stands for all smaller ones.
         assert [value for name, value, *_ in bench.core.inputs if name == "persisted"] == [1, 4]
@@ -200,7 +201,7 @@ def test_a_delivery_may_call_the_driver() -> None:
 
         bench.driver._handler = DriverHandler(on_deliveries, handler.on_events, handler.on_failure, on_written=None)
         bench.input(Output(deliveries=(delivery(1),)))
-        await until(lambda: called == [1, 2])
+        await eventually(lambda: called == [1, 2])
 
     run(scenario)
 
@@ -230,7 +231,7 @@ def test_the_core_is_asked_again_only_after_another_input() -> None:
     async def scenario(bench: Bench) -> None:
         before = bench.core.asked
         bench.input(Output(sends=((S1, HELLO),)))
-        await until(lambda: "flush" in bench.log)
+        await eventually(lambda: "flush" in bench.log)
         await asyncio.sleep(0)
         assert bench.core.asked == before + 1
 
@@ -241,7 +242,7 @@ def test_a_failing_disk_is_reported_once_and_nothing_counts_as_written() -> None
     async def scenario(bench: Bench) -> None:
         bench.storage.error = StorageError("disk is full")
         bench.input(Output(writes=writes(1), token=1))
-        await until(lambda: bool(bench.failures))
+        await eventually(lambda: bool(bench.failures))
         assert [str(error) for error in bench.failures] == ["disk is full"]
         assert not [entry for entry in bench.core.inputs if entry[0] == "persisted"]
 
@@ -252,7 +253,7 @@ def test_a_bug_in_the_storage_is_reported_like_a_failing_disk() -> None:
     async def scenario(bench: Bench) -> None:
         bench.storage.error = ZeroDivisionError("bug")
         bench.input(Output(writes=writes(1), token=1))
-        await until(lambda: [type(error) for error in bench.failures] == [ZeroDivisionError])
+        await eventually(lambda: [type(error) for error in bench.failures] == [ZeroDivisionError])
 
     run(scenario)
 
@@ -267,7 +268,7 @@ def test_the_timer_fires_when_it_is_due_and_not_before() -> None:
             await asyncio.sleep(0.001)
         assert ("timer", 1000) not in bench.core.inputs
         bench.now_ms = 1012
-        await until(lambda: ("timer", 1012) in bench.core.inputs)
+        await eventually(lambda: ("timer", 1012) in bench.core.inputs)
 
     run(scenario)
 
@@ -276,10 +277,10 @@ def test_an_earlier_due_time_replaces_a_later_one() -> None:
     async def scenario(bench: Bench) -> None:
         bench.core.due_ms = 10_000_000
         bench.input()
-        await until(lambda: bench.driver._timer is not None)
+        await eventually(lambda: bench.driver._timer is not None)
         bench.core.due_ms = 1000
         bench.input()
-        await until(lambda: ("timer", 1000) in bench.core.inputs)
+        await eventually(lambda: ("timer", 1000) in bench.core.inputs)
 
     run(scenario)
 
@@ -287,7 +288,7 @@ def test_an_earlier_due_time_replaces_a_later_one() -> None:
 def test_close_writes_what_was_handed_over_and_is_idempotent() -> None:
     async def scenario(bench: Bench) -> None:
         bench.input(Output(writes=writes(1), token=1))
-        await until(lambda: not bench.core.outputs)
+        await eventually(lambda: not bench.core.outputs)
         bench.driver.close()
         bench.driver.close()
         assert bench.storage.batches == [[*writes(1)]]
@@ -302,7 +303,7 @@ def test_application_data_from_a_delivery_is_written_after_the_log_of_the_same_o
         )
         driver = AgreementDriver(bench.core, bench.storage, post=print, flush=lambda: None, handler=handler)
         bench.core.outputs.append(Output(writes=writes(1), token=1, deliveries=(delivery(1),)))
-        await until(lambda: "written" in bench.log)
+        await eventually(lambda: "written" in bench.log)
         driver.close()
         assert [write for batch in bench.storage.batches for write in batch] == [*writes(1), *writes(2)]
 
@@ -320,12 +321,12 @@ def test_only_a_leader_collects_proposals_while_its_log_is_being_written(is_lead
         bench.core.is_leader = is_leader
         bench.storage.gate.clear()
         bench.core.outputs.append(Output(writes=writes(1), token=1))
-        await until(bench.storage.is_entered.is_set)
+        await eventually(bench.storage.is_entered.is_set)
         driver.propose(b"during the write")
         await asyncio.sleep(0)
         assert len(sent) == (0 if is_leader else 1)
         bench.storage.gate.set()
-        await until(lambda: sent and ("persisted", 1) in bench.core.inputs)
+        await eventually(lambda: sent and ("persisted", 1) in bench.core.inputs)
         driver.propose(b"after the write")
         await asyncio.sleep(0)
         assert len(sent) == 2

@@ -1,10 +1,8 @@
 """Members with real keys on loopback, and a recorder of what their transport reports."""
 
-import asyncio
 import datetime
 import random
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
@@ -92,11 +90,3 @@ def make_transport(
         hello=lambda: hello,
         lookup=lookup,
     )
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` holds."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "waited too long"
-        await asyncio.sleep(0.002)

@@ -19,7 +19,8 @@ from replica_manager.server.peers.address_lookup import LEARNED_FILE, AddressLoo
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import DEFAULT_HELLO, Announcement, Hello, read_announcement
 from replica_manager.server.peers.interface import PeerMoved, PeerRefused
-from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, make_transport, until
+from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, make_transport
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -92,7 +93,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
 
 
 async def linked(one: Host, other: Host) -> None:
-    await until(lambda: one.links.is_up(other.member) and other.links.is_up(one.member))
+    await eventually(lambda: one.links.is_up(other.member) and other.links.is_up(one.member))
 
 
 @pytest.mark.parametrize(("stays", "moves"), [(W0, S0), (S0, W0)], ids=["the dialed end moves", "the dialer moves"])
@@ -125,7 +126,7 @@ def test_an_announcement_of_a_former_host_does_not_displace_a_working_link(site:
         await witness.start()
         await linked(new, witness)
         await old.start()
-        await until((old.directory / LEARNED_FILE).exists)
+        await eventually((old.directory / LEARNED_FILE).exists)
         assert (witness.seen.log, old.seen.log) == ([("up", S0)], [])
 
     site.run(scenario)

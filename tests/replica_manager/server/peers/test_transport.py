@@ -29,8 +29,8 @@ from tests.replica_manager.server.peers.peers import (
     make_keys,
     make_transport,
     tls_of,
-    until,
 )
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -56,10 +56,10 @@ def run_acceptor(
         await attack(victim, recorder, members[S0])
         friend = make_transport(S1, members, directory, Recorder())
         await friend.open()
-        await until(lambda: victim.is_up(S1) and friend.is_up(S0))
+        await eventually(lambda: victim.is_up(S1) and friend.is_up(S0))
         friend.send(S0, b"still served")
         friend.flush()
-        await until(lambda: recorder.frames.get(S1) == [b"still served"])
+        await eventually(lambda: recorder.frames.get(S1) == [b"still served"])
         await friend.close()
         await victim.close()
 
@@ -90,7 +90,7 @@ def test_plain_garbage_ends_the_connection_with_an_event(tmp_path: Path, garbage
         # The rest of the garbage may arrive at a socket that is closed already.
         with contextlib.suppress(ConnectionResetError):
             await talk(address, garbage)
-        await until(lambda: len(refusals(recorder)) == 1)
+        await eventually(lambda: len(refusals(recorder)) == 1)
 
     assert refusals(run_acceptor(tmp_path, attack)) == [(None, RefusalReason.TLS)]
 
@@ -98,7 +98,7 @@ def test_plain_garbage_ends_the_connection_with_an_event(tmp_path: Path, garbage
 def test_a_silent_connection_ends_after_the_handshake_timeout(tmp_path: Path) -> None:
     async def attack(_: TlsPeerTransport, recorder: Recorder, address: tuple[str, int]) -> None:
         assert await talk(address, b"") == b""
-        await until(lambda: len(refusals(recorder)) == 1)
+        await eventually(lambda: len(refusals(recorder)) == 1)
 
     assert refusals(run_acceptor(tmp_path, attack)) == [(None, RefusalReason.HANDSHAKE_TIMEOUT)]
 
@@ -106,7 +106,7 @@ def test_a_silent_connection_ends_after_the_handshake_timeout(tmp_path: Path) ->
 def test_a_flood_of_silent_connections_is_bounded(tmp_path: Path) -> None:
     async def attack(victim: TlsPeerTransport, recorder: Recorder, address: tuple[str, int]) -> None:
         flood = [socket.create_connection(address) for _ in range(80)]
-        await until(lambda: len(refusals(recorder)) >= 80 - peer_transport.HANDSHAKES_MAX)
+        await eventually(lambda: len(refusals(recorder)) >= 80 - peer_transport.HANDSHAKES_MAX)
         assert len(victim._handshakes) <= peer_transport.HANDSHAKES_MAX
         for connection in flood:
             connection.close()
@@ -134,7 +134,7 @@ def attack_with(
         # The handshake itself may be refused.
         with contextlib.suppress(ssl.SSLError, ConnectionError):
             await dial_with(context, address, plain)
-        await until(lambda: len(refusals(recorder)) == 1)
+        await eventually(lambda: len(refusals(recorder)) == 1)
 
     return attack
 
@@ -228,7 +228,7 @@ def run_pair(tmp_path: Path, dialer: Hello, acceptor: Hello, goal: Callable[[lis
         one = make_transport(S1, members, directory, recorders[1], hello=dialer)
         for transport in (zero, one):
             await transport.open()
-        await until(lambda: goal(recorders))
+        await eventually(lambda: goal(recorders))
         if zero.is_up(S1):
             version = min(dialer.newest, acceptor.newest)
             told = (dialer.release, acceptor.release) if version > 1 else ("", "")
@@ -292,7 +292,7 @@ def test_a_dialer_refuses_another_member_at_the_wanted_address(tmp_path: Path) -
         crossed = {**members, S0: members[S1], S1: members[S0]}
         dialer = make_transport(W0, crossed, directory, victim)
         await dialer.open()
-        await until(lambda: (None, RefusalReason.IDENTITY) in refusals(victim))
+        await eventually(lambda: (None, RefusalReason.IDENTITY) in refusals(victim))
         assert "server-1 answers at the address of s0" in str(victim.events)
         assert not dialer.is_up(S0)
         assert not victim.log
@@ -314,12 +314,12 @@ def test_a_dialer_with_an_expired_certificate_never_comes_up(tmp_path: Path) -> 
         dialer = make_transport(S1, members, directory, second)
         await acceptor.open()
         await dialer.open()
-        await until(lambda: len(refusals(first)) >= 2 and len(refusals(second)) >= 1)
+        await eventually(lambda: len(refusals(first)) >= 2 and len(refusals(second)) >= 1)
         assert not first.log
         assert not second.log
         keys.issue(directory, "shop", S1, always=True)
         # The renewed files are picked up without a restart.
-        await until(lambda: acceptor.is_up(S1) and dialer.is_up(S0))
+        await eventually(lambda: acceptor.is_up(S1) and dialer.is_up(S0))
         await dialer.close()
         await acceptor.close()
 
@@ -334,10 +334,10 @@ def test_an_unreachable_member_is_reported_once(tmp_path: Path) -> None:
     async def scenario() -> None:
         dialer = make_transport(S1, members, directory, recorder)
         await dialer.open()
-        await until(lambda: bool(recorder.events))
+        await eventually(lambda: bool(recorder.events))
         acceptor = make_transport(S0, members, directory, other)
         await acceptor.open()
-        await until(lambda: dialer.is_up(S0))
+        await eventually(lambda: dialer.is_up(S0))
         await acceptor.close()
         await dialer.close()
 
@@ -401,12 +401,12 @@ def test_all_frames_before_a_flush_leave_in_one_write(tmp_path: Path) -> None:
         sender = make_transport(S1, members, directory, Recorder())
         await receiver.open()
         await sender.open()
-        await until(lambda: sender.is_up(S0))
+        await eventually(lambda: sender.is_up(S0))
         for number in range(50):
             sender.send(S0, bytes([number]) * 100)
         sender.flush()
         sender.flush()
-        await until(lambda: len(recorder.frames.get(S1, [])) == 50)
+        await eventually(lambda: len(recorder.frames.get(S1, [])) == 50)
         assert sender.counters.write_count == 1
         await sender.close()
         await receiver.close()

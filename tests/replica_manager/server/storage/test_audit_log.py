@@ -14,6 +14,7 @@ from replica_manager.records.audit.chain import BORN, check_head
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.server.storage.audit_log import WAITING_MAX, AuditLog
 from tests.replica_manager.records.audit.logs import FILLED, LEFT, RETIRED, STARTING, ServerLog, cell_at
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
@@ -87,7 +88,7 @@ class FillingUp(AuditFile):
             raise OSError("no space left on the simulated disk")
 
 
-@pytest.mark.parametrize("first", [0, 1, 100, 250, 251, 252, 253, 254, 400])
+@pytest.mark.parametrize("first", sample([0, 1, 100, 250, 251, 252, 253, 254, 400], every=4))
 def test_wherever_a_full_disk_cuts_a_record_the_chain_goes_on(log: ServerLog, first: int) -> None:
     """That holds even if the record about the cut is cut too, at any byte including its line end."""
     for second in range(300):

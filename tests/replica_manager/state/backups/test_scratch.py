@@ -82,11 +82,16 @@ def test_without_an_archive_no_backup_is_known_to_replace_another() -> None:
     assert remove_abandoned("/vault", Catalog("shop", [replace(BASE, timeline=0)], [])) == [path]
 
 
+@pytest.mark.needs("root")
+def test_the_directory_of_another_user_stays() -> None:
+    os.chown(path := abandon(), 1, 1)
+    assert (remove_abandoned("/vault", CATALOG), path.exists()) == ([], True)
+
+
 def test_what_is_in_use_or_belongs_elsewhere_stays(tmp_path: Path) -> None:
     abandon(Content(7, 1), cell="wiki")
     abandon(Content(7, 1), repository="/other")
     (abandon() / "content.json").write_text("{")
-    os.chown(abandon(), 1, 1)
     (tmp_path / "spare-backup-by-hand").mkdir()
     (tmp_path / "spare-backup-link").symlink_to(abandon().rename(tmp_path / "elsewhere"))
     with scratch_directory() as path, subdirectory(path):
