@@ -1,4 +1,4 @@
-"""What all tests share: hypothesis profiles without deadlines, since machines are shared and noisy; an order."""
+"""What all tests share: hypothesis profiles without deadlines, since machines are shared and noisy."""
 
 import contextlib
 import gc
@@ -9,8 +9,6 @@ from typing import TextIO
 
 import pytest
 from hypothesis import settings
-
-from tests.long_tests import mark_long
 
 pytest_plugins = ["pytester", "tests.needs", "tests.tiers"]
 
@@ -31,20 +29,6 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # The variables of libpq would lead the tests to another database than their own.
 for _name in [name for name in os.environ if name.startswith("PG")]:
     del os.environ[_name]
-
-LONG_MARKERS = ("slow", "vm", "netns", "disk", "db", "browser", "long")
-"""What `make check` leaves out."""
-LONGEST = "test_cell_simulation.py"
-"""Minutes of one processor without any waiting: best beside the tests that wait most, and never last."""
-
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` deselects
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the listed long tests.  Put files with slow tests first, so that no worker is idle at the end."""
-    slow_items = [item for item in items if any(item.get_closest_marker(marker) for marker in LONG_MARKERS)]
-    mark_long(config, slow_items)
-    long_files = {item.path for item in slow_items}
-    items.sort(key=lambda item: (item.path.name != LONGEST, item.path not in long_files))
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A pytest plug-in that selects the tests of one `make` target: `pytest --tier long`.
+"""A pytest plug-in that selects and schedules the tests of one `make` target: `pytest --tier long`.
 
 Each test belongs to one of `test`, `long` and `release`, by the marker of that name.
 `check` is the quick part of `test`.
@@ -7,9 +7,12 @@ Each test belongs to one of `test`, `long` and `release`, by the marker of that 
 from collections.abc import Iterable
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 NOT_QUICK = frozenset({"slow", "vm", "netns", "disk", "db", "browser"})
 """The markers that keep a test of `make test` out of `make check`."""
+WHOLE_SYSTEMS = ("tests/hosts/", "tests/vm/")
+"""Each of these directories gets one worker, so that its tests do not starve each other."""
 TIMEOUT_S = 1800
 """For a test of `long` or `release` without a timeout of its own."""
 
@@ -48,6 +51,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: run by make test-long, not by make test")
     config.addinivalue_line("markers", "release: run only by make test-release, even if it is also marked long")
+    config.addinivalue_line("markers", "alone: a test of long or release that needs an idle machine")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -60,4 +64,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_wanted = wanted in (None, tier) or (wanted, tier) == ("test", "check")
         (selected if is_wanted else others).append(item)
     config.hook.pytest_deselected(items=others)
-    items[:] = selected
+    # Slow files go first, so that no worker is idle at the end.
+    slow_files = {item.path for item in selected if tier_of(item) != "check"}
+    items[:] = sorted(
+        selected, key=lambda item: (not item.nodeid.startswith(WHOLE_SYSTEMS), item.path not in slow_files)
+    )
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log):
+    return _Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
+
+
+class _Scheduler(LoadFileScheduling):
+    def _split_scope(self, nodeid: str) -> str:
+        return next(filter(nodeid.startswith, WHOLE_SYSTEMS), None) or super()._split_scope(nodeid)
