@@ -12,7 +12,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.network.cell_network import LoopbackNetwork
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def test_a_short_run_measures_a_lie_and_a_crash_and_leaves_nothing_behind(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from benchmarks.replicated_logs.load import EtcdClient
 from benchmarks.replicated_logs.systems import LOGS, SYSTEMS, Durability
 from replica_manager.cli.root import spare
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 SHORT = ("--outstanding", "4", "--payload-bytes", "1024", "--session-s", "0.5", "--warm-up-s", "0.1")
 
 
@@ -36,6 +36,7 @@ def processes_with(word: str) -> list[str]:
     return [line for line in found if word in line]
 
 
+@pytest.mark.needs("etcd")
 def test_all_three_systems_are_measured_and_an_interrupted_run_continues(tmp_path: Path) -> None:
     """The report names systems that cannot run. Nothing is measured twice, and nothing is left running."""
     done = run(tmp_path, "--rounds", "1")
@@ -105,6 +106,7 @@ def test_no_setting_of_pysyncobj_syncs_its_journal(durability: Durability) -> No
     assert ".flush(" not in inspect.getsource(syncobj)
 
 
+@pytest.mark.needs("etcd")
 def test_etcd_stores_what_the_client_puts_and_a_refusal_is_an_error(tmp_path: Path) -> None:
     """The sizes cover each length of varint, several frames, and several flow control windows."""
     values = [bytes(index % 251 for index in range(size)) for size in (0, 127, 128, 16_384, 512 * 1024)]
@@ -125,6 +127,7 @@ def test_etcd_stores_what_the_client_puts_and_a_refusal_is_an_error(tmp_path: Pa
             assert base64.b64decode(found.get("value", "")) == value
 
 
+@pytest.mark.needs("etcd")
 def test_a_whole_cell_is_compared_with_etcd(tmp_path: Path) -> None:
     words = ["--directory", str(tmp_path), "--rounds", "1", "--clients", "64", "--session-s", "1"]
     done = CliRunner().invoke(spare, ["bench", "etcd", *words])

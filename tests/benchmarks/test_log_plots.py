@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.replicated_logs.plots import plot_report
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 
 def row(system: str, outstanding: int, value: float) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.network.cell_network import LoopbackNetwork
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120.0
 WORDS = ["bench", "recovery", "--driver", "subprocess", "--cpu-weight-background", "1"]
@@ -74,7 +74,6 @@ def test_a_recovery_with_many_values_reports_its_phases_and_the_managers_memory(
     assert again["began_us"] > found["ended_us"]
 
 
-@pytest.mark.long
 def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
     """The targets that depend on time are computed, but not required."""
     words = [*WORDS, "--directory", str(tmp_path), "--part", "growth", "--state-mib", "2", "--saturation-s", "1"]
@@ -87,7 +86,6 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.db
-@pytest.mark.long
 def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_write(tmp_path: Path) -> None:
     words = [*WORDS, "--directory", str(tmp_path), "--part", "restarts", "--database-mib", "1", "2", "--restarts", "1"]
     report = json.loads(CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"]).stdout)

@@ -227,6 +227,7 @@ def test_the_summary_has_a_line_for_every_recovery_and_a_sentence_for_every_targ
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_pictures_are_written_beside_the_report(tmp_path: Path) -> None:
     """All recoveries, the one with the slowest reply, and the one at saturation."""
     files = plot_report(document(), tmp_path)
@@ -235,6 +236,7 @@ def test_the_pictures_are_written_beside_the_report(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_recoveries_with_a_data_set_are_drawn_as_one_picture(tmp_path: Path) -> None:
     assert [file.name for file in plot_report(with_data_set(), tmp_path)] == ["data-set.png"]
 

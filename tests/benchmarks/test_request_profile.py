@@ -99,6 +99,7 @@ def test_shares_add_up_and_the_cpu_time_is_that_of_sessions_without_sampling() -
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_a_short_profile_of_a_real_cell_gives_each_manager_its_components_and_a_flame_graph(tmp_path: Path) -> None:
     words = ["bench", "profile", "--directory", str(tmp_path), "--rounds", "1", "--session-s", "2", "--clients", "16"]
     done = CliRunner().invoke(spare, words)
@@ -116,6 +117,7 @@ def test_a_short_profile_of_a_real_cell_gives_each_manager_its_components_and_a_
 
 @pytest.mark.db
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_profile_of_the_auction_site_looks_into_its_tiers(tmp_path: Path) -> None:
     words = ["bench", "profile", "--service", "rubis", "--rounds", "1", "--session-s", "2", "--clients", "8"]
     done = CliRunner().invoke(spare, [*words, "--directory", str(tmp_path)])

@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks.sites.overhead import Pair, run_overhead, summarize
 from images.overlay import PROJECT_ROOT
+from tests.tiers import long, release
 
 
 def test_the_ratio_is_the_median_of_the_pairs() -> None:
@@ -15,7 +16,7 @@ def test_the_ratio_is_the_median_of_the_pairs() -> None:
 
 
 @pytest.mark.vm
-@pytest.mark.parametrize("service", ["dokuwiki", pytest.param("django", marks=pytest.mark.long)])
+@pytest.mark.parametrize("service", [long("dokuwiki"), release("django")])
 def test_every_request_of_the_flow_is_measured_on_both_sides(service: str, tmp_path: Path) -> None:
     summary = run_overhead([service], PROJECT_ROOT / "var" / "images", 1, tmp_path, lambda _: None)[service]
     pairs = json.loads((tmp_path / "report.json").read_text())["pairs"][service]

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +20,8 @@ from replica_manager.client.framed_client import FramedClient
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system import compiled
+from tests.needs import need
+from tests.tiers import long, release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 ACTIVATE = "import tests.compiled.active\n"
@@ -48,6 +51,7 @@ def python(*arguments: str, root: Path = compiled.ROOT) -> str:
 
 @pytest.fixture(scope="module", autouse=True)
 def build() -> Iterator[None]:
+    need("gcc", "module:mypyc", f"{sysconfig.get_path('include')}/Python.h")
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv(compiled.PURE_VARIABLE, raising=False)
         python("packaging/compile_server.py")
@@ -130,7 +134,7 @@ def test_no_compiled_module_needs_the_dictionary_of_an_instance() -> None:
         assert not re.findall(r"__dict__|\bvars\(|cached_property|\bdeepcopy\b|\bcopy\.copy", source), module
 
 
-@pytest.mark.parametrize("seeds", [range(2, 3), pytest.param(range(200), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2, 3), long(range(3, 15)), release(range(15, 200))], ids=str)
 def test_a_simulation_takes_the_same_course_in_both_forms(seeds: range) -> None:
     code = f"""
 import json
@@ -152,13 +156,13 @@ print(campaign.run(pathlib.Path("{tmp_path}/progress"), 0, 1, lambda *_: None, s
     assert python("-c", ACTIVATE + code) == "{'True': 1}"
 
 
-@pytest.mark.parametrize("tests", [HOSTILE_INPUT, pytest.param(SHELLS, marks=pytest.mark.long)], ids=["few", "all"])
+@pytest.mark.parametrize("tests", [HOSTILE_INPUT, long(SHELLS)], ids=["few", "all"])
 def test_type_checks_do_not_turn_bad_input_into_a_crash(tests: tuple[str, ...]) -> None:
     options = ("-p", "tests.compiled.active", "-p", "no:cacheprovider", "--hypothesis-profile=quick")
-    python("-m", "pytest", "-q", *options, "-m", "not slow and not long and not plain", *tests)
+    python("-m", "pytest", "-q", *options, "--tier=check", "-m", "not plain", *tests)
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
+@pytest.mark.parametrize("is_compiled", [True, long(False)])
 def test_a_cell_serves_values_that_are_views_of_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_compiled: bool
 ) -> None:

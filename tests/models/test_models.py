@@ -6,18 +6,20 @@ from pathlib import Path
 import pytest
 
 from tests.models.checker import MODELS, Check, ModelError, checks_of, search
+from tests.tiers import long, release
 
 RULE_PAGES = sorted(Path(__file__).parents[2].glob("docs/internals/rules/*.md"))
-LONG = (pytest.mark.long, pytest.mark.timeout(1800))
-CHECKS = [
-    pytest.param(check, id=str(check).replace(" ", "-"), marks=() if check.is_quick else LONG)
-    for model in MODELS
-    for check in checks_of(model)
-]
+
+
+def case_of(check: Check):
+    """A complete search with large bounds waits for a release. Each model also has one with small bounds."""
+    tier = pytest.param if check.is_quick else release if check.must_hold else long
+    return tier(check, id=str(check).replace(" ", "-"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check", CHECKS)
+@pytest.mark.parametrize("check", [case_of(check) for model in MODELS for check in checks_of(model)])
+@pytest.mark.needs("spin", "gcc")
 def test_a_check_has_its_expected_outcome(check: Check) -> None:
     assert check.must_hold != bool(search(check).violation), f"run `python -m tests.models --trace {check}`"
 
@@ -47,6 +49,7 @@ def test_a_model_states_its_invariant_and_removes_each_rule_that_it_covers(model
     ["byte a[1], i = 1; a[i] = 0", "int i; do :: i < 2000000 -> i++ od", "no Promela"],
     ids=["index beyond an array", "too deep", "syntax error"],
 )
+@pytest.mark.needs("spin", "gcc")
 def test_a_defect_of_a_model_is_no_verdict(body: str, tmp_path: Path) -> None:
     model = tmp_path / "broken.pml"
     model.write_text(f"active proctype cell() {{ {body} }}\n")

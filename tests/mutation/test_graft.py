@@ -135,6 +135,7 @@ def test_no_graft_onto_another_text(module: ModuleType) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_most_mutants_of_the_cores_can_be_grafted() -> None:
     """Or a run would take much longer than it should."""
     modules = target_modules(ROOT)[::SAMPLED_EVERY]

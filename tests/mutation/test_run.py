@@ -16,7 +16,7 @@ from tests.mutation.reach import Measured, Reached, file_of
 from tests.mutation.run import alone
 from tests.mutation.trial import seed_name
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 MODULE = "agreement/paxos/quorum.py"
 FILE = "tests/agreement/test_quorum.py"

@@ -13,6 +13,7 @@ from tests.mutation.mutants import ROOT, mutants_of
 from tests.mutation.reach import Reach
 from tests.mutation.sandbox import Sandbox
 from tests.mutation.trial import Attempt, seed_name
+from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +54,7 @@ def warm(tmp_path: Path) -> Iterator[Sandbox]:
         yield sandbox
 
 
-@pytest.fixture(params=["cold", "warm"])
+@pytest.fixture(params=[long("cold"), "warm"])
 def sandbox(request: pytest.FixtureRequest) -> Sandbox:
     """Both ways."""
     found = request.getfixturevalue(request.param)
@@ -73,6 +74,7 @@ def test_a_mutant_is_killed_by_the_test_that_notices_and_survives_where_none_doe
     assert sandbox.try_seeds(MUTANT, seeds(1)).killed_by is None
 
 
+@pytest.mark.long
 def test_the_simulator_detects_a_mutant_that_no_test_ran_against(sandbox: Sandbox) -> None:
     sandbox.plant(MUTANT)
     killed_by = sandbox.try_seeds(MUTANT, seeds(20)).killed_by
@@ -89,6 +91,7 @@ def with_statement(statement: str) -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.long
 def test_a_mutant_that_does_not_end_is_killed_by_its_time(sandbox: Sandbox) -> None:
     endless = replace(MUTANT, source=with_statement("any(iter(int, 1))"))
     sandbox.plant(endless)
@@ -97,6 +100,7 @@ def test_a_mutant_that_does_not_end_is_killed_by_its_time(sandbox: Sandbox) -> N
     assert killed_by.endswith("no end within its CPU time")
 
 
+@pytest.mark.long
 def test_a_mutant_that_waits_forever_is_killed_by_the_clock(sandbox: Sandbox) -> None:
     waiting = replace(MUTANT, source=with_statement("__import__('threading').Event().wait()"))
     sandbox.plant(waiting)
@@ -105,6 +109,7 @@ def test_a_mutant_that_waits_forever_is_killed_by_the_clock(sandbox: Sandbox) ->
     assert killed_by.endswith("waits for ever")
 
 
+@pytest.mark.long
 def test_a_module_that_cannot_be_imported_is_killed(sandbox: Sandbox) -> None:
     broken = replace(MUTANT, source="raise RuntimeError\n")
     sandbox.plant(broken)
@@ -112,6 +117,7 @@ def test_a_module_that_cannot_be_imported_is_killed(sandbox: Sandbox) -> None:
     assert sandbox.try_seeds(broken, seeds(1)).killed_by is not None
 
 
+@pytest.mark.long
 def test_a_mutant_that_is_no_graft_is_imported(warm: Sandbox) -> None:
     """And the process that forks trials does not notice: the next one is sound."""
     outside = replace(MUTANT, source=f"{MUTANT.source}\nraise RuntimeError\n")
@@ -124,6 +130,7 @@ def test_a_mutant_that_is_no_graft_is_imported(warm: Sandbox) -> None:
     assert warm.try_tests(MUTANT, quorum_tests()).killed_by is None
 
 
+@pytest.mark.long
 def test_a_trial_without_a_result_is_no_kill(sandbox: Sandbox) -> None:
     """A mistake of the runner must not look like a good test."""
     elsewhere = replace(MUTANT, module="agreement/no_such_module.py")
@@ -131,6 +138,7 @@ def test_a_trial_without_a_result_is_no_kill(sandbox: Sandbox) -> None:
         sandbox.try_tests(elsewhere, quorum_tests())
 
 
+@pytest.mark.long
 def test_a_trial_in_progress_can_be_ended_from_outside(sandbox: Sandbox, tmp_path: Path) -> None:
     """Ctrl-C leaves no child behind."""
     sign = tmp_path / "under-way"
@@ -166,6 +174,7 @@ SMALL = {
 }
 
 
+@pytest.mark.long
 def test_the_coverage_of_a_test_is_measured(tmp_path: Path) -> None:
     """Lines, not only functions; and what is called while a file with tests is imported is part of all its tests."""
     tree = tmp_path / "small"

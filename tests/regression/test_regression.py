@@ -13,6 +13,7 @@ from tests.regression import counted_cell, process_cell, recorded
 from tests.regression.comparison import complaint, differences
 from tests.regression.figures import F_VALUES, belongs_to_process_cell, belongs_to_simulated, simulated
 from tests.simulation.cell.server import SimulatedServer
+from tests.tiers import long, sample
 
 
 def compare(measured: dict[str, float], belongs: Callable[[str], bool]) -> None:
@@ -23,7 +24,7 @@ def compare(measured: dict[str, float], belongs: Callable[[str], bool]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("f", F_VALUES)
+@pytest.mark.parametrize("f", sample(F_VALUES, keep=[1]))
 def test_a_simulated_request_costs_what_was_recorded(f: int) -> None:
     """Messages, bytes, writes, refreshes, calls and memory per request; the same code gives the same figures."""
     compare(simulated(f), lambda name: belongs_to_simulated(name, f))
@@ -36,6 +37,7 @@ def test_a_request_to_a_cell_of_processes_costs_what_was_recorded(tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_same_code_gives_the_same_counts() -> None:
     assert counted_cell.counted(1, seeds=(7,)) == counted_cell.counted(1, seeds=(7,))
 
@@ -98,10 +100,10 @@ def becomes(planted: type[SimulatedServer]) -> Callable[[SimulatedServer], None]
     ("measure", "plant", "name"),
     [
         (counted_cell.counted, becomes(SaysVotesTwice), "messages.f1.Votes grew from 2 to 4 (+100.0%)"),
-        (counted_cell.counted, becomes(SaysVotesTwice), "bytes.f1.peers grew"),
-        (counted_cell.counted, becomes(SyncsOnceMore), "writes.f1.log grew"),
-        (counted_cell.calls, becomes(LooksAround), "calls.f1.replica_manager/core grew"),
-        (counted_cell.retained, hoards, "retained.f1.agreement grew"),
+        long(counted_cell.counted, becomes(SaysVotesTwice), "bytes.f1.peers grew"),
+        long(counted_cell.counted, becomes(SyncsOnceMore), "writes.f1.log grew"),
+        long(counted_cell.calls, becomes(LooksAround), "calls.f1.replica_manager/core grew"),
+        long(counted_cell.retained, hoards, "retained.f1.agreement grew"),
     ],
 )
 def test_a_planted_waste_is_found_and_named(measure: Any, plant: Callable[[SimulatedServer], None], name: str) -> None:

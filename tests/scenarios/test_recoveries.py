@@ -3,6 +3,8 @@
 Source: SPARE §4.5; docs/internals/rules.md, L6, L10.
 """
 
+from itertools import product
+
 import pytest
 
 from agreement.changes import ServerLeft
@@ -16,6 +18,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
@@ -332,10 +335,13 @@ class NeverEnds(FakeDomain):
         return [StatePart(part.point, part.index, False, part.data or b"more") for part in parts]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("planted", [EndsEarly, StallsHalfWay, NeverEnds])
-@pytest.mark.parametrize("faulty", [PASSIVE_0, PASSIVE_1, ACTIVE_1])
-@pytest.mark.parametrize("kind", [LIGHTWEIGHT, RESILIENT])
+@pytest.mark.parametrize(
+    ("kind", "faulty", "planted"),
+    sample(
+        product([LIGHTWEIGHT, RESILIENT], [PASSIVE_0, PASSIVE_1, ACTIVE_1], [EndsEarly, StallsHalfWay, NeverEnds]),
+        every=5,
+    ),
+)
 def test_the_cell_is_clean_after_a_domain_sends_a_wrong_snapshot(
     kind: str, faulty: DomainId, planted: type[FakeDomain]
 ) -> None:

@@ -19,6 +19,7 @@ from exec_wrapper.examples.key_value_commands import NOT_FOUND, encode_get
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.system.processes import find_processes
 from tests.benchmarks.chaos.test_quick import chaos
+from tests.tiers import release
 
 LEADER_FAULTS = ("equivocating-leader", "censoring-leader", "frozen-leader")
 MS = 1_000_000
@@ -35,6 +36,7 @@ def passed_faults(directory: Path, *words: str) -> dict[str, dict[str, Any]]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_wrong_replies_and_an_equivocating_leader_do_no_harm(tmp_path: Path) -> None:
     faults = passed_faults(tmp_path, "--mode", "rebft", "--fault", "wrong-replies", "--fault", "equivocating-leader")
     assert list(faults) == ["wrong-replies", "equivocating-leader"]
@@ -45,7 +47,7 @@ def test_wrong_replies_and_an_equivocating_leader_do_no_harm(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.disk
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+@pytest.mark.parametrize("mode", [release("pbft"), "rebft"])
 def test_no_fault_does_harm(tmp_path: Path, mode: str) -> None:
     faults = passed_faults(tmp_path, "--mode", mode)
     assert list(faults) == list(FAULTS)

@@ -15,6 +15,7 @@ import pytest
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.lab.network import namespaces
 from replica_manager.system.processes import find_processes
+from tests.tiers import long
 
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -43,7 +44,7 @@ def excerpt(directory: Path, kinds: list[str]) -> str:
     return str(path)
 
 
-@pytest.mark.parametrize("kind_count", [3, pytest.param(18, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind_count", [3, long(18)])
 def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path, kind_count: int) -> None:
     """No request fails, no write is lost or duplicated, no correct domain is accused, and all states are equal."""
     schedule = excerpt(tmp_path, ["wrong-update", "hang", "crash-server"]) if kind_count == 3 else "quick"
@@ -73,6 +74,7 @@ def test_a_schedule_with_mistakes_starts_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.long
 def test_ctrl_c_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
     """No process, no namespace, no mount; the exit code says why."""
     command = [sys.executable, "-P", "-m", "replica_manager", "chaos", "quick", "--directory", str(tmp_path)]

@@ -19,7 +19,7 @@ from benchmarks.evaluation.update_cost import update_cost
 from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
-pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[3]
 PROFILE = replace(QUICK, up_ramp_s=0.0)
 

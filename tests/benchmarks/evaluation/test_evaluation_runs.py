@@ -17,8 +17,9 @@ from benchmarks.evaluation.services import KeyValueService
 from benchmarks.evaluation.systems import AloneSystem, CellSystem, Place, System, running
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.protocol.modes import mode_of
+from tests.needs import IMPLIED, need
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 240.0
 WORDS = (
@@ -155,6 +156,8 @@ def test_a_directory_in_memory_is_refused_and_not_made() -> None:
 )
 def test_a_system_of_every_mode_has_its_servers(directory: Path, mode: Mode, has_networks: bool) -> None:
     """With networks of its own, and without the rights to make them."""
+    if has_networks:
+        need(*IMPLIED["netns"])
     key = SystemKey(mode, "key-value", "", 0 if mode == "alone" else 1, 100 if mode == "spare" else 0)
     place = Place(directory, directory, has_networks=has_networks)
     with running(key, KeyValueService(), place, lambda _: None) as system:

@@ -245,6 +245,7 @@ def test_the_table_has_measured_and_computed_side_by_side() -> None:
 
 @pytest.mark.parametrize("part", ["", "recovery"])
 @pytest.mark.slow
+@pytest.mark.long
 def test_all_growth_series_are_in_one_plot(tmp_path: Path, part: str) -> None:
     """Also if only recoveries were measured so far."""
     samples = {key: sample for key, sample in samples_of().items() if part in key}
@@ -281,6 +282,7 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_real_cell_is_near_the_formula(directory: Path) -> None:
     """Requests of 8 KiB, an update of it, and a recovery: bytes are what is computed, within what time adds."""
     key = SystemKey("spare", "key-value", "", 1, 100, state_bytes=1 * MIB)

@@ -12,7 +12,7 @@ from benchmarks.evaluation.plots import FOOTPRINTS, mean_per_request, plot_all, 
 from benchmarks.evaluation.profile import Profile
 from tests.benchmarks.evaluation.made_samples import PROFILE, samples_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.long, pytest.mark.slow]
 
 LOAD = replace(PROFILE, parts=("load",), rounds=2, timeline_s=0)
 

@@ -242,6 +242,7 @@ def test_replies_swapped_against_real_time_are_rejected(seed: int, count: int) -
 
 @pytest.mark.parametrize("is_wrong", [False, True])
 @pytest.mark.slow
+@pytest.mark.long
 def test_ten_thousand_operations_over_twenty_keys_need_a_short_search(is_wrong: bool) -> None:
     """Ten clients per key; a wrong history must be searched to its end and may take as long."""
     history = overlapping_history(random.Random(1), 10_000, 20, 10)

@@ -21,7 +21,7 @@ from replica_manager.records.recording.file import Recording
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.benchmarks.replay.replay_command import ReplayCommand
 
-pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 SETTINGS = LiveSettings(clients=20, requests=5000, first_checkpoint_requests=150)
 

@@ -10,6 +10,7 @@ from tests.simulation.agreement.cluster import Cluster
 from tests.simulation.agreement.options import Options
 from tests.simulation.agreement.planted import PLANTED, ClusterWithHastyDepartures
 from tests.simulation.agreement.run import Liveness, run_seed
+from tests.tiers import long, release, sample
 
 SEEDS_MAX = 60
 """Each planted mistake is found within this many schedules."""
@@ -34,8 +35,8 @@ def options_for_hunting(tolerated_faults: int) -> Options:
     )
 
 
-@pytest.mark.parametrize("tolerated_faults", [1, 2, 3])
-@pytest.mark.parametrize("first_seed", [0, 100])
+@pytest.mark.parametrize("tolerated_faults", [1, long(2), long(3)])
+@pytest.mark.parametrize("first_seed", [0, release(100)])
 @pytest.mark.slow
 def test_no_schedule_violates_a_guarantee(tolerated_faults: int, first_seed: int) -> None:
     """Every server delivers the same history, and after the faults everything that was proposed is delivered."""
@@ -45,7 +46,7 @@ def test_no_schedule_violates_a_guarantee(tolerated_faults: int, first_seed: int
         assert run_seed(seed, options=options).delivered > 0
 
 
-@pytest.mark.parametrize("tolerated_faults", [1, 2])
+@pytest.mark.parametrize("tolerated_faults", [1, long(2)])
 @pytest.mark.slow
 def test_no_schedule_violates_a_guarantee_without_witnesses(tolerated_faults: int) -> None:
     """Fencing replaces the witnesses, and a restarted server waits for the others."""
@@ -55,7 +56,7 @@ def test_no_schedule_violates_a_guarantee_without_witnesses(tolerated_faults: in
         assert run_seed(seed, options=options).recovered_after_ms < 120_000
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(4), long(range(4, 40))], ids=["few", "many"])
 @pytest.mark.slow
 def test_no_older_copy_and_no_lost_majority_violates_a_guarantee(seeds: range) -> None:
     """A restored member joins as a new one. A single survivor continues with everything that was delivered."""
@@ -87,7 +88,7 @@ def test_a_seed_gives_the_same_schedule_again() -> None:
     assert run_seed(5) == run_seed(5)
 
 
-@pytest.mark.parametrize("mistake", sorted(PLANTED))
+@pytest.mark.parametrize("mistake", sample(sorted(PLANTED), keep=["lying-disk"]))
 @pytest.mark.slow
 def test_a_planted_mistake_splits_the_cell_within_few_schedules(mistake: str) -> None:
     """The checkers find each mistake, and the correct code passes the same schedule."""

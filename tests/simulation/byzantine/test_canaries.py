@@ -8,6 +8,7 @@ from tests.simulation.byzantine.canaries import CANARIES, REMOVALS
 from tests.simulation.byzantine.run import run_seed
 from tests.simulation.byzantine.situations import RARE
 from tests.simulation.cell.rules import RuleBroken
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +16,9 @@ SEEDS = range(200)
 """Each search ends at its first hit, which takes about ten seeds."""
 
 
-@pytest.mark.parametrize("name", CANARIES)
+@pytest.mark.parametrize(
+    "name", sample(CANARIES, keep=["quorum_less_one", "vote_before_sync", "unchecked_update", "unsigned_handover"])
+)
 def test_a_removed_rule_is_found(name: str) -> None:
     canary, others = CANARIES[name], []
     steered = {"read_think_ms": 0} | canary.steered
@@ -33,6 +36,7 @@ def test_a_removed_rule_is_found(name: str) -> None:
 
 
 @pytest.mark.parametrize("situation", RARE)
+@pytest.mark.long
 def test_a_rare_situation_is_reached(situation: str) -> None:
     assert any(situation in run_seed(seed, is_best_effort=False, **RARE[situation])["events"] for seed in SEEDS)
 

@@ -4,12 +4,12 @@ import pytest
 
 from tests.simulation.byzantine.options import draw_options
 from tests.simulation.byzantine.run import Run
-from tests.simulation.cell.test_scrubs import SEEDS
+from tests.simulation.seeds import SCRUB_SEEDS
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SCRUB_SEEDS)
 def test_every_rule_holds_while_servers_scrub(seed: int) -> None:
     options = draw_options(seed)
     run = Run(seed, options)

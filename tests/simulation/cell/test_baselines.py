@@ -10,11 +10,9 @@ from tests.simulation.cell.misbehaviour import WrongReply
 from tests.simulation.cell.options import Options, draw_options, quiet
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, run_seed
+from tests.simulation.seeds import tiered
 
-SEEDS_FAST = 8
-SEEDS_FIXED = 20
-SEEDS = 68
-CHUNK = 20
+SEEDS = tiered(test=2, long=10, release=20)
 CRASH_US = 600_000
 KEPT = ("f", "clients", "crashes", "returns", "power_losses", "loss", "isolation", "domain_kills", "exports")
 """Some of what is drawn."""
@@ -41,13 +39,13 @@ def crash_one(mode: ModeName, seed: int) -> Run:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", BASELINES)
-def test_a_server_crashes_and_every_rule_holds(mode: ModeName) -> None:
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_server_crashes_and_every_rule_holds(mode: ModeName, seed: int) -> None:
     """Everybody is answered, once and rightly, and nothing is kept at the end."""
-    for seed in range(SEEDS_FIXED):
-        run = crash_one(mode, seed)
-        assert len(run.history.operations) >= 60, f"seed {seed}"
-        assert len(run.live) == len(run.servers) - 1
-        assert not run.history.faulty
+    run = crash_one(mode, seed)
+    assert len(run.history.operations) >= 60
+    assert len(run.live) == len(run.servers) - 1
+    assert not run.history.faulty
 
 
 def lie_once(mode: ModeName, seed: int) -> Run:
@@ -62,14 +60,14 @@ def lie_once(mode: ModeName, seed: int) -> Run:
 
 
 @pytest.mark.slow
-def test_a_domain_lies_in_appbft_and_every_rule_holds() -> None:
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_domain_lies_in_appbft_and_every_rule_holds(seed: int) -> None:
     """It is convicted, its server comes back with a fresh domain, and no client has seen a lie."""
-    for seed in range(SEEDS_FIXED):
-        run = lie_once("appbft", seed)
-        (liar,) = run.history.faulty
-        record = run.servers[0].core.cell.domains[DomainId(liar)]
-        assert record.reason.startswith(("convicted", "server")), f"seed {seed}: {record}"
-        assert not record.is_counted
+    run = lie_once("appbft", seed)
+    (liar,) = run.history.faulty
+    record = run.servers[0].core.cell.domains[DomainId(liar)]
+    assert record.reason.startswith(("convicted", "server")), record
+    assert not record.is_counted
 
 
 def test_a_domain_that_lies_in_crash_is_believed_and_the_checkers_find_it() -> None:
@@ -80,18 +78,10 @@ def test_a_domain_that_lies_in_crash_is_believed_and_the_checkers_find_it() -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", BASELINES)
-def test_some_seeds_with_everything_that_a_baseline_tolerates(mode: ModeName) -> None:
+@pytest.mark.parametrize("seed", tiered(test=2, long=16, release=68))
+def test_a_seed_with_everything_that_a_baseline_tolerates(mode: ModeName, seed: int) -> None:
     """Losses, crashes and returns, losses of power, and in appbft misbehaving domains."""
-    for seed in range(SEEDS_FAST):
-        run_seed(seed, mode_name=mode)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("mode", BASELINES)
-@pytest.mark.parametrize("first", range(SEEDS_FAST, SEEDS, CHUNK))
-def test_seeds_of_baselines_keep_every_rule(mode: ModeName, first: int) -> None:
-    for seed in range(first, min(first + CHUNK, SEEDS)):
-        run_seed(seed, mode_name=mode)
+    run_seed(seed, mode_name=mode)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from tests.simulation.cell.misbehaviour import Silence, WrongReply, WrongUpdate
 from tests.simulation.cell.options import draw_without_reads, quiet
 from tests.simulation.cell.planted_settlement import SETTLEMENT_CANARIES
 from tests.simulation.cell.run import Run
+from tests.tiers import long, sample
 
 SEEN_IN = {
     "settles-by-itself": 7,
@@ -36,7 +37,7 @@ def attacked(f):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("f", [1, 2])
+@pytest.mark.parametrize("f", [1, long(2)])
 @pytest.mark.parametrize("fault", [None, WrongReply, WrongUpdate, Silence])
 def test_other_clients_see_no_error(f, fault):
     run = Run(1, replace(attacked(f), is_faulty=fault is not None))
@@ -93,7 +94,7 @@ def test_a_restart_may_put_more_updates_into_the_buffer_than_its_bound():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SETTLEMENT_CANARIES)
+@pytest.mark.parametrize("name", sample(SETTLEMENT_CANARIES, keep=["settles-by-itself"]))
 def test_a_rule_that_is_taken_out_is_missed(name):
     canary, found = SETTLEMENT_CANARIES[name], []
     for seed in chain([SEEN_IN.get(name, 0)], range(3000)):

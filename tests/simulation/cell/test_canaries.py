@@ -8,11 +8,12 @@ import pytest
 from tests.simulation.cell.options import draw_pinned_options, draw_without_reads
 from tests.simulation.cell.planted import CANARIES
 from tests.simulation.cell.run import Run
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 1000
-"""Those that the suite runs."""
+"""Each planted mistake is found within this many seeds."""
 RARE = {"ready-in-memory": 4000}
 """Seeds for what shows only if the power fails in the moment between filling and syncing.  Its checkers have other
 mistakes that they must find within `SEEDS_MAX`."""
@@ -55,7 +56,9 @@ versions and then as drawn today, which saves the search.  If a change of the co
 searched."""
 
 
-@pytest.mark.parametrize("name", CANARIES)
+@pytest.mark.parametrize(
+    "name", sample(CANARIES, keep=["accepts-any-part", "convicts-on-suspicion", "cuts-ahead", "feeds-held"])
+)
 def test_a_planted_mistake_is_found(name: str) -> None:
     canary = CANARIES[name]
     first, seeds = SEEN_IN.get(name, 0), range(RARE.get(name, SEEDS_MAX))

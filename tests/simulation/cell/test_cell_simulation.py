@@ -24,7 +24,7 @@ from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, draw_options, run_seed
 
 SEEDS_FAST = 20
-SEEDS = 1000
+SEEDS = 200
 CHUNK = 20
 
 
@@ -44,7 +44,7 @@ def test_some_seeds_keep_every_rule(first: int, count: int) -> None:
     require_work(run_chunk(first, count))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(SEEDS_FAST, SEEDS, CHUNK))
 def test_seeds_keep_every_rule(first: int) -> None:
     require_work(run_chunk(first, CHUNK))

@@ -14,6 +14,7 @@ from tests.simulation.cell.options import Options, quiet
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run
 from tests.simulation.cell.server import SimulatedServer
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 DAY_US = 86_400_000_000
@@ -85,7 +86,7 @@ CANARIES = {
 }
 
 
-@pytest.mark.parametrize("name", CANARIES)
+@pytest.mark.parametrize("name", sample(CANARIES, keep=["ignores-jumps"]))
 def test_a_rule_that_is_taken_out_is_missed(name: str) -> None:
     canary = CANARIES[name]
     with pytest.raises(RuleBroken, match=canary.rule):  # noqa: PT012

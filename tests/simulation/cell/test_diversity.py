@@ -15,6 +15,7 @@ from tests.simulation.cell.images import DEFECTIVE_IMAGE, DEFECTS, check_images
 from tests.simulation.cell.options import Options, ReadOptions, quiet
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, run_options
+from tests.simulation.seeds import tiered
 
 pytestmark = pytest.mark.slow
 
@@ -114,6 +115,6 @@ def test_a_recovery_that_loses_an_image_is_found(monkeypatch: pytest.MonkeyPatch
         check_images(run.live, run.history)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 150))])
+@pytest.mark.parametrize("seed", tiered(test=2, long=20, release=150))
 def test_a_seed_keeps_every_rule(seed: int) -> None:
     run_diverse(seed)

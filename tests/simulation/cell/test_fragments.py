@@ -13,6 +13,7 @@ from replica_manager.core.fragmentation import FragmentSettings
 from replica_manager.core.settings import CoreSettings
 from tests.simulation.cell.options import Options, draw_options
 from tests.simulation.cell.run import Run
+from tests.simulation.seeds import tiered
 
 pytestmark = pytest.mark.slow
 
@@ -36,6 +37,6 @@ def fragments_ordered(seed: int) -> int:
     return sum(entry.payload[TAG_BYTE] == FRAGMENT_TAG for entry in entries)
 
 
-@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 60))])
+@pytest.mark.parametrize("seed", tiered(test=2, long=12, release=60))
 def test_every_rule_holds_with_fragments(seed: int) -> None:
     assert fragments_ordered(seed) > 0

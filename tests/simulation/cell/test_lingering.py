@@ -7,6 +7,7 @@ import pytest
 from replica_manager.core.execution.feed import FeedSettings
 from tests.simulation.cell.options import Options, draw_options
 from tests.simulation.cell.run import Run
+from tests.simulation.seeds import tiered
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +17,7 @@ class LingeringOptions(Options):
         return replace(super().feed_settings(), linger_ms=500)
 
 
-@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))])
+@pytest.mark.parametrize("seed", tiered(test=1, long=12, release=60))
 def test_every_rule_holds_while_passive_replicas_linger(seed: int) -> None:
     drawn = replace(draw_options(seed), refresh_updates_max=2)
     Run(seed, LingeringOptions(**{field.name: getattr(drawn, field.name) for field in fields(drawn)})).go()

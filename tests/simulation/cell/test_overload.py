@@ -4,11 +4,10 @@ import pytest
 
 from tests.simulation.cell.options import draw_options
 from tests.simulation.cell.run import SAFETY_PHASE_US, Run
+from tests.simulation.seeds import tiered
 
 
-@pytest.mark.parametrize(
-    "seed", [seed if seed < 4 else pytest.param(seed, marks=pytest.mark.long) for seed in range(40)]
-)
+@pytest.mark.parametrize("seed", tiered(test=2, long=10, release=40))
 @pytest.mark.slow
 def test_faults_are_handled_while_hosts_are_overloaded(seed: int) -> None:
     run = Run(seed, draw_options(seed))

@@ -5,20 +5,13 @@ from collections.abc import Callable
 import pytest
 
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT, RESILIENT, Recovery
-from replica_manager.protocol.identifiers import DomainId, generation_of
-from replica_manager.protocol.roles import DomainRecord, Role
-from tests.simulation.cell.misbehaviour import NeverHello
 from tests.simulation.cell.options import quiet
 from tests.simulation.cell.run import Run
-from tests.simulation.cell.server import SimulatedServer
+from tests.simulation.cell.step_faults import FAULTS, LOOK_US, cases, spoil_boots
 
 pytestmark = pytest.mark.slow
 
-LOOK_US = 1_000
 BEGIN_US = 300_000
-SPOILED_BOOTS = 2
-FIRST = 2
-"""Generations that a cell begins with."""
 
 STEPS: dict[str, Callable[[Recovery], bool]] = {
     "begun": lambda _: True,
@@ -29,67 +22,13 @@ STEPS: dict[str, Callable[[Recovery], bool]] = {
     "first switch": lambda now: any(one.switched_at for one in now.renewals),
     "first one through": lambda now: bool(now.renewed),
 }
-
-
-def kill(run: Run, server: SimulatedServer, is_meant: Callable[[DomainRecord], bool]) -> bool:
-    """End a server's newest domain of a kind, as its hypervisor would tell."""
-    own = [record.domain for record in server.core.cell.domains_of(server.number) if is_meant(record)]
-    domain = own[-1] if own else None
-    if domain is None or domain not in server.domains:
-        return False
-    run.faults.budget.note_bad(domain)
-    server.kill_domain(domain)
-    return True
-
-
-def kill_next_generation(run: Run, server: SimulatedServer) -> bool:
-    """End the domain that was booted for the recovery, once the cell knows it."""
-    return kill(run, server, lambda one: generation_of(one.domain) > FIRST)
-
-
-def crash(run: Run, server: SimulatedServer) -> bool:
-    """The whole server ends, and comes back."""
-    run.faults.of_servers.crash_of(server)
-    return True
-
-
-def restart(run: Run, server: SimulatedServer) -> bool:
-    """The manager's process ends, and starts again."""
-    run.faults.of_servers.restart_of(server)
-    return True
-
-
-def spoil_boots(run: Run, server: SimulatedServer) -> bool:
-    """The next fresh domains there say nothing; one that is there already ends, or none would boot any more."""
-    left = [SPOILED_BOOTS]
-
-    def spoil(domain: DomainId) -> None:
-        if left[0]:
-            left[0] -= 1
-            run.history.event(server.number, "boot spoiled")
-            server.misbehave(domain, NeverHello(run.world.random))
-
-    server.hosted.on_boot = spoil
-    return kill_next_generation(run, server) or server.core.parts.repair.fresh is None
-
-
-FAULTS: dict[str, Callable[[Run, SimulatedServer], bool]] = {
-    "active domain ends": lambda run, server: kill(run, server, lambda one: one.role is Role.ACTIVE),
-    "passive domain ends": lambda run, server: kill(run, server, lambda one: one.role is Role.PASSIVE),
-    "next generation ends": kill_next_generation,
-    "next generations do not boot": spoil_boots,
-    "server crashes": crash,
-    "manager restarts": restart,
-}
 IMPOSSIBLE = {("begun", "next generation ends")}
 """There is none then."""
 
 
-@pytest.mark.parametrize("f", [1, 2])
-@pytest.mark.parametrize("target", [0, 1])
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("step", STEPS)
-@pytest.mark.parametrize("kind", [LIGHTWEIGHT, RESILIENT])
+@pytest.mark.parametrize(
+    ("step", "fault", "kind", "target", "f"), cases(STEPS, [LIGHTWEIGHT, RESILIENT], [0, 1], [1, 2])
+)
 def test_a_fault_at_any_step_leaves_a_cell_that_is_whole_in_the_end(
     kind: str, step: str, fault: str, target: int, f: int
 ) -> None:

@@ -11,7 +11,7 @@ from replica_manager.core.cell.state import CellState
 from replica_manager.protocol.roles import Role
 from tests.simulation.cell.options import Options, quiet
 from tests.simulation.cell.run import Run
-from tests.simulation.cell.test_recovery_steps import FAULTS, LOOK_US
+from tests.simulation.cell.step_faults import FAULTS, LOOK_US, cases
 
 pytestmark = pytest.mark.slow
 
@@ -42,10 +42,7 @@ STEPS: dict[str, Callable[[CellState], bool]] = {
 }
 
 
-@pytest.mark.parametrize("f", [1, 2])
-@pytest.mark.parametrize("target", [0, 1])
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(("step", "fault", "target", "f"), cases(STEPS, [0, 1], [1, 2]))
 def test_a_fault_at_any_step_leaves_every_domain_on_the_image_of_its_server(
     step: str, fault: str, target: int, f: int
 ) -> None:

@@ -1,9 +1,5 @@
-"""Scrubs under the simulator's faults, and planted mistakes in rule D4.
+"""Scrubs under the simulator's faults, and planted mistakes in rule D4."""
 
-`SPARE_SCRUB_SEEDS=FIRST:END pytest -m long` selects other seeds.
-"""
-
-import os
 from dataclasses import replace
 
 import pytest
@@ -17,11 +13,10 @@ from tests.simulation.cell.canary import Plant, in_part
 from tests.simulation.cell.options import Options, draw_options, quiet
 from tests.simulation.cell.rules import RuleBroken, require
 from tests.simulation.cell.run import Run
+from tests.simulation.seeds import SCRUB_SEEDS
 
 pytestmark = pytest.mark.slow
 
-LONG_SEEDS = range(*map(int, os.environ.get("SPARE_SCRUB_SEEDS", "3:100").split(":")))
-SEEDS = [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS)]
 SCRUBS_END_US = 4_000_000
 
 
@@ -50,7 +45,7 @@ def check_blame(run: Run) -> None:
             require(was_faulty, "a scrub blames no correct domain", data)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SCRUB_SEEDS)
 def test_every_rule_holds_while_servers_scrub(seed: int) -> None:
     run = scrubbing(seed, draw_options(seed))
     run.go()

@@ -7,12 +7,13 @@ import pytest
 from tests.simulation.outside.canaries import REMOVALS
 from tests.simulation.outside.run import EVENTS, RATES, Options, run_seed
 from tests.simulation.outside.shop import Violation
+from tests.tiers import release
 
 QUICK_REMOVALS = ("G3-no-hold", "G8-prefix-not-applied", "G9-no-signature")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [200, pytest.param(5000, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("count", [200, release(5000)])
 def test_the_invariants_hold_and_every_event_occurs(count: int) -> None:
     assert set(EVENTS) - {event for seed in range(count) for event in run_seed(seed)["events"]} == set()
 
