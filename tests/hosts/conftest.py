@@ -1,27 +1,46 @@
-"""The packages and the test bed."""
+"""The packages, the test bed, and a deployed cell that the tests of a file share."""
 
+import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.hosts.package import build_package
+from tests.hosts.front import pebble_on
+from tests.hosts.layers import CURRENT, NEXT, installed, package_of
+from tests.hosts.pebble import Pebble
+from tests.hosts.sharing import SharedCell
 from tests.hosts.testbed import Bed, open_bed
 
 
-@pytest.fixture(scope="session")
-def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """This checkout as version 1.0."""
-    return build_package(tmp_path_factory.mktemp("package"), "1.0")
-
-
-@pytest.fixture(scope="session")
-def next_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """This checkout as version 1.1."""
-    return build_package(tmp_path_factory.mktemp("package"), "1.1")
+@pytest.fixture
+def package() -> Path:
+    return package_of(CURRENT)
 
 
 @pytest.fixture
-def bed() -> Iterator[Bed]:
+def next_package() -> Path:
+    return package_of(NEXT)
+
+
+@pytest.fixture
+def bed(request: pytest.FixtureRequest) -> Iterator[Bed]:
+    """An empty test bed. Its guests have the package installed, unless the test chooses other layers."""
+    failures = request.session.testsfailed
     with open_bed() as opened:
+        opened.layers = installed(CURRENT)
         yield opened
+        if request.session.testsfailed > failures:
+            opened.print_journals()
+
+
+@pytest.fixture
+def pebble(bed: Bed, tmp_path: Path) -> Iterator[Pebble]:
+    with pebble_on(bed, tmp_path) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def shared_cell() -> Iterator[SharedCell]:
+    with contextlib.closing(SharedCell()) as shared:
+        yield shared

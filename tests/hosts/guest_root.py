@@ -4,10 +4,12 @@ import fcntl
 import hashlib
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 from images.apt_sources import proxy_options, sources_for
 from replica_manager.system.directories import data_directory
+from tests.needs import need
 
 RELEASE = "bookworm"
 INSTALLED = ("systemd-sysv", "dbus", "openssh-server", "python3", "iproute2", "procps")
@@ -38,20 +40,31 @@ def guest_root() -> Path:
 
 def cached_root(release: str, packages: tuple[str, ...], customize: str) -> Path:
     """Return a root file system with `packages`, which the shell script `customize` has then changed below `$1`."""
-    cache = data_directory() / "hosts"
-    cache.mkdir(parents=True, exist_ok=True)
-    root = cache / hashlib.sha256(repr((release, packages, customize)).encode()).hexdigest()[:12]
-    with root.with_suffix(".lock").open("w") as lock:
+    name = hashlib.sha256(repr((release, packages, customize)).encode()).hexdigest()[:12]
+    return cached(name, lambda root: _build(root, release, packages, customize))
+
+
+def cache_directory() -> Path:
+    return (data_directory() / "hosts").resolve()
+
+
+def cached(name: str, fill: Callable[[Path], object]) -> Path:
+    """Return a directory of the cache. If it is missing, one process calls `fill` on it while the others wait."""
+    directory = cache_directory() / name
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with open(f"{directory}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not root.exists():
-            unfinished = root.with_suffix(".unfinished")
+        if not directory.exists():
+            unfinished = Path(f"{directory}.unfinished")
             shutil.rmtree(unfinished, ignore_errors=True)
-            _build(unfinished, release, packages, customize)
-            unfinished.rename(root)
-    return root.resolve()
+            unfinished.mkdir()
+            fill(unfinished)
+            unfinished.rename(directory)
+    return directory
 
 
 def _build(root: Path, release: str, packages: tuple[str, ...], customize: str) -> None:
+    need("mounts", "mmdebstrap", "dpkg-scanpackages")
     command = [
         *("unshare", "--mount", "mmdebstrap", "--variant=apt", f"--include={','.join(packages)}"),
         "--dpkgopt=force-unsafe-io",

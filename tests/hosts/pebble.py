@@ -8,8 +8,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.hosts.testbed import wait_for
+from tests.needs import need
 from tests.replica_manager.intake.certificates import issue
+from tests.waiting import until
 
 PORT, MANAGEMENT_PORT, DNS_PORT = 14000, 15000, 8053
 
@@ -36,12 +37,11 @@ def open_pebble(
 ) -> Iterator[Pebble]:
     """Run Pebble at `address`. It resolves every name to `site_address`, and validates every order anew.
 
-    In a test bed: `open_pebble(tmp_path / "pebble", bed.enter, f"{SUBNET}.1", floating_address)`.
-
     Args:
         enter: the start of a command line that enters a network namespace without a route to the outside.
         lifetime_s: of its certificates; 0 means 90 days.
     """
+    need("pebble", "curl")
     scratch.mkdir(parents=True, exist_ok=True)
     issue(scratch, names=[address])
     settings = {
@@ -66,5 +66,5 @@ def open_pebble(
             stack.callback(process.kill)
         fetch = [*enter, "curl", "--silent", "--fail", "--output", str(pebble.root_file)]
         fetch += ["--cacert", str(pebble.ca_file), f"https://{address}:{MANAGEMENT_PORT}/roots/0"]
-        wait_for("Pebble", lambda: subprocess.run(fetch, env=environment, check=False).returncode == 0, 60)
+        until(lambda: subprocess.run(fetch, env=environment, check=False).returncode == 0, "Pebble", 60)
         yield pebble

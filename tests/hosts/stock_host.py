@@ -12,7 +12,8 @@ from pathlib import Path
 
 from replica_manager.hosts.layout import DRIVER_PACKAGES
 from tests.hosts.guest_root import INSTALLED, cached_root
-from tests.hosts.testbed import Bed, Guest, child_of, wait_for
+from tests.hosts.testbed import Bed, Guest, child_of
+from tests.waiting import until
 
 PATIENCE_S = 1800
 PACKAGES = (
@@ -80,7 +81,7 @@ class StockHost(Guest):
     def wait_until_up(self) -> None:
         """Wait until sshd answers and the boot has finished."""
         console = self._directory / "console"
-        wait_for(f"{self.name} to boot", lambda: not self.is_on or b" login:" in console.read_bytes(), PATIENCE_S)
+        until(lambda: not self.is_on or b" login:" in console.read_bytes(), f"{self.name} to boot", PATIENCE_S)
         super().wait_until_up()
 
     def attempt(self, script: str, stdin: str = "", timeout_s: float = 0) -> subprocess.CompletedProcess[str]:

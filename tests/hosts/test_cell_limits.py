@@ -11,7 +11,7 @@ from tests.hosts.testbed import Bed
 from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
 from tests.replica_manager.hosts.test_sharing import WIKI
 
-pytestmark = [pytest.mark.long, pytest.mark.vm, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.release, pytest.mark.vm, pytest.mark.timeout(3600)]
 
 SLICES = "/sys/fs/cgroup/spare.slice"
 SPIN = "sh -c 'for _ in $(seq {count}); do while :; do :; done & done; wait'"

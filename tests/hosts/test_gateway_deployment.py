@@ -6,23 +6,19 @@ import pytest
 import tomlkit
 
 from benchmarks.sites.outside_costs import SENDER
-from replica_manager.lab.network.namespaces import call_in
 from tests.exec_wrapper.conftest import shim_library
-from tests.hosts.test_deployment import Site
-from tests.hosts.testbed import SUBNET, Bed, Guest, wait_for
+from tests.hosts.sites import token_site
+from tests.hosts.testbed import SUBNET, Bed, Guest, paced
 from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules
 from tests.outside.servers import MailServer
+from tests.tiers import release
+from tests.waiting import until
 
 __all__ = ["shim_library"]
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 PYTHON = "/usr/lib/spare/current/bin/python3"
 SHOW = "systemctl show --value spare-gateway@shop --property"
-
-
-def relay_on_the_bridge(bed: Bed, directory: Path) -> MailServer:
-    network = f"/proc/{bed.enter[1].removeprefix('--target=')}/ns/net"
-    return call_in(network, lambda: MailServer(directory, interface=f"{SUBNET}.1"))
 
 
 def send_mail(gateway: Guest, recipient: str) -> None:
@@ -30,11 +26,9 @@ def send_mail(gateway: Guest, recipient: str) -> None:
     gateway.run("python3", f"import urllib.request as web; web.urlopen({request})")
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
-def test_a_gateway_and_its_standby_deliver_mail(
-    bed: Bed, tmp_path: Path, package: Path, shim_library: str, mode: str
-) -> None:
-    site = Site(bed, tmp_path, package, ("alpha", "beta", "gamma", "delta")[: 3 if mode == "spare" else 4], mode)
+@pytest.mark.parametrize("mode", ["spare", release("rebft")])
+def test_a_gateway_and_its_standby_deliver_mail(bed: Bed, tmp_path: Path, shim_library: str, mode: str) -> None:
+    site = token_site(bed, tmp_path, mode)
     create_mailing_site(tmp_path, shim_library, PYTHON)
     set_rules(tmp_path, f'[mail]\nsenders = ["{SENDER}"]\n')
     document = tomlkit.parse(site.file.read_text())
@@ -44,8 +38,6 @@ def test_a_gateway_and_its_standby_deliver_mail(
     document["gateway"] = {"service": "../site"}
     if mode == "spare":
         first, standby, *others = site.hosts
-        for server, host in zip(document["server"], site.hosts, strict=False):
-            server["framed_address"] = f"{host.address}:7701"
     else:
         site.file.write_text(tomlkit.dumps(document))
         site.refuse("has no host", "deploy")
@@ -56,14 +48,14 @@ def test_a_gateway_and_its_standby_deliver_mail(
 
     assert f"clients connect to the gateway at http://{first.address}:8080/" in site.run("deploy")
     send_mail(first, "alice@example.test")
-    wait_for("the warning", lambda: "the gateway has no relay" in site.run("status"))
+    until(paced(lambda: "the gateway has no relay" in site.run("status")), "the warning")
     assert "alice@example.test" in site.run("outbox")
 
-    with relay_on_the_bridge(bed, tmp_path) as relay:
+    with bed.call(lambda: MailServer(tmp_path, interface=f"{SUBNET}.1")) as relay:
         set_rules(tmp_path, relay.section(SENDER))
         output = site.run("deploy")
         assert (output.count("started the gateway"), "restart server" in output) == (2, False)
-        wait_for("the mail", lambda: len(relay.mails) == 1)
+        until(lambda: len(relay.mails) == 1, "the mail")
         assert "nothing to do" in site.run("deploy")
 
         search = (
@@ -78,7 +70,7 @@ def test_a_gateway_and_its_standby_deliver_mail(
 
         first.run("systemctl stop spare-gateway@shop")
         send_mail(standby, "bob@example.test")
-        wait_for("the standby's mail", lambda: len(relay.mails) == 2)
+        until(lambda: len(relay.mails) == 2, "the standby's mail")
 
     document["gateway"]["hosts"] = [first.address]
     site.file.write_text(tomlkit.dumps(document))

@@ -7,9 +7,10 @@ import pytest
 from images.build import build
 from images.catalog import Catalog
 from replica_manager.system.directories import data_directory
-from tests.hosts.testbed import Bed, Guest, wait_for
+from tests.hosts.testbed import Bed, Guest, paced
+from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 CELL = """\
 [cell]
@@ -61,7 +62,7 @@ def bootstrap(host: Guest, sections: str) -> None:
 
 def wait_until_serving(host: Guest) -> None:
     try:
-        wait_for("the cell to serve", lambda: host.attempt(f"{SPARE} status").returncode == 0)
+        until(paced(lambda: host.attempt(f"{SPARE} status").returncode == 0), "the cell to serve")
     except AssertionError as error:
         error.add_note(host.run(f"journalctl -n 60 -u 'spare-*'; {SPARE} events | tail -n 30"))
         raise
@@ -72,17 +73,17 @@ def show(host: Guest, name: str, units: str = MEMBERS) -> list[str]:
 
 
 def test_install_upgrade_reboot_and_purge(bed: Bed, package: Path, next_package: Path) -> None:
-    (host,) = bed.start("one")
+    (host,) = bed.start("one", layers=())
     host.install(bed.share(package))
     assert host.run("systemctl list-units --no-legend 'spare-*'; find /etc/systemd -name 'spare-*'") == ""
     assert host.run("_SPARE_COMPLETE=bash_complete COMP_WORDS='spare stat' COMP_CWORD=1 spare").count("stat") == 2
     bootstrap(host, CHILD_PROCESSES)
     assert host.run("find /run/spare -name '*.once'") == ""
     lines = "serving; faults tolerated now: 1 " * 2 + "linked to 2 of 2 other members"
-    wait_for("the status lines", lambda: show(host, "StatusText") == lines.split())
+    until(paced(lambda: show(host, "StatusText") == lines.split()), "the status lines")
 
     host.run("systemctl start spare-dashboard")
-    wait_for("the dashboard", lambda: host.attempt("python3", ASK_DASHBOARD).stdout == "serving\n")
+    until(paced(lambda: host.attempt("python3", ASK_DASHBOARD).stdout == "serving\n"), "the dashboard")
     assert host.run("cat /var/lib/spare-dashboard/admin.token") not in host.run("journalctl")
 
     # An upgrade restarts nothing, and changes no file of the release that is running.
@@ -113,11 +114,10 @@ def test_install_upgrade_reboot_and_purge(bed: Bed, package: Path, next_package:
     assert host.run("find /etc/systemd /usr -name 'spare*' -o -name exec_wrapper") == ""
 
 
-def host_with_image(bed: Bed, *packages: str) -> Guest:
+def host_with_image(bed: Bed) -> Guest:
     image = build("key-value", Catalog(data_directory() / "images"), lambda progress: None)
     (host,) = bed.start("one")
-    host.install(*packages)
-    host.run(f"mkdir -p /var/lib/spare/images; cp -a {bed.share(image.directory)} /var/lib/spare/images")
+    host.add_image(image.directory)
     return host
 
 
@@ -126,16 +126,17 @@ def require_equal_states_and_a_clean_stop(host: Guest) -> None:
     assert show(host, "Result") == ["success"] * 3
 
 
-def test_a_server_runs_an_image_in_namespaces_under_its_unit(bed: Bed, package: Path) -> None:
-    host = host_with_image(bed, bed.share(package))
+def test_a_server_runs_an_image_in_namespaces_under_its_unit(bed: Bed) -> None:
+    host = host_with_image(bed)
     bootstrap(host, f'{IMAGE}driver = "subprocess"\nisolation = "none"\n')
     require_equal_states_and_a_clean_stop(host)
 
 
 @pytest.mark.vm
-def test_a_server_boots_virtual_machines_under_its_unit(bed: Bed, package: Path) -> None:
+def test_a_server_boots_virtual_machines_under_its_unit(bed: Bed) -> None:
     """The guest has no /dev/kvm, so QEMU emulates. It has no cgroup controllers either, which containers would need."""
-    host = host_with_image(bed, bed.share(package), "qemu-system-x86", "qemu-utils", "libvirt-daemon-system")
+    host = host_with_image(bed)
+    host.install("qemu-system-x86", "qemu-utils", "libvirt-daemon-system")
     bootstrap(host, IMAGE)
     machines = [line.split() for line in host.run("ps -o unit:40,uid:12 --no-headers -C qemu-system-x86").splitlines()]
     assert sorted(unit for unit, _ in machines) == [f"spare-server@{one}.service" for one in (0, 0, 1, 1)]

@@ -1,194 +1,109 @@
-"""A cell on three fresh hosts, from nothing to a restored copy, run with the operator's commands from a fourth host.
+"""The life of one cell under load, run with the operator's commands from a fourth host.
 
-`pytest -s` shows every command with its output and its duration.
+`pytest -s` shows every command with its output and its duration, and the slowest replies.
 """
 
-import contextlib
-import json
 import re
-import subprocess
 import time
-from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
-import tomlkit
 
-from agreement.identifiers import MemberId
-from replica_manager.hosts.names import HostNames
-from tests.hosts.testbed import TIMEOUT_S, Bed, Guest, wait_for
+from tests.hosts.desk import Cell, start_desk
+from tests.hosts.layers import CURRENT, package_of
+from tests.hosts.load import Load
+from tests.hosts.sharing import SharedCell, shared_fixture
+from tests.hosts.testbed import Bed, Guest, paced
+from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
-
-SITE = Path(__file__).with_name("token_site.py")
-WRAPPER = ["env", "PYTHONPATH=/mnt", "python3", "-m", "exec_wrapper", "--link", "unix:{channel}", SITE.stem, "{disk}"]
-COMMAND_TIMEOUT_S = 3 * TIMEOUT_S
-FETCH = "import urllib.request as web; print(web.urlopen('http://127.0.0.1:8080/').read().decode())"
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 
-class Cell:
-    """A cell's directory on the workstation, and the hosts of its members."""
-
-    def __init__(self, desk: Guest, name: str, hosts: list[Guest], slot: int = 0, by_name: bool = False) -> None:
-        """Write the cell file with `spare init`, and put the token site in place of the sample."""
-        self.desk, self.name, self.names = desk, name, HostNames(name, slot)
-        *self.servers, self.witness = hosts
-        addresses = ",".join(host.name if by_name else host.address for host in hosts)
-        desk.run(f"spare init {name} --service key-value --driver subprocess --hosts {addresses} --slot {slot}")
-        document = tomlkit.parse(desk.run(f"cat {name}/spare.toml"))
-        document["service"] = {"command": WRAPPER, "listen": "http"}
-        document["drills"] = {"enabled": True}
-        document["backup"] = {"directory": "/var/backups/spare"}
-        for server in document["server"]:
-            server["framed_address"] = f"{server['host']}:{self.names.port(7701)}"
-        desk.write(f"{name}/spare.toml", tomlkit.dumps(document))
-        self.spare("cell check")
-
-    @property
-    def hosts(self) -> list[Guest]:
-        return [*self.servers, self.witness]
-
-    def spare(self, words: str) -> str:
-        """Run a command on the workstation, which must exit with 0."""
-        began_s = time.monotonic()
-        output = self.desk.run(f"cd {self.name}; spare {words} 2>&1", timeout_s=COMMAND_TIMEOUT_S)
-        print(f"$ spare {words}  ({time.monotonic() - began_s:.0f} s)\n{output}\n", flush=True)
-        return output
-
-    def ask(self, words: str) -> dict[str, Any]:
-        return json.loads(self.desk.run(f"cd {self.name}; spare {words} -o json"))
-
-    def wait_for_status(self, exit_code: int) -> None:
-        command = f"cd {self.name}; spare status"
-        wait_for(f"status {exit_code}", lambda: self.desk.attempt(command).returncode == exit_code)
-
-    def processes(self) -> list[str]:
-        """Return a value for each member that changes when it restarts."""
-        units = map(self.names.member_unit, (*map(MemberId.server, range(len(self.servers))), MemberId.witness(0)))
-        show = "systemctl show --value --property InvocationID"
-        return [host.run(f"{show} {unit}") for host, unit in zip(self.hosts, units, strict=True)]
-
-    def digest(self) -> str:
-        """Return the digest of the service's state, which all four domains must have."""
-        digests = list(self.ask("checkpoint")["digests"].values())
-        assert digests == digests[:1] * 4
-        return digests[0]
-
-    def start_proxy(self) -> None:
-        self.desk.run(f"install -m 644 {self.name}/spare.toml /etc/spare/cell.toml; systemctl restart spare-proxy")
-
-    def tokens(self) -> Counter[str]:
-        return Counter(self.desk.run("python3", FETCH).split())
-
-
-class Load:
-    """Clients on the workstation that write through its proxy and never retry."""
-
-    def __init__(self, desk: Guest | list[str], log: Path) -> None:
-        """`desk` may also be the command line of other clients."""
-        self._command = desk.ssh(f"exec python3 /mnt/{SITE.name} t") if isinstance(desk, Guest) else desk
-        self._log = log
-
-    @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
-        with self._log.open("wb") as log, subprocess.Popen(self._command, stdin=subprocess.PIPE, stdout=log) as clients:
-            self.require_progress()
-            yield
-        assert clients.returncode == 0
-
-    def requests(self) -> list[tuple[str, str, float]]:
-        """Return the token, outcome and duration of each finished request. None may have failed."""
-        requests = [json.loads(line) for line in self._log.read_text().split("\n")[:-1]]
-        assert [one for one in requests if one[1] != "200 added"] == []
-        return requests
-
-    def require_progress(self) -> None:
-        wanted = len(self.requests()) + 20
-        wait_for("more acknowledged writes", lambda: len(self.requests()) >= wanted)
+@shared_fixture
+def cell(bed: Bed, _directory: Path) -> Iterator[Cell]:
+    cell = Cell(start_desk(bed), "shop", bed.start("alpha", "beta", "gamma"))
+    cell.desk.run(f"cp {bed.share(package_of(CURRENT))} shop")
+    cell.spare("deploy")
+    cell.start_proxy()
+    yield cell
 
 
 @pytest.fixture
-def desk(bed: Bed, package: Path) -> Iterator[Guest]:
-    """The operator's workstation. The journals of all hosts are part of the report of a failure."""
-    (guest,) = bed.start("desk")
-    guest.make_workstation()
-    guest.install(bed.share(package), "ansible-core")
-    bed.share(SITE)
-    yield guest
-    for host in bed.guests.values():
-        if host.is_on:
-            print(host.attempt("journalctl --lines 25 --unit 'spare-*'").stdout)
+def bed(cell: Cell, shared_cell: SharedCell) -> Bed:
+    return shared_cell.bed
 
 
-def test_the_life_of_a_cell(bed: Bed, desk: Guest, package: Path, next_package: Path, tmp_path: Path) -> None:
-    cell, load = Cell(desk, "shop", bed.start("alpha", "beta", "gamma")), Load(desk, tmp_path / "load")
-    deploy_twice(cell, bed.share(package))
-    cell.start_proxy()
-    newer = bed.share(next_package)
-    with load.running():
-        recover_and_drill(cell)
-        upgrade(cell, newer)
-        load.require_progress()
-        replace_server_and_crash_the_other(bed, cell, newer, load)
-        replace_witness(bed, cell, newer)
-        freeze_server(cell, load)
-        leave_and_join(cell, load)
-        renew_certificates(cell)
-        load.require_progress()
-    requests = load.requests()
-    print(f"{len(requests)} writes, none failed; the slowest took {max(one[2] for one in requests):.1f} s")
-    written = Counter(token for token, _, _ in requests)
-    assert cell.tokens() == written
-
-    digest = cell.digest()
-    power_cycle(bed, cell)
-    assert (cell.tokens(), cell.digest()) == (written, digest)
-
-    copy = restore_elsewhere(bed, cell, newer)
-    assert (copy.tokens(), copy.digest()) == (written, digest)
-
-
-def deploy_twice(cell: Cell, package: str) -> None:
-    cell.spare(f"deploy --package {package}")
+def test_a_second_deployment_changes_nothing(cell: Cell) -> None:
     assert "unknown" not in cell.spare("status")
     files = "find /etc/spare /etc/systemd/system /var/lib/spare/shop/keys /usr/lib/spare -maxdepth 2 -printf '%p %C@\n'"
     before = cell.processes(), [host.run(files) for host in cell.hosts]
-    cell.spare(f"deploy --package {package}")
+    cell.spare("deploy")
     assert (cell.processes(), [host.run(files) for host in cell.hosts]) == before
+
+
+def noise(cell: Cell, since_s: float) -> list[str]:
+    """Return the events above `info`, which include all alarms. The load of this machine is not the cell's doing."""
+    events = cell.ask("events --all --severity warning -n 1000")
+    recent = [event for event in events["events"] if event["at_us"] >= since_s * 1e6]
+    return [event["text"] for event in recent if event["kind"] != "host_overloaded"]
+
+
+def test_planned_work_is_quiet_and_a_crash_is_not(cell: Cell, tmp_path: Path) -> None:
+    with cell.under_load(tmp_path) as load:
+        began_s, before = time.time(), cell.processes()
+        cell.desk.run("printf '[updates]\\nrefresh_updates_max = 50\\n' >> shop/spare.toml")
+        assert "reloaded server 0" in cell.spare("deploy")
+        cell.servers[0].run("systemctl reload spare-server@0")
+        cell.witness.run("systemctl reload spare-witness@0")
+        assert cell.processes() == before
+
+        cell.desk.run("printf '[timeouts]\\nlag_ms = 20000\\n' >> shop/spare.toml")
+        planned_s = load.slowest_during(lambda: cell.spare("deploy"))
+        assert (set(cell.processes()) & set(before), noise(cell, began_s)) == (set(), [])
+
+        def crash() -> None:
+            leader = next(row["server"] for row in cell.ask("status")["servers"] if row["is_leader"])
+            cell.servers[leader].run(f"systemctl kill --signal=KILL spare-server@{leader}")
+            until(paced(lambda: noise(cell, began_s)), "the alarms of a crash")
+            cell.wait_for_status(0)
+
+        crashed_s = load.slowest_during(crash)
+        print(f"slowest reply: changed setting {planned_s:.2f} s, crash {crashed_s:.2f} s")
 
 
 def active_domains(cell: Cell) -> set[str]:
     return {row["domain"] for row in cell.ask("replicas")["domains"] if row["role"] == "active"}
 
 
-def recover_and_drill(cell: Cell) -> None:
-    before = active_domains(cell)
-    cell.spare("recover")
-    assert len(before | active_domains(cell)) == 4
-    cell.wait_for_status(0)
-    assert cell.ask("drill lie --yes")["is_masked"]
-    cell.spare("explain")
-    cell.wait_for_status(0)
+def test_a_recovery_and_a_drill_fail_no_write(cell: Cell, tmp_path: Path) -> None:
+    with cell.under_load(tmp_path):
+        before = active_domains(cell)
+        cell.spare("recover")
+        assert len(before | active_domains(cell)) == 4
+        cell.wait_for_status(0)
+        assert cell.ask("drill lie --yes")["is_masked"]
+        cell.spare("explain")
+        cell.wait_for_status(0)
 
 
-def upgrade(cell: Cell, package: str) -> None:
-    cell.spare(f"deploy --package {package}")
-    cell.spare("status")
-    for host in cell.hosts:
-        assert "/releases/1.1-" in host.run("pgrep --list-full --full '[r]eplica_manager (server|witness) run'")
+def test_the_cell_can_rely_on_replaced_members(bed: Bed, cell: Cell, tmp_path: Path) -> None:
+    with cell.under_load(tmp_path) as load:
+        replace_server_and_crash_the_other(bed, cell, load)
+        replace_witness(bed, cell)
+        freeze_server(cell, load)
 
 
-def replace_server_and_crash_the_other(bed: Bed, cell: Cell, package: str, load: Load) -> None:
+def replace_server_and_crash_the_other(bed: Bed, cell: Cell, load: Load) -> None:
     """Afterwards, only the new host serves, so the witness and the proxy must have learned its address."""
     others = cell.processes()[1:]
     cell.servers[0].destroy()
     load.require_progress()
     cell.wait_for_status(3)
     (cell.servers[0],) = bed.start("delta")
-    cell.spare(f"server replace 0 --host {cell.servers[0].address} --package {package} --yes")
+    cell.servers[0].write("/etc/systemd/system/spare-server@.service.d/watchdog.conf", "[Service]\nWatchdogSec=30\n")
+    cell.spare(f"server replace 0 --host {cell.servers[0].address} --yes")
     cell.spare("status")
     assert cell.processes()[1:] == others
 
@@ -199,11 +114,13 @@ def replace_server_and_crash_the_other(bed: Bed, cell: Cell, package: str, load:
     cell.wait_for_status(0)
 
 
-def replace_witness(bed: Bed, cell: Cell, package: str) -> None:
+def replace_witness(bed: Bed, cell: Cell) -> None:
+    began_s = time.time()
     cell.witness.destroy()
     (cell.witness,) = bed.start("epsilon")
-    cell.spare(f"witness replace 0 --host {cell.witness.address} --package {package} --yes")
+    cell.spare(f"witness replace 0 --host {cell.witness.address} --yes")
     cell.spare("status")
+    assert [text for text in noise(cell, began_s) if "without a complete log" in text] == []
 
 
 def freeze_server(cell: Cell, load: Load) -> None:
@@ -211,7 +128,7 @@ def freeze_server(cell: Cell, load: Load) -> None:
     host, before = cell.servers[0], cell.processes()
     host.run("systemctl kill --kill-whom=main --signal=STOP spare-server@0")
     load.require_progress()
-    wait_for("the watchdog", lambda: cell.processes()[0] != before[0])
+    until(paced(lambda: cell.processes()[0] != before[0]), "the watchdog")
     cell.wait_for_status(0)
     assert cell.processes()[1:] == before[1:]
     journal = host.run("journalctl --unit spare-server@0")
@@ -219,25 +136,42 @@ def freeze_server(cell: Cell, load: Load) -> None:
     assert "most recent call first" in journal
 
 
-def leave_and_join(cell: Cell, load: Load) -> None:
-    """systemd does not restart a server that has left."""
-    cell.spare("server leave 1 --yes")
-    wait_for("the unit to stop", lambda: cell.servers[1].run("systemctl is-active spare-server@1 || :") == "inactive")
-    load.require_progress()
-    cell.spare("server join 1")
-    cell.wait_for_status(0)
+def test_a_server_that_has_left_stays_stopped_until_it_joins(cell: Cell, tmp_path: Path) -> None:
+    with cell.under_load(tmp_path) as load:
+        cell.spare("server leave 1 --yes")
+        until(
+            paced(lambda: cell.servers[1].run("systemctl is-active spare-server@1 || :") == "inactive"),
+            "the unit to stop",
+        )
+        load.require_progress()
+        cell.spare("server join 1")
+        cell.wait_for_status(0)
 
 
-def renew_certificates(cell: Cell) -> None:
-    """The timer's service on one server renews the certificates on all hosts."""
-    host, certificates = cell.servers[0], "cat /var/lib/spare/shop/keys/[sw]*-?.crt"
-    host.run("systemctl is-active spare-renew.timer")
-    before = [one.run(certificates) for one in cell.hosts]
-    host.run("systemctl start spare-renew")
-    assert [one.run(certificates) for one in cell.hosts] == before
-    host.write("/etc/default/spare-renew", "ARGUMENTS=--always\n")
-    host.run("systemctl start spare-renew; rm /etc/default/spare-renew")
-    assert all(one.run(certificates) != old for one, old in zip(cell.hosts, before, strict=True))
+def test_the_timer_of_one_server_renews_the_certificates_of_all_hosts(cell: Cell, tmp_path: Path) -> None:
+    with cell.under_load(tmp_path):
+        host, certificates = cell.servers[0], "cat /var/lib/spare/shop/keys/[sw]*-?.crt"
+        host.run("systemctl is-active spare-renew.timer")
+        before = [other.run(certificates) for other in cell.hosts]
+        host.run("systemctl start spare-renew")
+        assert [other.run(certificates) for other in cell.hosts] == before
+        host.write("/etc/default/spare-renew", "ARGUMENTS=--always\n")
+        host.run("systemctl start spare-renew; rm /etc/default/spare-renew")
+        assert all(other.run(certificates) != old for other, old in zip(cell.hosts, before, strict=True))
+
+
+def test_the_state_outlasts_a_shutdown_and_then_the_loss_of_all_hosts(
+    bed: Bed, cell: Cell, shared_cell: SharedCell, tmp_path: Path
+) -> None:
+    with cell.under_load(tmp_path):
+        cell.servers[0].run("systemctl is-active spare-backup.timer; systemctl start spare-backup")
+    cell.servers[0].run("spare backup --config /etc/spare/cell.toml --verify")
+    state = cell.tokens(), cell.digest()
+    power_cycle(bed, cell)
+    assert (cell.tokens(), cell.digest()) == state
+    copy = restore_elsewhere(bed, cell)
+    assert (copy.tokens(), copy.digest()) == state
+    shared_cell.close()
 
 
 def power_cycle(bed: Bed, cell: Cell) -> None:
@@ -253,14 +187,12 @@ def power_cycle(bed: Bed, cell: Cell) -> None:
         assert not re.search("Killing process|Failed with result", journal), journal
 
 
-def restore_elsewhere(bed: Bed, cell: Cell, package: str) -> Cell:
-    cell.servers[0].run("systemctl is-active spare-backup.timer; systemctl start spare-backup")
-    cell.servers[0].run("spare backup --config /etc/spare/cell.toml --verify")
+def restore_elsewhere(bed: Bed, cell: Cell) -> Cell:
     backup = cell.ask("backup /root/backups")
     for host in cell.hosts:
         host.destroy()
     copy = Cell(cell.desk, "copy", bed.start("zeta", "eta", "theta"))
-    copy.spare(f"restore {backup['file']} --package {package} --yes")
+    copy.spare(f"restore {backup['file']} --yes")
     assert copy.digest() == backup["digest"]
     copy.start_proxy()
     return copy

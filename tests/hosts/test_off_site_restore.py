@@ -8,17 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.test_deployment import Site
-from tests.hosts.testbed import Bed, Guest, wait_for
+from tests.hosts.sites import token_site, wait_for_status
+from tests.hosts.testbed import Bed, Guest, paced
+from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.needs("restic")]
 INTERVAL_S = 5
 
 
-def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
-    bed: Bed, tmp_path: Path, package: Path
-) -> None:
-    site, (vault,) = Site(bed, tmp_path, package), bed.start("vault")
+def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(bed: Bed, tmp_path: Path) -> None:
+    site, (vault,) = token_site(bed, tmp_path), bed.start("vault")
     section = f'\n[backup]\nrepository = "sftp:root@{vault.address}:/srv/shop"\narchive_interval_s = {INTERVAL_S}\n'
     site.file.write_text(site.file.read_text() + section)
     site.refuse("spare backup --init", "deploy")
@@ -39,15 +38,15 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
             waited_s, age_s = time.monotonic() - began_s, status_of(host)["archive_age_s"]
             return age_s is not None and age_s < waited_s
 
-        wait_for("an upload", is_archived)
+        until(paced(is_archived), "an upload")
         return time.monotonic() - began_s
 
     def digest() -> str:
-        (found,) = set(json.loads(site.run("checkpoint", "-o", "json"))["digests"].values())
+        (found,) = set(site.ask("checkpoint")["digests"].values())
         return found
 
     # Each host's archiver tells both servers what it has done.
-    wait_for("the first backup", lambda: status_of(beta)["backup_age_s"] is not None)
+    until(paced(lambda: status_of(beta)["backup_age_s"] is not None), "the first backup")
     print(alpha.run("journalctl -u spare-archive@shop -o cat"))
     site.fetch(alpha, "t1")
     print(f"a write was in the repository after {wait_until_archived(beta):.1f} s, with an interval of {INTERVAL_S} s")
@@ -57,7 +56,7 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
 
     site.fetch(alpha, "t2")
     alpha.destroy()  # with the archiver that was working
-    wait_for("the cell without server 0", lambda: beta.attempt("spare status").returncode == 3)
+    wait_for_status(beta, 3)
     site.fetch(beta, "t3")
     before = digest()
     time.sleep(1)
@@ -78,8 +77,8 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(
     assert digest() == before
     assert site.fetch(site.hosts[1]).split() == ["t1", "t2", "t3"]
 
-    wait_for("a backup of the new timeline", lambda: status_of(site.hosts[0])["backup_age_s"] is not None)
-    listed = json.loads(site.run("backup", "--list", "-o", "json"))["backups"]
+    until(paced(lambda: status_of(site.hosts[0])["backup_age_s"] is not None), "a backup of the new timeline")
+    listed = site.ask("backup", "--list")["backups"]
     assert (len({row["timeline"] for row in listed}), {row["load"] for row in listed}) == (2, {"verified"})
     assert "nothing to do" in site.run("deploy")
     site.file.write_text(text.replace(section, ""))

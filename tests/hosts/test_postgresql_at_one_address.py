@@ -4,8 +4,6 @@ import contextlib
 import itertools
 import re
 import select
-import shutil
-import subprocess
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -15,39 +13,33 @@ from typing import Any
 import psycopg
 import pytest
 
+from tests.hosts.front import ADDRESS, DOMAIN, Front, acme_front
 from tests.hosts.pebble import Pebble
-from tests.hosts.test_deployment import ENVIRONMENT, SPARE, Site
-from tests.hosts.test_front import ADDRESS, DOMAIN, Front, pebble
-from tests.hosts.testbed import TIMEOUT_S, Bed, wait_for
+from tests.hosts.sites import Site
+from tests.hosts.testbed import TIMEOUT_S, Bed, paced
+from tests.tiers import release
+from tests.waiting import until
 
-__all__ = ["pebble"]
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 TRY_LOCK = "SELECT pg_try_advisory_lock(1)"
 
 
-class DatabaseSite(Site):
-    """What `spare init` writes, and its image, which cannot be built without a route to Debian's packages."""
-
-    def __init__(self, bed: Bed, directory: Path, package: Path, mode: str) -> None:
-        self.bed, self.directory, self.file = bed, directory / "shop", directory / "shop" / "spare.toml"
-        self.hosts = bed.start("alpha", "beta", "gamma", *["delta"] * (mode != "spare"), with_containers=True)
-        self.options = ["--ssh-config", str(bed.ssh_config), "--images", str(directory / "images")]
-        self.directory.mkdir()
-        places = ["--hosts", ",".join(host.address for host in self.hosts), "--address", ADDRESS, "--domain", DOMAIN]
-        if mode != "spare":
-            places += ["--front-hosts", ",".join(host.address for host in bed.start("first", "second"))]
-        self.run("init", ".", "--service", "postgresql", "--driver", "lxc", "--mode", mode, *places)
-        description = self.directory / "service.toml"  # a build wants three times the disk's size to be free
-        description.write_text(re.sub("disk_mib = .*", "disk_mib = 2048", description.read_text()))
-        shutil.copy(package, self.directory)
-        build = [*SPARE, "image", "build", ".", "--directory", self.options[-1]]
-        subprocess.run(build, cwd=self.directory, env=ENVIRONMENT, check=True)
+def database_site(bed: Bed, directory: Path, mode: str) -> Site:
+    """Return what `spare init` writes, with its image."""
+    site, front = Site(bed, directory, mode, driver="lxc"), ["--address", ADDRESS, "--domain", DOMAIN]
+    if mode != "spare":
+        front += ["--front-hosts", ",".join(host.address for host in bed.start("first", "second"))]
+    site.init("postgresql", *front)
+    description = site.directory / "service.toml"  # a build wants three times the disk's size to be free
+    description.write_text(re.sub("disk_mib = .*", "disk_mib = 2048", description.read_text()))
+    site.build_image()
+    return site
 
 
 def connect(front: Front, sslmode: str = "verify-full") -> psycopg.Connection[Any]:
     password = (front.site.directory / "secrets/password").read_text().strip()
-    text = f"host={DOMAIN} hostaddr={ADDRESS} user=app sslmode={sslmode} sslrootcert={front.pebble.root_file}"
+    text = f"host={DOMAIN} hostaddr={ADDRESS} user=app sslmode={sslmode} sslrootcert={front.root_file}"
     text += " gssencmode=disable connect_timeout=20 keepalives_idle=10 keepalives_interval=5"
     return front.site.bed.call(lambda: psycopg.connect(text, password=password, autocommit=True))
 
@@ -60,7 +52,7 @@ def session(front: Front) -> psycopg.Connection[Any]:
             print(error, flush=True)
             return None
 
-    return wait_for("a connection", attempt)
+    return until(paced(attempt), "a connection")
 
 
 def keep_committing(front: Front, acknowledged: list[int], is_over: threading.Event) -> None:
@@ -80,10 +72,10 @@ def lose_the_holder(front: Front) -> list[int]:
     with ThreadPoolExecutor() as threads:
         writer = threads.submit(keep_committing, front, acknowledged, is_over)
         try:
-            wait_for("commits", lambda: len(acknowledged) >= 20 or writer.done())
+            until(lambda: len(acknowledged) >= 20 or writer.done(), "commits")
             holder.cut_power()
             count = len(acknowledged)
-            wait_for("commits on the standby", lambda: len(acknowledged) >= count + 20 or writer.done())
+            until(lambda: len(acknowledged) >= count + 20 or writer.done(), "commits on the standby")
         finally:
             is_over.set()
         writer.result()
@@ -97,23 +89,23 @@ def hand_over(front: Front) -> None:
     (holder,) = front.holders()
     with session(front) as idle:
         assert idle.execute(TRY_LOCK).fetchone() == (True,)
-        front.site.run("certificate", "renew", *front.site.options[:2])
+        front.site.certificate("renew")
         with session(front) as other:
             assert other.execute(TRY_LOCK).fetchone() == (False,)
         holder.run("systemctl restart spare-keepalived@shop")
         assert select.select([idle], [], [], TIMEOUT_S)[0], "the client has not noticed"
         with pytest.raises(psycopg.OperationalError):
             idle.execute("SELECT 1")
-    wait_for("the former holder's sessions", lambda: not holder.run("ss -Htn state established sport 7480"))
+    until(paced(lambda: not holder.run("ss -Htn state established sport 7480")), "the former holder's sessions")
     with session(front) as other:
         assert (other.execute(TRY_LOCK).fetchone(), holder in front.holders()) == ((True,), False)
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
+@pytest.mark.parametrize("mode", ["spare", release("rebft")])
 def test_every_acknowledged_row_outlasts_the_holder_of_the_address(
-    bed: Bed, tmp_path: Path, package: Path, pebble: Pebble, mode: str
+    bed: Bed, tmp_path: Path, pebble: Pebble, mode: str
 ) -> None:
-    (front := Front(DatabaseSite(bed, tmp_path, package, mode), pebble)).configure()
+    front = acme_front(database_site(bed, tmp_path, mode), pebble)
     assert f"postgresql://{DOMAIN}:5432/" in front.site.run("deploy")
     with session(front) as connection:
         connection.execute("CREATE TABLE numbers (number integer)")

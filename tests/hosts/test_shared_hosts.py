@@ -3,16 +3,14 @@
 These guests have no cgroup controllers, so the slices do not limit anything here. `test_cell_limits` checks that.
 """
 
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests.hosts.test_life_on_hosts import Cell, Load, desk
+from tests.hosts.desk import Cell, start_desk
 from tests.hosts.testbed import Bed, Guest
 
-__all__ = ["desk"]
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 WEB = "import urllib.request as web\n"
 OVERLOAD = f"""{WEB}
@@ -49,7 +47,8 @@ def refusal(cell: Cell, words: str) -> str:
     return done.stderr
 
 
-def test_two_cells_share_three_hosts(bed: Bed, desk: Guest, package: Path, next_package: Path, tmp_path: Path) -> None:
+def test_two_cells_share_three_hosts(bed: Bed, package: Path, next_package: Path, tmp_path: Path) -> None:
+    desk = start_desk(bed)
     hosts, older, newer = bed.start("alpha", "beta", "gamma"), bed.share(package), bed.share(next_package)
     for guest in (desk, *hosts):  # each host keeps 127.0.1.1 for its own name
         guest.run("cat >> /etc/hosts", "".join(f"{one.address} {one.name}\n" for one in hosts if one is not guest))
@@ -60,8 +59,8 @@ def test_two_cells_share_three_hosts(bed: Bed, desk: Guest, package: Path, next_
     assert "belongs to the cell shop" in refusal(Cell(desk, "mail", hosts), f"deploy --package {older}")
 
     shop.start_proxy()
-    load, untouched = Load(desk, tmp_path / "load"), (shop.processes(), domains(shop))
-    with load.running():
+    untouched = shop.processes(), domains(shop)
+    with shop.under_load(tmp_path) as load:
         assert "listens on all" in " ".join(wiki.spare(f"deploy --package {older}").split())
         assert fetch(desk, "w1") == "added"
         assert "several cells" in hosts[0].attempt("spare status").stderr
@@ -98,9 +97,6 @@ def test_two_cells_share_three_hosts(bed: Bed, desk: Guest, package: Path, next_
         assert [host.run(f"{FIND}; systemctl list-units --no-legend '*wiki*'") for host in hosts] == [""] * 3
         load.require_progress()
         assert (shop.processes(), domains(shop), releases(shop)) == (*untouched, {"1.1"})
-    requests = load.requests()
-    print(f"{len(requests)} writes, none failed; the slowest took {max(one[2] for one in requests):.1f} s")
-    assert shop.tokens() == Counter(token for token, _, _ in requests)
 
     hosts[2].cut_power()
     assert f"--without {hosts[2].address}" in refusal(shop, "undeploy --purge --yes")

@@ -1,6 +1,5 @@
 """The site's certificate on real hosts: from ACME and from files, through the packaged units."""
 
-import json
 import time
 from pathlib import Path
 from typing import Any
@@ -9,23 +8,19 @@ import pytest
 import tomlkit
 from cryptography import x509
 
-from tests.hosts.pebble import open_pebble
-from tests.hosts.test_deployment import Site
-from tests.hosts.test_front import ADDRESS, DOMAIN, Front, load_on, token_front
-from tests.hosts.testbed import SUBNET, Bed, Guest, wait_for
+from tests.hosts.front import ADDRESS, DOMAIN, Front, acme_front, load_on, pebble_on
+from tests.hosts.sites import Site, token_site
+from tests.hosts.testbed import SUBNET, Bed, Guest, paced
 from tests.replica_manager.intake.certificates import issue
+from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 PROCESSES = "pgrep -f '^/usr/sbin/haproxy .*cells/shop'; systemctl show --value -p InvocationID spare-gateway@shop"
 
 
-def certificate(site: Site, *words: str, code: int = 0) -> str:
-    return site.run("certificate", *words, "--ssh-config", str(site.bed.ssh_config), code=code)
-
-
 def statuses(site: Site) -> list[dict[str, Any]]:
-    return list(json.loads(certificate(site, "status", "-o", "json"))["hosts"])
+    return site.ask("certificate", "status", *site.options[:2])["hosts"]
 
 
 def gauges(host: Guest) -> tuple[int, int]:
@@ -47,7 +42,7 @@ def renew_under_load(front: Front, hosts: list[Guest]) -> None:
     before, processes = statuses(site), [host.run(PROCESSES) for host in hosts]
     with load.running():
         load.require_progress()
-        certificate(site, "renew")
+        site.certificate("renew")
         load.require_progress()
     print(f"{len(load.requests())} requests during the renewal, none failed")
     after = statuses(site)
@@ -63,13 +58,13 @@ def use_own_files(site: Site, hosts: list[Guest]) -> None:
     issue(site.directory, names=["other.test"])
     site.refuse(f"not valid for {DOMAIN}", "deploy")
     issue(site.directory, days=40, names=[DOMAIN])
-    certificate(site, "renew")
+    site.certificate("renew")
     assert [gauges(host) for host in hosts] == [(40, 0)] * 2
     assert hosts[0].run("ls /etc/spare/cells/shop/certificate | xargs") == "request settings.json site.crt site.key"
     hosts[0].run("echo damaged > /etc/spare/cells/shop/certificate/site.key; systemctl restart spare-haproxy@shop")
-    wait_for("the check", lambda: hosts[0].attempt("ls /run/spare-haproxy/shop/certificate.json").stdout, 120)
+    until(paced(lambda: hosts[0].attempt("ls /run/spare-haproxy/shop/certificate.json").stdout), "the check", 120)
     assert gauges(hosts[0]) == (40, 1)
-    assert "the key is damaged" in certificate(site, "status", code=3)
+    assert "the key is damaged" in site.certificate("status", code=3)
 
 
 def renew_a_packaged_proxy(site: Site, host: Guest) -> None:
@@ -89,26 +84,25 @@ def renew_a_packaged_proxy(site: Site, host: Guest) -> None:
     host.run("systemctl start spare-proxy")
     assert served_serial(host, "127.0.0.1") == first
     second = install()
-    wait_for("the new certificate", lambda: served_serial(host, "127.0.0.1") == second, 60)
+    until(paced(lambda: served_serial(host, "127.0.0.1") == second), "the new certificate", 60)
     for path in ("/etc/spare/proxy-keys/https", "/run/spare-proxy-https"):
         assert host.attempt(f"setpriv --reuid nobody cat {path}/site.key").returncode
 
 
-def test_the_certificate_is_obtained_renewed_and_replaced(bed: Bed, tmp_path: Path, package: Path) -> None:
-    site = Site(bed, tmp_path, package)
+def test_the_certificate_is_obtained_renewed_and_replaced(bed: Bed, tmp_path: Path) -> None:
+    site = token_site(bed, tmp_path)
     hosts = site.hosts[:2]
-    with open_pebble(tmp_path / "pebble", bed.enter, f"{SUBNET}.1", f"{SUBNET}.1") as pebble:  # a wrong DNS record
-        token_front(site, pebble)
+    with pebble_on(bed, tmp_path, f"{SUBNET}.1") as pebble:  # a wrong DNS record
+        acme_front(site, pebble)
         output = site.run("deploy")
         assert (output.count("serves a self-signed certificate"), pebble.orders) == (2, 2)
         assert "urn:ietf:params:acme:error:connection" in output
         hosts[0].attempt("systemctl start spare-certificate@shop")
         assert (gauges(hosts[0])[1], pebble.orders) == (1, 2)
-    with open_pebble(tmp_path / "pebble", bed.enter, f"{SUBNET}.1", ADDRESS) as pebble:
+    with pebble_on(bed, tmp_path) as pebble:
         assert site.run("deploy").count("serves a certificate from Pebble") == 2
         assert [gauges(host) for host in hosts] == [(90, 0)] * 2
-        certificate(site, "status")
-        renew_under_load(Front(site, pebble), hosts)
+        renew_under_load(Front(site, pebble.root_file), hosts)
         assert pebble.orders == 4
     for host in hosts:
         assert host.run("systemctl is-active spare-certificate@shop.timer") == "active"

@@ -19,12 +19,12 @@ import pytest
 import tomlkit
 
 from tests.hosts import growth
+from tests.hosts.front import acme_front, load_on
 from tests.hosts.pebble import Pebble
-from tests.hosts.test_deployment import Site
-from tests.hosts.test_front import load_on, pebble, token_front  # noqa: F401
-from tests.hosts.test_site_certificate import certificate
-from tests.hosts.testbed import Bed, Guest, wait_for
+from tests.hosts.sites import Site, token_site
+from tests.hosts.testbed import Bed, Guest, paced
 from tests.hosts.token_site import OVERWRITING
+from tests.waiting import until
 
 DURATION_S = float(os.environ.get("SPARE_TEST_SOAK_S", "3600"))
 RECOVERY_S, BACKUP_S, ARCHIVE_S, RENEWAL_S, KEEP_LAST = 30, 60, 10, 120, 2
@@ -33,13 +33,13 @@ UNITS = "spare-server@* spare-witness@* spare-gateway@* spare-haproxy@* spare-ke
 SUBJECTS = ("spare-server@0.service:domains", "spare-haproxy@shop.service:haproxy")
 """Processes that the samples of the first host must see."""
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(DURATION_S + 3600)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.netns, pytest.mark.timeout(DURATION_S + 3600)]
 
 
 def accelerate(site: Site, vault: Guest) -> None:
     document: Any = tomlkit.parse(site.file.read_text())
     document["recovery"] = {"interval_s": RECOVERY_S}
-    document["limits"]["log_entries_max"] = 2000
+    document["limits"] = {"log_entries_max": 2000}
     schedule = {"interval_s": BACKUP_S, "archive_interval_s": ARCHIVE_S}
     retention = {"keep_last": KEEP_LAST, "keep_daily": 0, "keep_weekly": 0}
     document["backup"] = {"repository": f"sftp:root@{vault.address}:/srv/shop", **schedule, **retention}
@@ -64,9 +64,9 @@ def repeat(work: Callable[[], object], interval_s: float, end_s: float, has_fail
     return count
 
 
-def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, pebble: Pebble) -> None:  # noqa: F811
-    site, (vault,) = Site(bed, tmp_path, package), bed.start("vault")
-    front = token_front(site, pebble)
+def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, pebble: Pebble) -> None:
+    site, (vault,) = token_site(bed, tmp_path), bed.start("vault")
+    front = acme_front(site, pebble)
     accelerate(site, vault)
     site.run("deploy")
     alpha, program = site.hosts[0], bed.share(Path(growth.__file__))
@@ -80,7 +80,7 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, 
 
     def renew() -> None:
         assert "server-0, server-1, witness-0" in alpha.run("spare keys renew --always --require-all")
-        certificate(site, "renew")
+        site.certificate("renew")
         load.requests()  # a failed request ends the run now
 
     def starts() -> list[list[str]]:
@@ -88,12 +88,11 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, package: Path, 
         return [sorted(one.split()) for one in site.show(f"set -f; systemctl show --value -p InvocationID {UNITS}")]
 
     def backups() -> list[int]:
-        output = site.run("backup", "--list", "-o", "json")  # a slow command also reports progress
-        return [row["number"] for row in json.JSONDecoder().raw_decode(output, output.index("{"))[0]["backups"]]
+        return [row["number"] for row in site.ask("backup", "--list")["backups"]]
 
     load, has_failed = load_on(front, OVERWRITING.decode()), threading.Event()
     with load.running(), ThreadPoolExecutor() as pool:
-        wait_for("the first backup", lambda: front.status()["backup"]["backup_age_s"] is not None)
+        until(paced(lambda: front.status()["backup"]["backup_age_s"] is not None), "the first backup")
         started, orders, end_s = starts(), pebble.orders, time.monotonic() + DURATION_S
         sample()
         assert {f"memory {subject}" for subject in SUBJECTS} <= samples[alpha.name][0].keys()

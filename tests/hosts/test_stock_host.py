@@ -22,9 +22,10 @@ from images.catalog import Catalog
 from replica_manager.system.directories import data_directory
 from tests.hosts import debian13
 from tests.hosts.stock_host import PATIENCE_S, StockHost
-from tests.hosts.testbed import Bed, wait_for
+from tests.hosts.testbed import Bed, paced
+from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.vm, pytest.mark.timeout(3 * 3600)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.vm, pytest.mark.timeout(3 * 3600)]
 
 CELL = """\
 [cell]
@@ -126,7 +127,7 @@ class Cell:
         return json.loads(self.spare(f"{words} -o json"))
 
     def wait_until_healthy(self) -> None:
-        wait_for("a healthy cell", lambda: time.sleep(10) or self._attempt("status").returncode == 0, PATIENCE_S)
+        until(lambda: time.sleep(10) or self._attempt("status").returncode == 0, "a healthy cell", PATIENCE_S)
 
     def active_domains(self) -> set[str]:
         """The command gives a server 5 s to respond, which is not always enough for an emulated one."""
@@ -138,7 +139,7 @@ class Cell:
             assert done.returncode == 0, done.stderr
             return done.stdout
 
-        rows = json.loads(wait_for("the list of domains", listing))["domains"]
+        rows = json.loads(until(paced(listing), "the list of domains"))["domains"]
         return {row["domain"] for row in rows if row["role"] == "active"}
 
     @contextlib.contextmanager
@@ -150,12 +151,11 @@ class Cell:
 
 
 @pytest.fixture(params=["bookworm", "trixie"])
-def host(request: pytest.FixtureRequest, bed: Bed, tmp_path: Path) -> Iterator[StockHost]:
-    """A running host with the package that was built for its release. Its journal is part of a failure's report."""
+def host(request: pytest.FixtureRequest, bed: Bed, tmp_path: Path) -> StockHost:
+    """A running host with the package that was built for its release."""
     is_own = request.param == "bookworm"
     package = request.getfixturevalue("package") if is_own else debian13.build_package(tmp_path, "1.0")
-    yield (started := start_host(bed, request.param, package))
-    print(started.attempt("journalctl --lines 40 --unit 'spare-*'").stdout)
+    return start_host(bed, request.param, package)
 
 
 def start_host(bed: Bed, release: str, package: Path) -> StockHost:
@@ -228,7 +228,7 @@ def kill_a_server(cell: Cell) -> None:
     invocation = "systemctl show --value --property InvocationID spare-server@1"
     before = cell.host.run(invocation)
     cell.host.run("systemctl kill --kill-whom=main --signal=KILL spare-server@1")
-    wait_for("the restart", lambda: cell.host.run(invocation) != before)
+    until(paced(lambda: cell.host.run(invocation) != before), "the restart")
     cell.wait_until_healthy()
 
 
@@ -245,5 +245,5 @@ def stop(cell: Cell) -> None:
 def plant_a_denial(host: StockHost) -> None:
     """The check of the audit log can fail. This denial is the one that NoNewPrivileges= in the unit would cause."""
     assert host.attempt("aa-exec --profile=libvirtd -- setpriv --no-new-privs /usr/bin/true").returncode != 0
-    assert 'name="/usr/bin/true"' in wait_for("the denial", host.denials)[0]
+    assert 'name="/usr/bin/true"' in until(paced(host.denials), "the denial")[0]
     assert "lost 0" in host.run("auditctl -s").splitlines()

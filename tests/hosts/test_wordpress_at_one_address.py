@@ -4,7 +4,6 @@ import base64
 import hashlib
 import json
 import shlex
-import shutil
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
@@ -15,15 +14,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from playwright.sync_api import Browser, Page, sync_playwright
 
-from replica_manager.system.directories import data_directory
+from tests.hosts.front import ADDRESS, DOMAIN, Front, acme_front
 from tests.hosts.pebble import MANAGEMENT_PORT, Pebble
-from tests.hosts.test_deployment import ENVIRONMENT, SPARE, Site
-from tests.hosts.test_front import ADDRESS, DOMAIN, Front, pebble
+from tests.hosts.sites import Site
 from tests.hosts.testbed import SUBNET, TIMEOUT_S, Bed
 from tests.vm.test_wordpress_in_browser import CHROMIUM_ARGUMENTS, SITE_NAME, log_in
 
-__all__ = ["pebble"]
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.browser, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.release, pytest.mark.netns, pytest.mark.browser, pytest.mark.timeout(3600)]
 
 KEEP_POSTING = """async () => {
     const nonce = await (await fetch("/wp-admin/admin-ajax.php?action=rest-nonce")).text();
@@ -39,24 +36,6 @@ KEEP_POSTING = """async () => {
     })();
 }"""
 """Each post is sent once, whatever becomes of it."""
-
-
-class WordPressSite(Site):
-    """What `spare init` writes, unchanged."""
-
-    def __init__(self, bed: Bed, directory: Path, package: Path) -> None:
-        self.bed, self.directory, self.file = bed, directory / "shop", directory / "shop" / "spare.toml"
-        self.hosts = bed.start("alpha", "beta", "gamma", with_containers=True)
-        self.options = ["--ssh-config", str(bed.ssh_config), "--images", str(data_directory() / "images")]
-        self.directory.mkdir()
-        hosts, front = ",".join(host.address for host in self.hosts), ("--address", ADDRESS, "--domain", DOMAIN)
-        self.run("init", ".", "--service", "wordpress", "--driver", "lxc", "--hosts", hosts, *front)
-        shutil.copy(package, self.directory)
-
-    def build_image(self) -> None:
-        """`spare deploy` would do it, but the test bed has no route to Debian's packages."""
-        command = [*SPARE, "image", "build", ".", "--directory", self.options[-1]]
-        subprocess.run(command, cwd=self.directory, env=ENVIRONMENT, check=True)
 
 
 @pytest.fixture
@@ -101,7 +80,7 @@ def renew(front: Front) -> None:
         return next(line for line in chain.splitlines() if line.startswith("Serial Number")), processes
 
     before = serial_and_processes()
-    front.site.run("certificate", "renew", *front.site.options[:2])
+    front.site.certificate("renew")
     after = serial_and_processes()
     assert (after[0] != before[0], after[1]) == (True, before[1])
 
@@ -133,11 +112,10 @@ def use_wordpress(front: Front, browser: Browser) -> None:
     assert {stored[title] for title in acknowledged} == set(stored.values()) == {1}
 
 
-def test_wordpress_stays_at_one_address(
-    bed: Bed, tmp_path: Path, package: Path, pebble: Pebble, browser: Browser
-) -> None:
-    site = WordPressSite(bed, tmp_path, package)
-    (front := Front(site, pebble)).configure()
+def test_wordpress_stays_at_one_address(bed: Bed, tmp_path: Path, pebble: Pebble, browser: Browser) -> None:
+    site = Site(bed, tmp_path, driver="lxc")
+    site.init("wordpress", "--address", ADDRESS, "--domain", DOMAIN)
+    front = acme_front(site, pebble)
     site.build_image()
     site.run("deploy")
     use_wordpress(front, browser)

@@ -19,13 +19,15 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from replica_manager.lab.network import namespaces
 from tests.hosts import containers
 from tests.hosts.guest_root import guest_root
+from tests.needs import need
+from tests.waiting import until
 
 ValueT = TypeVar("ValueT")
 
@@ -35,6 +37,7 @@ TIMEOUT_S = 300.0
 _CGROUPS = Path("/sys/fs/cgroup")
 _HIERARCHIES = [path for name in ("systemd", "unified") if (path := _CGROUPS / name).is_dir()] or [_CGROUPS]
 """Where systemd tracks processes, on a machine with hybrid control groups or with version 2 only."""
+_CHEAP_SSH = "KexAlgorithms curve25519-sha256\nCiphers aes128-gcm@openssh.com\n"
 _SWITCH = f"""
 mount -t tmpfs run /run
 ip link set lo up
@@ -47,13 +50,15 @@ exec cat
 """PID 1 of the test bed. It ends when its standard input closes."""
 
 
-def wait_for(what: str, attempt: Callable[[], ValueT], timeout_s: float = TIMEOUT_S) -> ValueT:
-    """Return the first true result of `attempt`."""
-    deadline_s = time.monotonic() + timeout_s
-    while not (result := attempt()):
-        assert time.monotonic() < deadline_s, f"waited {timeout_s:.0f} s for {what}"
-        time.sleep(0.3)
-    return result
+def paced(look: Callable[[], ValueT]) -> Callable[[], ValueT]:
+    """Add a pause after each false result, for a `look` that starts processes and so competes with the guests."""
+
+    def look_and_pause() -> ValueT:
+        if not (seen := look()):
+            time.sleep(1)
+        return seen
+
+    return look_and_pause
 
 
 def child_of(pid: int) -> int:
@@ -63,10 +68,11 @@ def child_of(pid: int) -> int:
 class Guest:
     """One host. Its files outlast `power_off` and `cut_power`."""
 
-    def __init__(self, bed: "Bed", name: str, address: str) -> None:
+    def __init__(self, bed: "Bed", name: str, address: str, layers: Sequence[Path] = ()) -> None:
         self.name = name
         self.address = address
         self._bed = bed
+        self._layers = [*layers, bed.root]
         self._directory = bed.directory / name
         self._process: subprocess.Popen[bytes] | None = None
         self._controllers: list[Path] = []
@@ -99,12 +105,13 @@ class Guest:
         """Start booting; `wait_until_up` waits for the end."""
         assert self._process is None
         groups = [group / self.name for group in self._bed.cgroups] + self._controllers
-        # Only /var/lib/spare is synced. A volatile overlay leaves a mark that prevents the next mount.
+        # A volatile overlay leaves a mark that prevents the next mount.
         shutil.rmtree(self._directory / "work/work", ignore_errors=True)
-        layers = f"lowerdir={self._bed.root},upperdir=upper,workdir=work,volatile"
+        layers = f"lowerdir={':'.join(map(str, self._layers))},upperdir=upper,workdir=work,volatile"
         nspawn = [
             *("systemd-nspawn", "--boot", "--directory=root", f"--machine={self.name}", "--network-bridge=switch"),
             *("--register=no", "--keep-unit", "--resolv-conf=off", "--timezone=off", "--console=read-only"),
+            "--suppress-sync=yes",  # a guest's sync(2) would wait for the writes of the whole machine
             # The disks of domains may be overlays, whose upper layer cannot be on another overlay.
             f"--bind={self._directory}/state:/var/lib/spare",
             f"--bind-ro={self._bed.shared}:/mnt",
@@ -133,7 +140,7 @@ class Guest:
             assert self.is_on, (self._directory / "console").read_text()[-2000:]
             return self.attempt("systemctl is-system-running --wait").stdout.strip() in ("running", "degraded")
 
-        wait_for(f"{self.name} to boot", is_up)
+        until(is_up, f"{self.name} to boot")
 
     @property
     def is_on(self) -> bool:
@@ -172,7 +179,7 @@ class Guest:
             lists = (file for group in self._controllers for file in group.rglob("tasks"))
             return not self.is_on and not any(file.read_text() for file in lists)
 
-        wait_for(f"{self.name} to stop", has_stopped)
+        until(has_stopped, f"{self.name} to stop")
         for group in self._controllers:
             _remove_cgroup(group)
 
@@ -199,10 +206,17 @@ class Guest:
         install = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends"
         self.run(f"apt-get update; {install} {shlex.join(packages)}", timeout_s=3 * TIMEOUT_S)
 
+    def add_image(self, image: Path) -> None:
+        """Put an image into the guest's catalog, which is much faster than a deployment's transfer."""
+        (catalog := self._directory / "state/images").mkdir(exist_ok=True)
+        can_link = image.stat().st_dev == catalog.stat().st_dev
+        shutil.copytree(image, catalog / image.name, copy_function=os.link if can_link else shutil.copy2)
+
     def make_workstation(self) -> None:
         """Let root on this guest log in to all others."""
         self.run("umask 077; cat > .ssh/id_ed25519", (self._bed.directory / "key").read_text())
         self.run("cat > .ssh/known_hosts", (self._bed.directory / "known_hosts").read_text())
+        self.run("cat > .ssh/config", _CHEAP_SSH)
 
 
 class Bed:
@@ -212,6 +226,8 @@ class Bed:
         self.directory = directory
         self.cgroups = cgroups
         self.root = root
+        self.layers: Sequence[Path] = ()
+        """What new guests have on top of a fresh Debian; see `tests.hosts.layers`."""
         self.guests: dict[str, Guest] = {}
         self.enter = ("nsenter", f"--target={holder}", "--net")
         """Put this before a command of this machine to run it on the bridge."""
@@ -226,13 +242,13 @@ class Bed:
         (directory / "known_hosts").write_text(f"{SUBNET}.* {(directory / 'host_key.pub').read_text()}")
         self.ssh_config.write_text(
             f"User root\nIdentityFile {directory}/key\nIdentitiesOnly yes\nUserKnownHostsFile {directory}/known_hosts\n"
-            "BatchMode yes\nConnectTimeout 20\nKexAlgorithms curve25519-sha256\nLogLevel ERROR\n"
+            f"BatchMode yes\nConnectTimeout 20\nLogLevel ERROR\n{_CHEAP_SSH}"
         )
 
-    def start(self, *names: str, with_containers: bool = False) -> list[Guest]:
-        """Boot fresh guests, each at an address that no guest has had before. A name has at most 12 characters."""
+    def start(self, *names: str, with_containers: bool = False, layers: Sequence[Path] | None = None) -> list[Guest]:
+        """Boot new guests, each at an address that no guest has had before. A name has at most 12 characters."""
         for name in names:
-            self.guests[name] = Guest(self, name, self.next_address())
+            self.guests[name] = Guest(self, name, self.next_address(), self.layers if layers is None else layers)
             if with_containers:
                 self.guests[name].allow_containers()
         guests = [self.guests[name] for name in names]
@@ -251,6 +267,11 @@ class Bed:
         for guest in guests:
             guest.wait_until_up()
 
+    def print_journals(self) -> None:
+        for guest in self.guests.values():
+            if guest.is_on:
+                print(guest.attempt("journalctl --lines 40 --unit 'spare-*'").stdout)
+
     def share(self, path: Path) -> str:
         """Make a file or directory readable in all guests, and return its path there."""
         subprocess.run(["cp", "-a", path, self.shared], check=True)
@@ -268,7 +289,7 @@ class Bed:
 @contextlib.contextmanager
 def open_bed() -> Iterator[Bed]:
     """Give an empty test bed, and remove it with all its guests afterwards. Needs root."""
-    assert shutil.which("systemd-nspawn"), "install the Debian package systemd-container"
+    need("mounts", "networks", "systemd-nspawn", "ssh")
     root = guest_root()
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-hosts-")))
