@@ -27,7 +27,6 @@ def start_desk(bed: Bed) -> Guest:
     """Boot the operator's workstation."""
     (desk,) = bed.start("desk", layers=installed(CURRENT))
     desk.make_workstation()
-    desk.install("ansible-core")
     bed.share(SITE)
     return desk
 

@@ -26,10 +26,13 @@ RELEASED = {"0.2.0": "80131387"}
 """The commits of other versions."""
 _SOURCES = ("agreement", "exec_wrapper", "images", "packaging", "replica_manager", "pyproject.toml")
 """What can change the behaviour of a guest."""
-_DEPENDENCIES = """
+_DEPENDENCIES = f"""
 apt-get update
-apt-get install --yes --no-install-recommends python3-libvirt haproxy keepalived curl
+apt-get install --yes --no-install-recommends python3-libvirt haproxy keepalived curl ansible-core
 systemctl disable haproxy
+cat > /etc/python3.11/sitecustomize.py << 'END'
+{Path(__file__).with_name("guest_sitecustomize.py").read_text()}
+END
 """
 
 
@@ -41,7 +44,7 @@ def package_of(version: str) -> Path:
 
 
 def with_dependencies() -> list[Path]:
-    """Return the layers of a host with Debian's packages for SPARE and for a front, the uppermost first."""
+    """Return the layers of a host with Debian's packages for SPARE, a front and a workstation, the uppermost first."""
     name = f"dependencies-{hashlib.sha256((guest_root().name + _DEPENDENCIES).encode()).hexdigest()[:12]}"
     return [cached(name, lambda layer: _record(layer, [], _DEPENDENCIES))]
 
