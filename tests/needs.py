@@ -25,8 +25,9 @@ IMPLIED = {
 _PRIVILEGES = {
     "mounts": ("root with CAP_SYS_ADMIN", "unshare --mount mount -t tmpfs none /tmp"),
     "networks": ("root with CAP_NET_ADMIN, and the program ip", "unshare --net ip link set lo up"),
+    "priorities": ("root with CAP_SYS_NICE", "renice -1 $$"),
 }
-"""Each has a command that succeeds only with it, and that changes nothing outside its own namespace."""
+"""Each has a command that succeeds only with it, and that changes nothing outside its own process."""
 _PATH = os.environ.get("PATH", os.defpath)
 _IS_ROOT = os.geteuid() == 0
 
@@ -34,7 +35,7 @@ _IS_ROOT = os.geteuid() == 0
 def need(*things: str) -> None:
     """Leave out the current test or module unless this machine has all of `things`.
 
-    A thing is `root`, `mounts`, `networks`, `module:NAME`, an absolute path with optional wildcards, or a program.
+    A thing is `root`, `mounts`, `networks`, `priorities`, `module:NAME`, an absolute path or glob, or a program.
     """
     for thing in things:
         if lack := lacking(thing):

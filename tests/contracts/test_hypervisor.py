@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 
 import pytest
 
@@ -14,16 +15,8 @@ from replica_manager.hypervisor.interface import (
     UnknownDomain,
 )
 from replica_manager.protocol.identifiers import DomainId
-from tests.replica_manager.hypervisor.benches import (
-    Bench,
-    Implementation,
-    containers,
-    embedded_qemu,
-    fake,
-    libvirt_test_driver,
-    libvirtd_qemu,
-    subprocesses,
-)
+from tests.needs import need
+from tests.replica_manager.hypervisor.benches import Bench, Implementation, fake, subprocesses
 
 DEFINED, RUNNING, SUSPENDED, STOPPED = (
     DomainState.DEFINED,
@@ -32,12 +25,26 @@ DEFINED, RUNNING, SUSPENDED, STOPPED = (
     DomainState.STOPPED,
 )
 
+
+def with_libvirt(name: str) -> Implementation:
+    """Import a bench only when a test uses it, so that the others run on a machine without libvirt."""
+
+    def implementation() -> AbstractAsyncContextManager[Bench]:
+        need("module:libvirt")
+        from tests.replica_manager.hypervisor import libvirt_benches
+
+        return getattr(libvirt_benches, name)()
+
+    return implementation
+
+
 FAKE = pytest.param(fake, id="fake")
 SUBPROCESS = pytest.param(subprocesses, id="subprocess")
-TEST_DRIVER = pytest.param(libvirt_test_driver, id="test-driver")
-EMBEDDED = pytest.param(embedded_qemu, id="embedded-qemu", marks=pytest.mark.vm)
-LIBVIRTD = pytest.param(libvirtd_qemu, id="libvirtd-qemu", marks=pytest.mark.vm)
-CONTAINERS = pytest.param(containers, id="containers", marks=pytest.mark.vm)
+TEST_DRIVER = pytest.param(with_libvirt("libvirt_test_driver"), id="test-driver")
+EMBEDDED = pytest.param(with_libvirt("embedded_qemu"), id="embedded-qemu", marks=[pytest.mark.vm, pytest.mark.long])
+LIBVIRTD = pytest.param(with_libvirt("libvirtd_qemu"), id="libvirtd-qemu", marks=[pytest.mark.vm, pytest.mark.long])
+CONTAINERS = pytest.param(with_libvirt("containers"), id="containers", marks=pytest.mark.vm)
+"""In `make test`, containers represent libvirt here, and a whole cell in `tests/vm` uses the embedded QEMU driver."""
 
 every = pytest.mark.parametrize("implementation", [FAKE, SUBPROCESS, TEST_DRIVER, EMBEDDED, LIBVIRTD, CONTAINERS])
 every_with_processes = pytest.mark.parametrize("implementation", [FAKE, SUBPROCESS, EMBEDDED, LIBVIRTD, CONTAINERS])

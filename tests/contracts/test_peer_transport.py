@@ -22,7 +22,7 @@ class World(Protocol):
     """Where the transports of a test live."""
 
     def make(self, own: MemberId, recorder: Recorder) -> PeerTransport: ...
-    async def eventually(self, condition: Callable[[], bool]) -> None: ...
+    async def until(self, condition: Callable[[], bool]) -> None: ...
     async def starve(self, member: MemberId, is_slow: bool) -> None: ...
 
 
@@ -33,7 +33,7 @@ class FakeWorld:
     def make(self, own: MemberId, recorder: Recorder) -> PeerTransport:
         return self._network.transport(own, recorder.handler())
 
-    async def eventually(self, condition: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         self._network.settle()
         assert condition()
 
@@ -52,7 +52,7 @@ class TlsWorld:
         self._transports[own] = transport
         return transport
 
-    async def eventually(self, condition: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         await eventually(condition)
 
     async def starve(self, member: MemberId, is_slow: bool) -> None:

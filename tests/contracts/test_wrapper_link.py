@@ -42,7 +42,7 @@ from tests.contracts.wrapper_bench import SEED, Bench, execute
 from tests.contracts.wrapper_hosts import KEY_VALUE, TcpWrapper, UnixWrapper, VirtioWrapper
 
 CHILDREN = [pytest.param(UnixWrapper, id="unix"), pytest.param(TcpWrapper, id="tcp")]
-WITH_A_MACHINE = [*CHILDREN, pytest.param(VirtioWrapper, id="virtio", marks=[pytest.mark.vm, pytest.mark.slow])]
+WITH_A_MACHINE = [*CHILDREN, pytest.param(VirtioWrapper, id="virtio", marks=[pytest.mark.vm, pytest.mark.long])]
 """For the rules that depend on the kind of channel; each costs the boot of a machine."""
 on_a_machine_too = pytest.mark.parametrize("run_with", WITH_A_MACHINE, indirect=True)
 

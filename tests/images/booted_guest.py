@@ -25,6 +25,9 @@ from exec_wrapper.protocol.wire import (
 )
 from images.catalog import Image
 
+SEED = bytes(32)
+START_US = 1_700_000_000_000_000
+"""When the data set of `rubis-mariadb` begins."""
 BOOT_TIMEOUT_S = 600.0
 """An emulated guest with a database needs minutes when it shares its processor with other tests."""
 STATE_PART_BYTES_MAX = 65536

@@ -5,7 +5,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -13,8 +12,11 @@ import pytest
 from images.build import build
 from images.catalog import Catalog, Image
 from images.overlay import PROJECT_ROOT
+from tests.needs import need
+from tests.waiting import TIMEOUT_S, until
 
-TIMEOUT_S = 240.0
+BUILDER = ("mounts", "networks", "mmdebstrap", "genext2fs", "qemu-img")
+"""What the build of an image needs."""
 
 
 @pytest.fixture(scope="session")
@@ -35,6 +37,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def key_value_image(project_catalog: Catalog, sources: Path) -> Image:
     """The plain key-value image of the sources as they are."""
+    need(*BUILDER)
     return build("key-value", project_catalog, lambda progress: None, project_root=sources)
 
 
@@ -65,11 +68,12 @@ def start_build(recipe: str, catalog: Catalog) -> "subprocess.Popen[bytes]":
     command = [sys.executable, "-c", code, recipe, str(catalog.directory)]
     builder = subprocess.Popen(command, stderr=subprocess.PIPE, cwd=PROJECT_ROOT)
     log = catalog.directory / ".logs" / f"{recipe}.log"
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (log.exists() and "downloading packages" in log.read_text(errors="replace")):
-        assert builder.poll() is None, builder.stderr.read().decode() if builder.stderr else ""
-        assert time.monotonic() < deadline, "the build fetches no packages"
-        time.sleep(0.05)
+
+    def is_fetching() -> bool:
+        assert builder.poll() is None, builder.stderr.read().decode()
+        return log.exists() and "downloading packages" in log.read_text(errors="replace")
+
+    until(is_fetching, "the build fetches packages")
     return builder
 
 
@@ -77,10 +81,7 @@ def end_build(builder: "subprocess.Popen[bytes]", ending: signal.Signals, catalo
     """End a build; return what it wrote to its standard error when nothing of it is left running."""
     builder.send_signal(ending)
     _, errors = builder.communicate(timeout=TIMEOUT_S)
-    deadline = time.monotonic() + TIMEOUT_S
-    while processes_of(catalog):
-        assert time.monotonic() < deadline, processes_of(catalog)
-        time.sleep(0.05)
+    until(lambda: not processes_of(catalog), "all processes of the build have ended")
     return errors
 
 

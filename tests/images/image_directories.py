@@ -1,6 +1,9 @@
 """Small but complete images, for tests of the catalog: every file has a few bytes and its true digest."""
 
+import fnmatch
+import hashlib
 import os
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -59,3 +62,24 @@ def manifest_of(name: str, directory: Path, fault_injection: bool) -> Manifest:
         data_set={"name": "tiny", "rows": 9},
         not_reproducible=(),
     )
+
+
+def differing_paths(one: Image, other: Image) -> list[str]:
+    """Return the paths in which two builds differ although the manifest does not say so; some do, as it says."""
+    patterns = [entry.partition("#")[0].strip() for entry in one.manifest.not_reproducible]
+    ours, theirs = _fingerprints(one.rootfs_tar), _fingerprints(other.rootfs_tar)
+    differing = {name.removeprefix(".") for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name)}
+    assert differing
+    return [name for name in differing if not any(fnmatch.fnmatch(name, pattern) for pattern in patterns)]
+
+
+def _fingerprints(archive: Path) -> dict[str, tuple[object, ...]]:
+    """Return what `archive` says about each of its members, by path."""
+    with tarfile.open(archive) as tar:
+        return {member.name: _fingerprint(tar, member) for member in tar}
+
+
+def _fingerprint(tar: tarfile.TarFile, member: tarfile.TarInfo) -> tuple[object, ...]:
+    content = tar.extractfile(member) if member.isfile() else None
+    digest = hashlib.sha256(content.read()).hexdigest() if content is not None else ""
+    return member.mode, member.uid, member.gid, member.mtime, member.linkname, digest

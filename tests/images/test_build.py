@@ -14,7 +14,7 @@ from images.catalog import Catalog, Image, open_image
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, RecipeUnknown
 from images.progress import BuildProgress
 from images.recipe import RECIPES
-from tests.images.conftest import end_build, link_layers, start_build
+from tests.images.conftest import BUILDER, end_build, link_layers, start_build
 
 pytestmark = pytest.mark.slow
 
@@ -29,6 +29,7 @@ def _work_directories(catalog: Catalog) -> list[Path]:
     return list(catalog.directory.glob(".building-*"))
 
 
+@pytest.mark.long
 @pytest.mark.vm
 @pytest.mark.timeout(1500)
 def test_a_build_from_scratch_gives_the_same_image(
@@ -80,6 +81,7 @@ def test_building_again_without_a_change_does_nothing(
     assert reports == []
 
 
+@pytest.mark.long
 def test_a_damaged_image_is_built_again(
     tmp_path: Path, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
@@ -97,6 +99,8 @@ def test_a_damaged_image_is_built_again(
     assert again == image
 
 
+@pytest.mark.needs(*BUILDER)
+@pytest.mark.long
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     """No process, no half-built image, no temporary directory."""
     catalog = Catalog(tmp_path / "images")
@@ -110,6 +114,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     assert not [line for line in Path("/proc/mounts").read_text().splitlines() if str(tmp_path) in line]
 
 
+@pytest.mark.long
 def test_two_builders_of_one_image_take_turns(
     tmp_path: Path, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
@@ -134,6 +139,7 @@ def test_two_builders_of_one_image_take_turns(
     assert any("waiting for another build" in report.detail for report in reports)
 
 
+@pytest.mark.long
 def test_two_images_are_built_at_once_though_one_name_begins_with_the_other(
     tmp_path: Path, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
@@ -192,6 +198,7 @@ def test_logs_and_layers_are_closed_to_other_users(
     assert [directory.stat().st_mode & 0o777 for directory in private] == [0o700, 0o700]
 
 
+@pytest.mark.long
 def test_a_root_file_system_that_does_not_fit_its_disk_is_named(
     tmp_path: Path, project_catalog: Catalog, key_value_image: Image, sources: Path
 ) -> None:
@@ -205,6 +212,7 @@ def test_a_root_file_system_that_does_not_fit_its_disk_is_named(
     assert "disk_mib" in caught.value.hint
 
 
+@pytest.mark.needs(*BUILDER)
 def test_too_little_space_is_noticed_before_anything_is_fetched(tmp_path: Path, sources: Path) -> None:
     """With how much is needed."""
     recipes = _changed_recipe(tmp_path, "disk_mib = 512", "disk_mib = 1048576")
@@ -215,6 +223,7 @@ def test_too_little_space_is_noticed_before_anything_is_fetched(tmp_path: Path, 
     assert reports == []
 
 
+@pytest.mark.needs("root")
 def test_a_missing_program_is_named_with_its_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sources: Path
 ) -> None:

@@ -13,7 +13,7 @@ from images.child_process import run
 from images.errors import BuildFailed, DiskFull
 from images.progress import BuildProgress, open_progress
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mounts")]
 TIMEOUT_S = 60.0
 ENVIRONMENT = {"PATH": "/usr/bin:/bin"}
 

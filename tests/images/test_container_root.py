@@ -14,6 +14,7 @@ from images.container_root import FIRST_USER, container_root, fingerprint
 from images.errors import BuildFailed, ImageCorrupt
 from images.manifest import IMAGE_FILES, MANIFEST_FILE, ROOTFS_FILE, encode_manifest, manifest_digest
 from tests.images.image_directories import manifest_of
+from tests.tiers import sample
 
 pytestmark = pytest.mark.vm  # as containers do, it needs root
 
@@ -106,6 +107,7 @@ def test_on_a_host_that_got_a_copy_of_the_whole_catalog_containers_boot(catalog:
     assert container_root(copy, copy.resolve(image.image_id)) == root
 
 
+@pytest.mark.long
 def test_a_copied_catalog_takes_no_root_away_from_running_containers(catalog: Catalog, tmp_path: Path) -> None:
     """With a new image came another machine's fingerprint of the one that runs; its files are good, and stay."""
     image = put_archive(catalog, archive())
@@ -121,7 +123,9 @@ def test_a_copied_catalog_takes_no_root_away_from_running_containers(catalog: Ca
     assert sorted(path.name for path in ours.parent.parent.iterdir()) == [image.image_id, f"{image.image_id}.lock"]
 
 
-@pytest.mark.parametrize("change", ["content", "mode", "owner", "time", "attribute", "link", "new", "gone"])
+@pytest.mark.parametrize(
+    "change", sample(["content", "mode", "owner", "time", "attribute", "link", "new", "gone"], keep=["content"])
+)
 def test_a_modified_root_is_not_booted(catalog: Catalog, change: str) -> None:
     """This holds even if the modification time was reset, because the change time cannot be set."""
     image = put_archive(catalog, archive())

@@ -82,6 +82,7 @@ def test_a_name_that_would_spoil_the_archive_is_refused(name: str) -> None:
         encode_cpio([file_entry("twice", b""), file_entry(name, b"")])
 
 
+@pytest.mark.needs("busybox")
 @pytest.mark.slow
 def test_busybox_unpacks_the_archive(tmp_path: Path) -> None:
     """Another implementation of the format reads the same files."""

@@ -13,12 +13,12 @@ from exec_wrapper.protocol.wire import Execute, Executed
 from images.build import build
 from images.catalog import Catalog, Image
 from rubis_adapter.population.data_sets import data_set
-from tests.images.booted_guest import BootedGuest, booted
+from tests.images.booted_guest import SEED, START_US, BootedGuest, booted
 from tests.images.conftest import link_layers
-from tests.images.test_guests import SEED, START_US, differing_paths
+from tests.images.image_directories import differing_paths
 from tests.rubis_adapter.random_requests import walk
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 REQUESTS = tuple(walk(7, data_set("tiny"), 120))
 HALF = len(REQUESTS) // 2
@@ -113,6 +113,7 @@ def test_the_images_have_no_server_program_kernel_or_python_in_common(
     assert ours.project_packages == theirs.project_packages, "the adapter and the site themselves are the same"
 
 
+@pytest.mark.release
 def test_two_builds_differ_in_the_files_of_the_database_alone(
     postgres_image: Image, project_catalog: Catalog, sources: Path, tmp_path: Path
 ) -> None:

@@ -1,9 +1,6 @@
 """Real guests: the images boot, and their wrappers answer."""
 
-import fnmatch
-import hashlib
 import struct
-import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,14 +13,12 @@ from images.catalog import Catalog, Image
 from images.fault_orders import FaultKind, FaultOrder, encode_order, http_form, http_read, key_value_read
 from images.recipe import RECIPES
 from images.recipes.fault_injection.treacherous.service_faults import CRASH_EXIT_CODE
-from tests.images.booted_guest import BootedGuest, booted
+from tests.images.booted_guest import SEED, START_US, BootedGuest, booted
 from tests.images.conftest import link_layers
+from tests.images.image_directories import differing_paths
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
-SEED = bytes(32)
-START_US = 1_700_000_000_000_000
-"""When the data set of `rubis-mariadb` begins."""
 TRIPLE = "'''"
 SERVLET = "/rubis_servlets/servlet/edu.rice.rubis.servlets."
 
@@ -191,27 +186,6 @@ def test_the_auction_site_gets_a_fault_command_in_a_page_that_does_not_exist(vis
     assert encode_order(ELSEWHERE) in visit.comment.update
 
 
-def _fingerprints(archive: Path) -> dict[str, tuple[object, ...]]:
-    """Return what `archive` says about each of its members, by path."""
-    with tarfile.open(archive) as tar:
-        return {member.name: _fingerprint(tar, member) for member in tar}
-
-
-def _fingerprint(tar: tarfile.TarFile, member: tarfile.TarInfo) -> tuple[object, ...]:
-    content = tar.extractfile(member) if member.isfile() else None
-    digest = hashlib.sha256(content.read()).hexdigest() if content is not None else ""
-    return member.mode, member.uid, member.gid, member.mtime, member.linkname, digest
-
-
-def differing_paths(one: Image, other: Image) -> list[str]:
-    """Return the paths in which two builds differ although the manifest does not say so; some do, as it says."""
-    patterns = [entry.partition("#")[0].strip() for entry in one.manifest.not_reproducible]
-    ours, theirs = _fingerprints(one.rootfs_tar), _fingerprints(other.rootfs_tar)
-    differing = {name.removeprefix(".") for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name)}
-    assert differing
-    return [name for name in differing if not any(fnmatch.fnmatch(name, pattern) for pattern in patterns)]
-
-
 def test_two_builds_of_the_auction_site_differ_in_what_the_manifest_says_alone(
     project_catalog: Catalog, sources: Path
 ) -> None:
@@ -223,6 +197,7 @@ def test_two_builds_of_the_auction_site_differ_in_what_the_manifest_says_alone(
     assert plain.manifest.data_set == variant.manifest.data_set
 
 
+@pytest.mark.release
 def test_the_rounding_variant_differs_in_the_update_alone(project_catalog: Catalog, sources: Path) -> None:
     """The database of a first domain rounds, its Python code is the same: the update that is read back tells."""
     image = build("rubis-mariadb", project_catalog, lambda progress: None, "rounded-bids", project_root=sources)

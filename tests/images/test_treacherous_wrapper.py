@@ -73,15 +73,15 @@ async def _linked(test: Test, bench: Bench) -> None:
 WRITES = [encode_set(b"key", b"%d" % number) for number in range(7)]
 
 
-@pytest.mark.parametrize("kind", ALL_KINDS, ids=lambda kind: kind.value)
 @pytest.mark.parametrize("make", [key_value_read, key_value_write])
 def test_a_command_for_another_domain_changes_nothing(
-    run_with: RunWithDomain, kind: FaultKind, make: Callable[[FaultOrder], bytes]
+    run_with: RunWithDomain, make: Callable[[FaultOrder], bytes]
 ) -> None:
     """And the request that carries it has the answer of an image without the layer: votes agree."""
 
     async def test(bench: Bench, link: WrapperLink) -> None:
-        requests = [make(order(kind, target="s0.g2", amount=1000)), *WRITES]
+        orders = [FaultOrder(number, "s0.g2", kind, amount=1000) for number, kind in enumerate(ALL_KINDS, 1)]
+        requests = [request for fault_order in orders for request in (make(fault_order), *WRITES)]
         assert differing(await ask(bench, link, requests), requests) == []
 
     run_with(test)

@@ -1,44 +1,31 @@
-"""Every implementation of `Hypervisor` on a bench where a test can define domains, kill them and look at them."""
+"""A `Hypervisor` on a bench where a test can define domains, kill them and look at them."""
 
 import asyncio
-import atexit
-import functools
 import heapq
 import itertools
 import os
-import shutil
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import msgspec
+
+from replica_manager.config.schema import Config
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainEvent, DomainObservation, DomainSpec, DomainState, Hypervisor
-from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
-from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
-from replica_manager.hypervisor.lxc.containers import Containers
-from replica_manager.hypervisor.lxc.control_groups import Partition
-from replica_manager.hypervisor.qemu.domain_xml import DomainType
-from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 from replica_manager.protocol.identifiers import DomainId
-from tests.replica_manager.hypervisor.private_libvirtd import private_libvirtd
-from tests.replica_manager.hypervisor.tiny_container import container_spec
-from tests.replica_manager.hypervisor.tiny_guest import guest_spec, kernel
 from tests.simulation.fake_hypervisor import FakeHypervisor
 
 WAIT_TIMEOUT_S = 60.0
 """A busy machine may need long for what takes milliseconds on an idle one."""
 
 CHILD = Path(__file__).with_name("listening_child.py")
-
-NAME_PREFIX = f"bench{os.getpid()}-"
-"""A test that kills a process must not find somebody else's."""
 
 
 @dataclass
@@ -166,7 +153,7 @@ async def subprocesses() -> AsyncIterator[Bench]:
             return SubprocessHypervisor(isolation="none")
 
         bench = Bench(another(), another, spec, kill=lambda spec: kill_process_with(str(spec.channel_path)))
-        async with _opened(bench):
+        async with opened(bench):
             yield bench
 
 
@@ -184,96 +171,7 @@ def child_spec(directory: Path, generation: int) -> DomainSpec:
 
 
 @asynccontextmanager
-async def libvirt_test_driver() -> AsyncIterator[Bench]:
-    """libvirt's own test driver: states and events without processes."""
-    options = LibvirtOptions(uri="test:///default", name_prefix=NAME_PREFIX)
-    # It boots nothing, so any file is kernel enough.
-    async with _machines(options, as_test, lambda: CHILD) as bench:
-        yield bench
-
-
-@asynccontextmanager
-async def embedded_qemu() -> AsyncIterator[Bench]:
-    """QEMU by libvirt's embedded driver."""
-    async with _machines(embedded_options(), translated) as bench:
-        yield bench
-
-
-@asynccontextmanager
-async def libvirtd_qemu() -> AsyncIterator[Bench]:
-    """QEMU by a libvirtd of our own, over its socket."""
-    async with _machines(daemon_options(), translated) as bench:
-        yield bench
-
-
-@asynccontextmanager
-async def containers() -> AsyncIterator[Bench]:
-    """Containers by a libvirtd of our own."""
-    with tempfile.TemporaryDirectory(prefix="spare-hv-") as name:
-        directory = Path(name)
-        root = directory / "s0" / "hv"
-
-        def another() -> Hypervisor:
-            daemon = ContainerDaemon(root, [directory])
-            return LibvirtHypervisor(LibvirtOptions(uri=daemon.uri), Containers(daemon))
-
-        bench = Bench(
-            another(),
-            another,
-            lambda generation: container_spec(directory, generation),
-            kill=lambda spec: kill_container(Partition(root), spec.domain_id),
-        )
-        async with _opened(bench):
-            yield bench
-        assert not Partition(root).exists(), "control groups are left"
-
-
-def kill_container(partition: Partition, container: str) -> None:
-    """Kill -9 of every process of a container; a frozen one takes it at its thaw."""
-    pids = partition.processes(container)
-    assert pids, f"{container} has no process"
-    for pid in pids:
-        with suppress(ProcessLookupError):  # it was short-lived
-            os.kill(pid, signal.SIGKILL)
-    partition.thaw(container)
-
-
-@functools.cache
-def embedded_options() -> LibvirtOptions:
-    """Return the one embedded driver that this process can have."""
-    directory = _process_directory()
-    return LibvirtOptions(
-        embedded_root=directory / "e", capabilities_cache=directory / "capabilities", name_prefix=NAME_PREFIX
-    )
-
-
-def daemon_options() -> LibvirtOptions:
-    """Return the libvirtd of this process."""
-    return LibvirtOptions(uri=_libvirtd_uri(), name_prefix=NAME_PREFIX)
-
-
-@asynccontextmanager
-async def _machines(
-    options: LibvirtOptions,
-    choose_type: Callable[[Path], Awaitable[DomainType]],
-    boot_kernel: Callable[[], Path] = kernel,
-) -> AsyncIterator[Bench]:
-    with tempfile.TemporaryDirectory(prefix="spare-hv-") as name:
-        directory = Path(name)
-
-        def another() -> Hypervisor:
-            return LibvirtHypervisor(options, VirtualMachines(choose_type))
-
-        def kill(spec: DomainSpec) -> None:
-            kill_process_with(f"guest={NAME_PREFIX}{spec.domain_id},debug-threads=on")
-
-        bench = Bench(another(), another, lambda generation: guest_spec(directory, generation, boot_kernel()), kill)
-        async with _opened(bench):
-            yield bench
-
-
-@asynccontextmanager
-async def _opened(bench: Bench) -> AsyncIterator[None]:
+async def opened(bench: Bench) -> AsyncIterator[None]:
     """Open the bench's hypervisor; at the end destroy whatever is left there."""
     await bench.hypervisor.open(bench.events.append)
     try:
@@ -291,29 +189,12 @@ def kill_process_with(argument: str) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-@functools.cache
-def _libvirtd_uri() -> str:
-    """Start the one libvirtd of this test process; it ends with the tests."""
-    directory = _process_directory() / "d"
-    directory.mkdir()
-    running = ExitStack()
-    uri = running.enter_context(private_libvirtd(directory))
-    atexit.register(running.close)
-    return uri
-
-
-@functools.cache
-def _process_directory() -> Path:
-    # Short: libvirt binds sockets below it.
-    directory = Path(tempfile.mkdtemp(prefix="spare-"))
-    atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    return directory
-
-
-async def as_test(_kernel: Path) -> DomainType:
-    return "test"
-
-
-async def translated(_kernel: Path) -> DomainType:
-    """Choose QEMU's own translation, which runs everywhere."""
-    return "qemu"
+def config(hypervisor: dict[str, str], server_uri: str = "") -> Config:
+    """Return a configuration of two servers with this `[hypervisor]` section."""
+    document = {
+        "cell": {"name": "shop", "state_dir": "/var/c", "runtime_dir": "/run/c"},
+        "service": {},
+        "hypervisor": {"image_dir": "/var/images", **hypervisor},
+        "server": [{"id": 0}, {"id": 1, "uri": server_uri}],
+    }
+    return msgspec.convert(document, Config)

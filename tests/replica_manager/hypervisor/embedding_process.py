@@ -11,7 +11,7 @@ from replica_manager.hypervisor.interface import HypervisorError
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
-from tests.replica_manager.hypervisor.benches import translated
+from tests.replica_manager.hypervisor.libvirt_benches import translated
 from tests.replica_manager.hypervisor.tiny_guest import guest_spec, kernel
 
 

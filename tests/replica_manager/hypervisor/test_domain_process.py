@@ -79,6 +79,7 @@ def test_a_weight_out_of_range_is_refused(weight: float) -> None:
         niceness_of(weight)
 
 
+@pytest.mark.needs("priorities")
 def test_a_nice_level_reaches_every_thread_and_the_session(spinning: "subprocess.Popen[bytes]") -> None:
     """Also where the kernel shares the CPU between sessions first; back to normal works too."""
     own = niceness(os.getpid())
@@ -95,6 +96,7 @@ def test_a_nice_level_reaches_every_thread_and_the_session(spinning: "subprocess
     assert niceness(os.getpid()) == own
 
 
+@pytest.mark.needs("priorities")
 def test_a_nice_level_reaches_the_processes_that_a_domain_has_started() -> None:
     """A database that kept the level of its boot would be served last for as long as it lives."""
     own = niceness(os.getpid())

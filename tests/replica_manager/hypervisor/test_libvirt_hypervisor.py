@@ -1,5 +1,10 @@
 """Real machines through libvirt: what is special about them beside the contract."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 import asyncio
 import contextlib
 import dataclasses
@@ -189,6 +194,7 @@ def test_a_machine_that_ends_while_it_is_launched_blocks_nothing(is_killed: bool
     on_bench(scenario)
 
 
+@pytest.mark.long
 def test_a_guest_that_ends_by_itself_is_reported_stopped() -> None:
     """A guest that restarts is not booted again behind the manager's back."""
 
@@ -227,6 +233,7 @@ def test_a_background_machine_has_a_lower_priority_in_every_thread() -> None:
     on_bench(scenario)
 
 
+@pytest.mark.long
 def test_a_flooded_console_is_cut_and_written_on() -> None:
     """The guest is not disturbed by it."""
 
@@ -282,6 +289,7 @@ def test_machines_outlive_a_killed_manager_and_are_taken_over(short_directory: P
     assert not (short_directory / "storage/g1.qcow2").exists()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("reaped_orphans")
 def test_one_directory_serves_one_process(short_directory: Path) -> None:
     """A second manager of the same server is refused, in words that say what is wrong."""
@@ -297,6 +305,7 @@ def test_one_directory_serves_one_process(short_directory: Path) -> None:
         assert third.wait() == 0
 
 
+@pytest.mark.long
 def test_a_lost_libvirtd_is_an_operating_error_and_comes_back(short_directory: Path) -> None:
     """Every call fails while it is away. Once it is back, the machines that stopped meanwhile are reported."""
     options = LibvirtOptions(uri=f"qemu+unix:///system?socket={short_directory}/d/sock/libvirt-sock")
@@ -357,6 +366,7 @@ def test_servers_that_share_a_libvirt_see_their_own_domains_alone(short_director
     on_test_driver(VirtualMachines(as_test), short_directory, scenario)
 
 
+@pytest.mark.long
 def test_a_machine_that_hangs_while_it_is_suspended_can_be_destroyed(short_directory: Path) -> None:
     """Its monitor answers no more.  libvirt ends the process all the same, and that ends the call that waits for it."""
 

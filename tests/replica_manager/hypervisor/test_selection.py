@@ -1,5 +1,10 @@
 """From the configuration to a hypervisor."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 import asyncio
 from dataclasses import replace
 from pathlib import Path
@@ -16,18 +21,7 @@ from replica_manager.hypervisor.libvirt_selection import libvirt_options
 from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from tests.replica_manager.hypervisor.benches import child_spec
-
-
-def config(hypervisor: dict[str, str], server_uri: str = "") -> Config:
-    """Return a configuration of two servers with this `[hypervisor]` section."""
-    document = {
-        "cell": {"name": "shop", "state_dir": "/var/c", "runtime_dir": "/run/c"},
-        "service": {},
-        "hypervisor": {"image_dir": "/var/images", **hypervisor},
-        "server": [{"id": 0}, {"id": 1, "uri": server_uri}],
-    }
-    return msgspec.convert(document, Config)
+from tests.replica_manager.hypervisor.benches import child_spec, config
 
 
 def options(configured: Config, server_id: int = 1) -> tuple[str, str]:

@@ -94,6 +94,7 @@ def test_a_disk_that_cannot_be_made_is_an_error_in_one_sentence(base: Path, tmp_
         create_container_disk(base, tmp_path / "file" / "s0.g1", reuse=False)
 
 
+@pytest.mark.needs("root")
 def test_deleting_goes_through_whatever_the_domain_left(base: Path, tmp_path: Path) -> None:
     """This includes unreadable directories, names that are not text, and a disk that is already gone."""
     disk = tmp_path / "s0.g1"

@@ -1,5 +1,10 @@
 """The description of a container."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree

@@ -1,5 +1,10 @@
 """Real containers: what is special about them beside the contract."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 import asyncio
 import dataclasses
 import os

@@ -146,12 +146,14 @@ def test_failures_in_a_row_are_remembered_longer_but_never_for_good(
         assert read_choice(file, "b") is None
 
 
+@pytest.mark.long
 @pytest.mark.vm
 def test_a_real_guest_runs_to_its_end_translated() -> None:
     """The probe's guest boots, runs its program, and restarts, which ends QEMU."""
     assert boot_probe(kernel(), "tcg", timeout_s=120) == ""
 
 
+@pytest.mark.long
 @pytest.mark.vm
 def test_the_choice_for_this_host_is_one_that_runs(tmp_path: Path) -> None:
     """What `auto` chooses here boots a guest; KVM is not probed again."""

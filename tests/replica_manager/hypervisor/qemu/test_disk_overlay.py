@@ -8,6 +8,8 @@ import pytest
 from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
 from replica_manager.hypervisor.qemu.disk_overlay import backing_file, create_overlay
 
+pytestmark = pytest.mark.needs("qemu-img", "qemu-io")
+
 
 @pytest.fixture
 def base(tmp_path: Path) -> Path:

@@ -115,6 +115,7 @@ def test_the_processor_fits_the_acceleration(
     assert (processor.get("mode"), processor.findtext("model")) == (mode, model)
 
 
+@pytest.mark.needs("/usr/share/libvirt/cpu_map")
 @pytest.mark.parametrize("domain_type", ["qemu", "kvm"])
 def test_a_guest_has_no_nested_guests_no_generator_of_the_processor_and_no_merged_pages(
     spec: DomainSpec, domain_type: DomainType
@@ -126,6 +127,7 @@ def test_a_guest_has_no_nested_guests_no_generator_of_the_processor_and_no_merge
     assert domain.find("memoryBacking/nosharepages") is not None
 
 
+@pytest.mark.needs("xmllint", "/usr/share/libvirt/schemas")
 @pytest.mark.parametrize("domain_type", ["qemu", "kvm"])
 def test_the_xml_follows_the_schema_of_libvirt(spec: DomainSpec, domain_type: DomainType) -> None:
     def errors(xml: str) -> str:

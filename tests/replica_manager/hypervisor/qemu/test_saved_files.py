@@ -1,5 +1,10 @@
 """The files of a saved machine, and who shares them."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 import os
 import struct
 from pathlib import Path
@@ -10,7 +15,7 @@ from msgspec.structs import replace
 from replica_manager.config.paths import CellPaths
 from replica_manager.hypervisor.libvirt_selection import saved_place
 from replica_manager.hypervisor.qemu.saved_files import KEPT_MAX, SavedFiles, SavedMachineDamaged, prune
-from tests.replica_manager.hypervisor.test_selection import config
+from tests.replica_manager.hypervisor.benches import config
 
 
 def save_file(xml: bytes) -> bytes:

@@ -1,5 +1,10 @@
 """Real virtual machines that are saved and restored."""
 
+# ruff: noqa: E402
+from tests.needs import need
+
+need("module:libvirt")
+
 import asyncio
 import json
 import logging
@@ -27,10 +32,10 @@ from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.qemu.confinement import user_of
 from replica_manager.hypervisor.qemu.saved_machines import RESTORABLE, SavedMachines, SavedPlace
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
-from tests.replica_manager.hypervisor.benches import NAME_PREFIX, daemon_options, embedded_options, translated
+from tests.replica_manager.hypervisor.libvirt_benches import NAME_PREFIX, daemon_options, embedded_options, translated
 from tests.replica_manager.hypervisor.tiny_guest import guest_spec
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 SAVED, RESTORED = "machine_saved", "machine_restored"
 
 
@@ -100,7 +105,7 @@ def process_of(spec: DomainSpec) -> int | None:
     return find_process(f"guest={NAME_PREFIX}{spec.domain_id},debug-threads=on")
 
 
-@pytest.mark.parametrize("options", [embedded_options, pytest.param(daemon_options, marks=pytest.mark.long)])
+@pytest.mark.parametrize("options", [embedded_options, daemon_options])
 def test_domains_share_one_boot_but_no_name_disk_or_random_stream(
     short_directory: Path, image: Image, options: Callable[[], LibvirtOptions]
 ) -> None:
@@ -123,7 +128,6 @@ def test_domains_share_one_boot_but_no_name_disk_or_random_stream(
     Server(short_directory, image, options()).run(scenario)
 
 
-@pytest.mark.long
 def test_a_falsified_machine_is_replaced_and_no_disk_depends_on_it(short_directory: Path, image: Image) -> None:
     async def scenario(server: Server) -> None:
         first = await server.ask_new(server.spec(1), "kept")
@@ -142,7 +146,6 @@ def test_a_falsified_machine_is_replaced_and_no_disk_depends_on_it(short_directo
     Server(short_directory, image, embedded_options()).run(scenario)
 
 
-@pytest.mark.long
 def test_domains_boot_if_the_image_is_older_or_saving_fails(short_directory: Path, image: Image) -> None:
     async def scenario(server: Server) -> None:
         await server.start(replace(server.spec(1), cmdline=image.cmdline.replace(RESTORABLE, "")))
@@ -156,7 +159,6 @@ def test_domains_boot_if_the_image_is_older_or_saving_fails(short_directory: Pat
     Server(short_directory, image, embedded_options(), boot_timeout_s=0).run(scenario)
 
 
-@pytest.mark.long
 def test_domains_can_be_destroyed_while_they_wait_for_the_saved_machine(short_directory: Path, image: Image) -> None:
     async def scenario(server: Server) -> None:
         specs = [replace(server.spec(number), cmdline=f"{RESTORABLE} spare.link=virtio:none") for number in (1, 2)]
