@@ -41,7 +41,7 @@ def machine_traces(mark: str, cell: str, *, is_on_loopback: bool = False) -> dic
 
 def _may_be_of(cell: str, name: str) -> bool:
     place = PLACE_OF_CELL.search(name)
-    return place is None or place[1] == cell
+    return place[1] == cell if place else name.startswith(f"spare-{cell}-")
 
 
 def _mount_points() -> list[str]:

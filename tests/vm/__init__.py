@@ -1,1 +1,1 @@
-"""Whole cells of real virtual machines on this machine, through the operator's commands (root, minutes)."""
+"""Whole cells of real virtual machines or containers on this machine, through the operator's commands."""

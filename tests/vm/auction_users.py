@@ -9,14 +9,14 @@ from http.client import HTTPConnection
 from replica_manager.lab.network import namespaces
 from replica_manager.protocol.addresses import parse_address
 from rubis_adapter.auction.addresses import SERVLETS
-from tests.vm.vm_cell import VmCell
+from tests.vm.vm_cell import OperatedCell
 from tests.waiting import TIMEOUT_S
 
 
 class AuctionUser:
     """One connection to one server."""
 
-    def __init__(self, cell: VmCell, server: int, user_id: int) -> None:
+    def __init__(self, cell: OperatedCell, server: int, user_id: int) -> None:
         self.user_id = user_id
         own = next(one for one in cell.config.server if one.id == server)
         address = parse_address(own.public_address)
@@ -59,7 +59,7 @@ class AuctionUser:
 
 
 @contextmanager
-def auction_user(cell: VmCell, server: int, user_id: int) -> Iterator[AuctionUser]:
+def auction_user(cell: OperatedCell, server: int, user_id: int) -> Iterator[AuctionUser]:
     """Yield a connected user, and close the connection afterwards."""
     user = AuctionUser(cell, server, user_id)
     try:

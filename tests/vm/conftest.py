@@ -1,6 +1,5 @@
-"""The prerequisites of these tests: root, programs, images, and exclusive use of the machine."""
+"""The images, directories and browser of these tests."""
 
-import fcntl
 import os
 import shutil
 import time
@@ -8,46 +7,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from playwright.sync_api import Browser, sync_playwright
 
 from images.build import build
 from images.catalog import Catalog, Image
 from images.overlay import PROJECT_ROOT
-from tests.waiting import until
+from tests.vm.browser import CHROMIUM_ARGUMENTS
 
-LOCK = PROJECT_ROOT / "var" / "vm-tests.lock"
-LOCK_TIMEOUT_S = 1800.0
-NEEDED_PROGRAMS = {
-    "qemu-system-x86_64": "qemu-system-x86",
-    "qemu-img": "qemu-utils",
-    "libvirtd": "libvirt-daemon",
-    "e2fsck": "e2fsprogs",
-    "debugfs": "e2fsprogs",
-    "mariadbd": "mariadb-server",
-    "ip": "iproute2",
-    "nft": "nftables",
-    "losetup": "mount",
-}
-"""Programs and the Debian packages that bring them."""
-
-
-@pytest.fixture(scope="package", autouse=True)
-def _machine() -> Iterator[None]:
-    """Require root and the programs, and wait for other runs: two processors cannot run two cells at once."""
-    assert os.geteuid() == 0, "cells of virtual machines need root: run the tests as root"
-    missing = sorted({package for program, package in NEEDED_PROGRAMS.items() if shutil.which(program) is None})
-    assert not missing, f"programs are missing: apt-get install {' '.join(missing)}"
-    LOCK.parent.mkdir(exist_ok=True)
-    with LOCK.open("w") as file:
-        until(lambda: _take(file.fileno()), f"{LOCK} is free: another run of these tests ends", LOCK_TIMEOUT_S)
-        yield
-
-
-def _take(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+collect_ignore = ["apache_dav", "probe_site", "unruly_site"]
+"""Only the user who has built these sites can read the directories with their secrets."""
 
 
 @pytest.fixture(scope="session")
@@ -100,3 +68,11 @@ def directory() -> Iterator[Path]:
     path.mkdir(parents=True)
     yield path
     shutil.rmtree(path)
+
+
+@pytest.fixture
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        launched = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=CHROMIUM_ARGUMENTS)
+        yield launched
+        launched.close()

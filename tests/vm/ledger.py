@@ -1,16 +1,19 @@
 """Records the writes that a key-value cell has acknowledged, and checks that it still has them."""
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from exec_wrapper.examples.key_value_commands import OK, encode_field, encode_get, encode_set
 from tests.vm.framed_users import FramedUsers, User, framed_users
-from tests.vm.vm_cell import VmCell
+from tests.vm.probe_cell import repeating
+from tests.vm.vm_cell import OperatedCell
 
 
 class Ledger:
     """Writes that the cell has acknowledged. Each ledger uses different keys and values."""
 
-    def __init__(self, cell: VmCell) -> None:
+    def __init__(self, cell: OperatedCell) -> None:
         self._cell = cell
         self._name = b"%d" % time.monotonic_ns()
         self.written: dict[bytes, bytes] = {}
@@ -22,6 +25,12 @@ class Ledger:
             key, value = b"key %s-%d" % (self._name, number), b"value %s-%d" % (self._name, number)
             assert user.ask(encode_set(key, value)) == OK
             self.written[key] = value
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Keep writing during the block, slowly, since each write is later read back from every server."""
+        with framed_users(self._cell) as users, repeating(lambda: self.write(users, 1), pause_s=0.2):
+            yield
 
     def read(self, user: User) -> None:
         """Read every write back."""

@@ -10,50 +10,36 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from benchmarks.linearizability.model import Operation
 from images.catalog import Catalog
-from replica_manager.lab.cell import ignore, loopback_members, spare_command
+from replica_manager.lab.cell import ignore, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import Reporter
 from replica_manager.services.site import open_site
 from tests.power_loss.cell import BOOT_S, PowerCell
+from tests.vm.vm_cell import new_cell_file, require_equal_states, run_spare, write_cell
 from tests.waiting import until
 
 PROBE_SITE = Path(__file__).parent / "probe_site"
 STORES = ("files", "sqlite", "mariadb", "postgresql")
 NO_REPLY = 0
-CELL = """\
-fault_injection = true
-[cell]
-name = "t-probe"
-network = "loopback"
-state_dir = "state"
-runtime_dir = "{runtime}"
-state_disk_mib = 2048
-restart = "never"
-passive_mode = "{passive_mode}"
-[service]
-image = "{image}"
-listen = "http"
-[hypervisor]
-driver = "subprocess"
-isolation = "none"
-image_dir = "{images}"
-cpu_weight_background = 1.0
-[gateway]
-enabled = false
-[recovery]
-dissent_interval_s = {dissent_interval_s}
-[limits]
-log_entries_max = 500
-"""
 
 
 class ProbeCell(PowerCell):
     def __init__(self, file: Path) -> None:
         super().__init__(file)
-        self.port = free_port()
+        self.port = self.client_addresses[0].port
+        self._test_began_us = 0
+
+    def begin_test(self) -> None:
+        """On a cell that several tests share, wait for full redundancy, and hide the events of the earlier tests."""
+        self.wait_until_whole(BOOT_S)
+        self._test_began_us = time.time_ns() // 1000
+
+    def events(self, *kinds: str) -> list[dict[str, Any]]:
+        return [event for event in super().events(*kinds) if event["at_us"] >= self._test_began_us]
 
     def up(self, report: Reporter = ignore) -> None:
         log = self.file.with_name("up.log")
@@ -61,16 +47,12 @@ class ProbeCell(PowerCell):
             assert process.wait(BOOT_S) == 0, log.read_text()
 
     def spare(self, *words: str, codes: tuple[int, ...] = (0,)) -> str:
-        done = subprocess.run(
-            spare_command(*words, "-c", str(self.file)), capture_output=True, text=True, timeout=BOOT_S
-        )
-        assert done.returncode in codes, done.stdout + done.stderr
-        return done.stdout
+        return run_spare(self, *words, codes=codes).stdout
 
     def fetch(
         self, target: str, method: str = "GET", body: bytes | None = None, port: int | None = None
     ) -> tuple[int, str]:
-        """Return status and body of the reply at `port`, which by default is the proxy's."""
+        """Return status and body of the reply at `port`, which by default is the one for clients."""
         connection = http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=BOOT_S)
         try:
             connection.request(method, target, body)
@@ -102,37 +84,33 @@ class ProbeCell(PowerCell):
             return is_normal and not status["suspected"] and self.serves()
 
         until(is_whole, "redundancy is restored", BOOT_S)
-        checkpoint = self.checkpoint()
-        assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
+        require_equal_states(self)
 
 
 @contextmanager
 def probe_cell(
-    directory: Path,
-    catalog: Catalog,
-    site: Path | str = PROBE_SITE,
-    passive_mode: str = "suspended",
-    dissent_interval_s: int = 600,
+    directory: Path, catalog: Catalog, passive_mode: str = "suspended", dissent_interval_s: int = 600
 ) -> Iterator[ProbeCell]:
-    """Run a cell with f = 1 and its proxy."""
-    image = open_site(site, catalog).build(catalog)
-    place = directory / str(time.monotonic_ns())
-    place.mkdir()
-    text = CELL.format(
-        runtime=f"/dev/shm/spare-probe-{place.name}",
-        passive_mode=passive_mode,
-        image=image.directory.name,
-        images=catalog.directory,
-        dissent_interval_s=dissent_interval_s,
+    """Run the probe site in child processes, and a proxy."""
+    file = write_cell(
+        new_cell_file(directory),
+        open_site(PROBE_SITE, catalog).build(catalog),
+        "subprocess",
+        fault_injection=True,
+        cell={"state_disk_mib": 2048, "passive_mode": passive_mode},
+        gateway={"enabled": False},
+        recovery={"dissent_interval_s": dissent_interval_s},
+        limits={"log_entries_max": 500},
+        timeouts={"stall_start_ms": 5000},
     )
-    (place / "cell.toml").write_text(text + loopback_members(is_http=True))
-    cell = ProbeCell(place / "cell.toml")
+    cell = ProbeCell(file)
+    cell.port = free_port()
     command = spare_command(
         "proxy", "-c", str(cell.file), "--listen", f"127.0.0.1:{cell.port}", "--deadline-s", str(BOOT_S)
     )
     try:
         cell.up()
-        with (place / "proxy.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as proxy:
+        with file.with_name("proxy.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as proxy:
             try:
                 until(lambda: cell.fetch("/")[0] != NO_REPLY, "the proxy answers")
                 yield cell
@@ -143,13 +121,13 @@ def probe_cell(
 
 
 @contextmanager
-def repeating(*actions: Callable[[], object]) -> Iterator[None]:
+def repeating(*actions: Callable[[], object], pause_s: float = 0.02) -> Iterator[None]:
     """Repeat each action in a thread of its own; what it raises is raised at the end."""
     is_over, errors = threading.Event(), []
 
     def repeat(action: Callable[[], object]) -> None:
         try:
-            while not is_over.wait(0.02):
+            while not is_over.wait(pause_s):
                 action()
         except Exception as error:  # noqa: BLE001
             errors.append(error)
@@ -172,8 +150,9 @@ class Writers:
 
     def __init__(self, cell: ProbeCell) -> None:
         self._cell = cell
-        self._numbers = itertools.count()
-        self.acknowledged = {store: {"genuine"} for store in STORES}
+        self._numbers = itertools.count(time.monotonic_ns())
+        # An earlier test on the same cell may have added tokens.
+        self.acknowledged = {store: {"genuine", *cell.fetch(f"/tokens?store={store}")[1].split()} for store in STORES}
         self._undecided = {store: set() for store in STORES}
         self.errors: list[tuple[int, str]] = []
         self.actions = [lambda store=store: self._work(store) for store in STORES]

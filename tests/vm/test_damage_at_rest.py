@@ -2,23 +2,21 @@
 
 import shutil
 import subprocess
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
 
 from images.build import build
 from images.catalog import Catalog, Image
-from replica_manager.lab.cell import LocalCell, ignore, loopback_members, spare_command, write_config
+from replica_manager.lab.cell import ignore, spare_command
 from replica_manager.services.site import open_site
 from tests.operations.test_damage_at_rest import require_repair
-from tests.vm.probe_cell import PROBE_SITE
-from tests.vm.site_cell import CELL, spare
+from tests.tiers import release
+from tests.vm.probe_cell import PROBE_SITE, ProbeCell
+from tests.vm.vm_cell import inside, new_cell_file, write_cell
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
-SCRUBS = "[gateway]\nenabled = false\n[recovery]\nscrub_interval_s = 5\n"
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 MORE_STORES = """
 [redis]
 [mail]
@@ -48,24 +46,24 @@ WRITE_PAGES = {
 }
 
 
-@contextmanager
-def scrubbing_cell(directory: Path, catalog: Catalog, image: Image) -> Iterator[LocalCell]:
-    place = directory / str(time.monotonic_ns())
-    place.mkdir()
-    values = {"image": image.image_id, "images": catalog.directory, "request_bytes_max": 16 << 20}
-    text = CELL.format(process=place.name[-8:], mode="spare", **values) + SCRUBS + loopback_members(is_http=True)
-    with LocalCell(write_config(place / "cell.toml", text)).running() as cell:
-        yield cell
+def scrubbing_cell(directory: Path, image: Image) -> AbstractContextManager[ProbeCell]:
+    file = write_cell(
+        new_cell_file(directory),
+        image,
+        gateway={"enabled": False},
+        recovery={"scrub_interval_s": 5},
+        limits={"request_bytes_max": 16 << 20},
+    )
+    return ProbeCell(file).running()
 
 
-def run(cell: LocalCell, *command: str) -> None:
+def run(cell: ProbeCell, *command: str) -> None:
     subprocess.run(spare_command("service", "run", "-c", str(cell.file), *command), check=True)
 
 
-def write_pages(cell: LocalCell, store: str, server: int) -> None:
+def write_pages(cell: ProbeCell, store: str, server: int) -> None:
     """New rows are at first only in a database's log. A suspended replica answers when the next scrub wakes it."""
-    enter = ["nsenter", "--all", "--root", "--wd", f"--target={cell.domain_pid(cell.domain(server, 'passive'))}"]
-    subprocess.run([*enter, *WRITE_PAGES[store]], check=True)
+    subprocess.run([*inside(cell, cell.domain(server, "passive")), *WRITE_PAGES[store]], check=True)
 
 
 @pytest.fixture(scope="module")
@@ -75,8 +73,8 @@ def site_image(directory: Path, catalog: Catalog) -> Image:
     return open_site(site, catalog).build(catalog)
 
 
-def test_each_store_of_a_site(directory: Path, catalog: Catalog, site_image: Image) -> None:
-    with scrubbing_cell(directory, catalog, site_image) as cell:
+def test_each_store_of_a_site(directory: Path, site_image: Image) -> None:
+    with scrubbing_cell(directory, site_image) as cell:
         run(cell, "fill")
         for number, (store, pattern) in enumerate(FILES.items()):
             if store in WRITE_PAGES:
@@ -85,17 +83,19 @@ def test_each_store_of_a_site(directory: Path, catalog: Catalog, site_image: Ima
 
 
 def test_an_index_of_a_database_for_sql_clients(directory: Path, catalog: Catalog) -> None:
-    with scrubbing_cell(directory, catalog, open_site("postgresql", catalog).build(catalog)) as cell:
+    with scrubbing_cell(directory, open_site("postgresql", catalog).build(catalog)) as cell:
         script = "CREATE TABLE t AS SELECT 'genuine' AS name; CREATE INDEX ON t (upper(name))"
         run(cell, "psql", "-c", script)
-        spare(cell, "checkpoint")
+        cell.spare("checkpoint")
         write_pages(cell, "postgresql", 0)
         require_repair(cell, FILES["postgresql"], b"GENUINE")
 
 
-@pytest.mark.parametrize(("recipe", "files"), [("rubis-mariadb", "rubis/users.ibd"), ("rubis-postgres", "base/*/*")])
+@pytest.mark.parametrize(
+    ("recipe", "files"), [("rubis-mariadb", "rubis/users.ibd"), release("rubis-postgres", "base/*/*")]
+)
 def test_the_database_of_rubis(directory: Path, catalog: Catalog, recipe: str, files: str) -> None:
-    with scrubbing_cell(directory, catalog, build(recipe, catalog, ignore)) as cell:
+    with scrubbing_cell(directory, build(recipe, catalog, ignore)) as cell:
         # Fill the buffers. Otherwise a comparison may read the page first, which stops the replica without this alarm.
-        spare(cell, "checkpoint")
+        cell.spare("checkpoint")
         require_repair(cell, files, b"password7")

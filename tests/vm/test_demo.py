@@ -14,23 +14,24 @@ from benchmarks.demo.run import DemoSettings, run_demo
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from images.catalog import Catalog, Image
 from rubis_adapter.client_emulator.interactions import Interaction
+from tests.tiers import release
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
-from tests.vm.vm_cell import OperatedCell, press_ctrl_c, start_spare
+from tests.vm.vm_cell import OperatedCell, cell_name, press_ctrl_c, start_spare
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 FIRST_DOMAINS = {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
 PASSIVE_CPU_SHARE_MAX = 0.05
 """CPU time of the passive domains over that of the active ones."""
 SORRY_SHARE_MAX = 0.2
 """Pages that found nothing: more of them, and the load is none."""
-CELL_NAME = "t-demo"
+CELL_NAME = cell_name()
 
 Report = dict[str, Any]
 
 
-@pytest.mark.parametrize("driver", ["libvirt", "lxc"])
+@pytest.mark.parametrize("driver", ["lxc", release("libvirt")])
 def test_a_short_demo_reports_what_a_cell_shows(
     directory: Path, catalog: Catalog, rubis_image: Image, driver: Literal["libvirt", "lxc"]
 ) -> None:
@@ -158,7 +159,7 @@ def _traces_without_demo(directory: Path) -> Traces:
 
 
 def _demo_that_boots(directory: Path, log: Path, command: "subprocess.Popen[str]") -> OperatedCell:
-    """Wait until the first machine of each server of a demo boots; return its cell."""
+    """Wait until two containers of a demo have started; return its cell."""
     file = directory / "cell.toml"
     until(lambda: file.exists() or command.poll() is not None, "the demo writes its cell's file", BOOT_TIMEOUT_S)
     assert command.poll() is None, log.read_text()
@@ -170,7 +171,8 @@ def _demo_that_boots(directory: Path, log: Path, command: "subprocess.Popen[str]
 
 
 def _words(directory: Path, catalog: Catalog) -> tuple[str, ...]:
-    return ("demo", "--directory", str(directory), "--images", str(catalog.directory), "--cell-name", CELL_NAME)
+    places = ("--directory", str(directory), "--images", str(catalog.directory))
+    return ("demo", "--driver", "lxc", *places, "--cell-name", CELL_NAME)
 
 
 def test_ctrl_c_in_a_demo_leaves_nothing(directory: Path, catalog: Catalog, rubis_image: Image) -> None:
@@ -204,14 +206,13 @@ def test_after_kill_9_of_a_whole_demo_down_leaves_nothing(
     require_nothing_left(cell, before)
 
 
-@pytest.mark.long
 def test_a_demo_that_stays_up_serves_until_ctrl_c_and_then_reports(
     directory: Path, catalog: Catalog, rubis_image: Image
 ) -> None:
     """A visitor's own drill does not fail the demo."""
     place, log = directory / "staying", directory / "staying.log"
     before = _traces_without_demo(place)
-    options = ("--driver", "lxc", "--stay", "--clients", "10", "--session-s", "10", "--think-time-scale", "0.2")
+    options = ("--stay", "--clients", "10", "--session-s", "10", "--think-time-scale", "0.2")
     with start_spare(log, *_words(place, catalog), *options) as command:
         until(lambda: "press Ctrl-C" in log.read_text() or command.poll() is not None, "it stays up", BOOT_TIMEOUT_S)
         assert command.poll() is None, log.read_text()

@@ -18,24 +18,24 @@ from replica_manager.lab.cleanup import find_domains
 from replica_manager.system.processes import send
 from tests.vm.framed_users import framed_users
 from tests.vm.ledger import Ledger
-from tests.vm.vm_cell import VmCell, running
+from tests.vm.vm_cell import OperatedCell, key_value_cell
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 WRITES = 10
 
 
 @pytest.fixture(scope="module")
-def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[VmCell]:
+def cell(directory: Path, catalog: Catalog, key_value_image: Image) -> Iterator[OperatedCell]:
     """All tests use one cell."""
-    sections = f'[service]\nimage = "{key_value_image.image_id}"\nlisten = "framed"\n'
-    with running(VmCell(directory, "t-disturbed", catalog.directory, sections)) as started:
+    emulated = {"acceleration": "tcg"}  # With KVM, a machine could say hello before a test has killed it.
+    with key_value_cell(directory, key_value_image, "libvirt", hypervisor=emulated).running() as started:
         yield started
 
 
 @contextmanager
-def recovering(cell: VmCell, kind: str) -> Iterator[None]:
+def recovering(cell: OperatedCell, kind: str) -> Iterator[None]:
     """Start a recovery for the block to disturb. Afterwards the cell must serve, and finish renewing each server."""
     ledger, veterans = Ledger(cell), set(cell.domains("active"))
     with framed_users(cell) as users:
@@ -48,22 +48,22 @@ def recovering(cell: VmCell, kind: str) -> Iterator[None]:
     ledger.require()
 
 
-def _is_renewed(cell: VmCell) -> bool:
+def _is_renewed(cell: OperatedCell) -> bool:
     status = cell.status(0)
     is_complete = not status["recovery"] and not status["last_recovery"]["given_up"]
     is_at_rest = cell.is_whole() and not any(cell.status(server)["repair"] for server in cell.servers)
     return is_complete and is_at_rest and len(cell.machines()) == 4
 
 
-def _recovery(cell: VmCell) -> dict[str, Any]:
+def _recovery(cell: OperatedCell) -> dict[str, Any]:
     return until(lambda: cell.status(0)["recovery"], "a recovery is under way")
 
 
-def _of_server(cell: VmCell, server: int, role: str) -> str:
+def _of_server(cell: OperatedCell, server: int, role: str) -> str:
     return next(name for name, row in cell.domains(role).items() if row["server"] == server)
 
 
-def _hold_at_the_point(cell: VmCell) -> str:
+def _hold_at_the_point(cell: OperatedCell) -> str:
     """Stop server 1's passive domain, whose snapshot is needed; return its name once the state point is ordered."""
     passive = _of_server(cell, 1, "passive")
     until(lambda: cell.domains("passive")[passive]["power"] == "suspended", f"{passive} sleeps")
@@ -72,7 +72,7 @@ def _hold_at_the_point(cell: VmCell) -> str:
     return passive
 
 
-def test_a_passive_domain_dies_while_its_snapshot_is_needed(cell: VmCell) -> None:
+def test_a_passive_domain_dies_while_its_snapshot_is_needed(cell: OperatedCell) -> None:
     """One state alone proves nothing: the lightweight recovery is aborted, and a resilient one follows."""
     with recovering(cell, "lightweight"):
         kill_and_wait([cell.domain_process(_hold_at_the_point(cell))])
@@ -80,7 +80,7 @@ def test_a_passive_domain_dies_while_its_snapshot_is_needed(cell: VmCell) -> Non
     assert cell.status(0)["last_recovery"]["recovery"] == "resilient"
 
 
-def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell: VmCell) -> None:
+def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell: OperatedCell) -> None:
     """The first death does not count as a fault, because that domain has no role yet."""
     former = {"", *find_domains(cell.paths)}  # a process that is just ending has no name
     with recovering(cell, "lightweight"):
@@ -90,7 +90,7 @@ def test_a_next_generation_dies_before_its_hello_and_then_an_active_domain(cell:
         kill_and_wait([cell.domain_process(_of_server(cell, 1, "active"))])
 
 
-def test_a_manager_is_killed_while_states_are_given(cell: VmCell) -> None:
+def test_a_manager_is_killed_while_states_are_given(cell: OperatedCell) -> None:
     """The others see a crashed server. The restarted manager stops the machines that it finds, and rejoins."""
     with recovering(cell, "resilient"):
         _hold_at_the_point(cell)

@@ -18,14 +18,16 @@ import pytest
 from benchmarks.sites.client import Client, FlowFailed, send_to
 from images.catalog import Catalog
 from images.services.schema import DESCRIPTION_FILE
-from replica_manager.lab.cell import LocalCell, spare_command
+from replica_manager.lab.cell import spare_command
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.services.site import open_site
 from tests.outside.servers import Answer, Call, MailServer, OAuthProvider
-from tests.vm.site_cell import require_undisturbed, site_cell, spare
+from tests.tiers import release
+from tests.vm.probe_cell import ProbeCell
+from tests.vm.site_cell import require_undisturbed, site_cell
 from tests.waiting import TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 # Its jobs copy a file into a list. Some files differ between the replicas.
 UNRULY_WORKER = """
@@ -45,7 +47,7 @@ class Keycloak(OAuthProvider):
 
 
 class Reports(NamedTuple):
-    cell: LocalCell
+    cell: ProbeCell
     provider: Keycloak
     relay: MailServer
     client: Client
@@ -93,7 +95,7 @@ def reports(directory: Path, catalog: Catalog, mode: str) -> Iterator[Reports]:
             yield Reports(cell, provider, relay, Client(send_to(parse_address(gateway)), f"http://{gateway}"))
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
+@pytest.mark.parametrize("mode", ["spare", release("rebft")])
 def test_a_user_logs_in_and_her_jobs_run_once(directory: Path, catalog: Catalog, mode: str) -> None:
     with reports(directory, catalog, mode) as site, ThreadPoolExecutor() as pool:
         site.log_in()
@@ -111,13 +113,13 @@ def test_a_user_logs_in_and_her_jobs_run_once(directory: Path, catalog: Catalog,
         (dead,) = until(site.dead_jobs, "the job with the empty text is dead")
         assert (dead["attempts"], dead["error"]) == (3, "ValueError: the text is empty")
         until(lambda: site.cell.events("job_dead"), "the cell raises an alarm")
-        print(spare(site.cell, "outbox"), spare(site.cell, "outbox", "retry", dead["id"]))
+        print(site.cell.spare("outbox"), site.cell.spare("outbox", "retry", dead["id"]))
         (dead,) = until(site.dead_jobs, "the job is dead again")
-        print(spare(site.cell, "outbox", "delete", "--yes", dead["id"]))
+        print(site.cell.spare("outbox", "delete", "--yes", dead["id"]))
         assert (site.dead_jobs(), site.results()[0]) == ([], "waiting")
 
         if mode == "spare":
-            recovery = pool.submit(spare, site.cell, "recover")
+            recovery = pool.submit(site.cell.spare, "recover")
             while not recovery.done():
                 count_words()
             recovery.result()

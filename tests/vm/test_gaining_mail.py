@@ -15,19 +15,18 @@ from benchmarks.sites.client import Client, FlowFailed, send_to
 from benchmarks.sites.outside_costs import SENDER, create_shop
 from images.catalog import Catalog
 from images.services.schema import File
-from replica_manager.config.loader import load
-from replica_manager.lab.cell import LocalCell, loopback_members
-from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.addresses import parse_address
 from replica_manager.services.site import Site
+from tests.images.conftest import BUILDER
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import require_secrets_only_in_the_gateway
+from tests.tiers import release
 from tests.upgrade.recordings import RECORDED, unpack_program
-from tests.vm.probe_cell import repeating
-from tests.vm.site_cell import spare
-from tests.vm.test_moving import CELL
+from tests.vm.probe_cell import ProbeCell, repeating
+from tests.vm.site_cell import write_site_file
 from tests.waiting import until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.netns, pytest.mark.long, pytest.mark.needs(*BUILDER, "gcc")]
 
 COMPILE = """\
 import sys, msgspec
@@ -59,24 +58,29 @@ def with_release_0_2_0(site: Site) -> Site:
     return replace(site, description=msgspec.structs.replace(site.description, file=[*site.description.file, *files]))
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "today"])
-@pytest.mark.parametrize("command", ["image roll", "service upgrade"])
-def test_a_site_gains_mail_and_keeps_its_data(directory: Path, catalog: Catalog, release: str, command: str) -> None:
-    place, port = directory / str(time.monotonic_ns()), free_port()
+@pytest.mark.parametrize(
+    ("version", "command"),
+    [
+        ("0.2.0", "image roll"),
+        ("today", "service upgrade"),
+        release("0.2.0", "service upgrade"),
+        release("today", "image roll"),
+    ],
+)
+def test_a_site_gains_mail_and_keeps_its_data(directory: Path, catalog: Catalog, version: str, command: str) -> None:
+    place = directory / str(time.monotonic_ns())
     secrets, file = catalog.directory / ".secrets" / "shop", place / "site" / "spare.toml"
-    rest = f'[gateway]\naddress = "127.0.0.1:{port}"\n' + loopback_members(is_http=True)
 
     def use(site: Site) -> None:
-        text = CELL.format(image=site.build(catalog).image_id, images=catalog.directory)
-        file.write_text(text.replace('"run"', f'"/dev/shm/spare-mail-{port}"') + rest)
+        write_site_file(file, site.build(catalog))
 
     old = create_shop(file.parent, secrets, "")
-    use(with_release_0_2_0(old) if release == "0.2.0" else old)
-    with PaymentServer(place) as payments, MailServer(place) as relay, LocalCell(load(file)).running() as cell:
+    use(with_release_0_2_0(old) if version == "0.2.0" else old)
+    with PaymentServer(place) as payments, MailServer(place) as relay, ProbeCell(file).running() as cell:
         direct = Client(send_to(cell.client_addresses[0]))
         for number in range(10):
             direct.post("/carts", {"item": f"cart {number}"})
-        if release == "0.2.0":
+        if version == "0.2.0":
             with pytest.raises(FlowFailed, match="Connection refused"):
                 direct.post("/quotes", QUOTE)
         else:
@@ -86,15 +90,15 @@ def test_a_site_gains_mail_and_keeps_its_data(directory: Path, catalog: Catalog,
         new = create_shop(place / "new", secrets, relay.section(SENDER) + payments.rules())
         (old.directory / "service.toml").write_bytes((new.directory / "service.toml").read_bytes())
         use(new)
-        with repeating(*[lambda: direct.post("/carts", {})] * (command == "image roll")):
-            print(spare(cell, *command.split(), *["--yes"] * (command == "service upgrade")))
-        print(spare(cell, "cell", "up"))
+        with repeating(*[lambda: direct.post("/carts", {})] * (command == "image roll"), pause_s=0.05):
+            print(cell.spare(*command.split(), *["--yes"] * (command == "service upgrade")))
+        print(cell.spare("cell", "up"))
 
-        client = Client(send_to(("127.0.0.1", port)))
+        client = Client(send_to(parse_address(cell.config.gateway.address)))
         assert json.loads(client.get("/orders?count=-1").body)[-len(rows) :] == rows
         order = json.loads(client.post("/orders", QUOTE).body)
         assert [charge["id"] for charge in payments.charges] == [order["charge"]]
-        subjects = {f"Receipt {order['id']}", *["Quote 11"] * (release == "today")}
+        subjects = {f"Receipt {order['id']}", *["Quote 11"] * (version == "today")}
         until(lambda: {mail.message["Subject"] for mail in relay.mails} == subjects, "the mail arrives")
-        spare(cell, "checkpoint")
+        cell.spare("checkpoint")
         require_secrets_only_in_the_gateway(cell, new, order["charge"], new.build(catalog).directory / "rootfs.tar")

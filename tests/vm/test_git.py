@@ -14,7 +14,7 @@ from replica_manager.services.site import open_site
 from tests.vm.site_cell import address_of, require_undisturbed, site_cell
 from tests.waiting import BOOT_TIMEOUT_S
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 
 def git(*words: str | Path) -> str:

@@ -15,11 +15,12 @@ from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.heterogeneous import IMAGES, HeterogeneousSettings, run_heterogeneous
 from images.catalog import Catalog
 from replica_manager.records.recording.file import Recording
+from tests.vm.vm_cell import cell_name
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 DOMAINS = {"s0.g1", "s0.g2", "s1.g1", "s1.g2"}
-CELL_NAME = "t-heterogeneous"
+CELL_NAME = cell_name()
 LIVE = LiveSettings(clients=10, requests=400, first_checkpoint_requests=150)
 
 

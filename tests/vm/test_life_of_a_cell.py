@@ -1,9 +1,7 @@
 """One cell suspends passive domains, replaces dead machines and a dead server, and is stopped and restarted."""
 
-import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +14,14 @@ from replica_manager.system.processes import is_alive
 from tests.vm.cell_traces import Traces, require_nothing_left, traces_of
 from tests.vm.framed_users import FramedUsers, framed_users
 from tests.vm.ledger import Ledger
-from tests.vm.vm_cell import VmCell, press_ctrl_c, start_spare
+from tests.vm.vm_cell import OperatedCell, key_value_cell, miss_and_resume, press_ctrl_c, start_spare
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 REFRESH_UPDATES_MAX = 10
 WRITES = 3 * REFRESH_UPDATES_MAX
 """So many before and after an accident: some are applied to passive domains, some wait for them."""
-PAUSE_S = 0.02
-"""Between two writes during a recovery: each of them is read back from every server."""
 TICK_S = 0.011
 """One tick of the clock may have been counted late."""
 READING_CPU_S = 0.15
@@ -38,37 +34,29 @@ Rows = dict[str, dict[str, Any]]
 @pytest.fixture(scope="module", params=["libvirt", "lxc"])
 def stopped_cell(
     request: pytest.FixtureRequest, directory: Path, catalog: Catalog, key_value_image: Image
-) -> Iterator[VmCell]:
+) -> Iterator[OperatedCell]:
     """A cell that is not running. Whatever the tests leave is removed at the end."""
-    sections = f"""
-[service]
-image = "{key_value_image.image_id}"
-listen = "framed"
-
-[updates]
-refresh_updates_max = {REFRESH_UPDATES_MAX}
-"""
-    cell = VmCell(directory, f"t-life-{request.param}", catalog.directory, sections, driver=request.param)
-    cell.down()
+    updates = {"refresh_updates_max": REFRESH_UPDATES_MAX}
+    cell = key_value_cell(directory, key_value_image, request.param, updates=updates)
     yield cell
     cell.down()
 
 
 @pytest.fixture(scope="module")
-def before(stopped_cell: VmCell) -> Traces:
+def before(stopped_cell: OperatedCell) -> Traces:
     """The machine without the cell."""
     return traces_of(stopped_cell)
 
 
 @pytest.fixture
-def cell(stopped_cell: VmCell, before: Traces) -> VmCell:
+def cell(stopped_cell: OperatedCell, before: Traces) -> OperatedCell:
     """The same cell, started unless a test before has left it running."""
     if not stopped_cell.serves():
         stopped_cell.spare("cell", "up", "--fresh", "--yes")
     return stopped_cell
 
 
-def test_ctrl_c_while_the_machines_boot_leaves_nothing(stopped_cell: VmCell, before: Traces) -> None:
+def test_ctrl_c_while_the_machines_boot_leaves_nothing(stopped_cell: OperatedCell, before: Traces) -> None:
     """The command stops what it has started, and says so."""
     stopped_cell.down()
     log = stopped_cell.file.parent / f"{stopped_cell.config.cell.name}.log"
@@ -83,12 +71,12 @@ def test_ctrl_c_while_the_machines_boot_leaves_nothing(stopped_cell: VmCell, bef
     require_nothing_left(stopped_cell, before)
 
 
-def _boots(cell: VmCell) -> bool:
+def _boots(cell: OperatedCell) -> bool:
     """Return whether the start has created something to stop. Containers boot too fast to be interrupted."""
     return bool(cell.machines()) if cell.config.hypervisor.driver == "libvirt" else len(cell.members()) == 3
 
 
-def test_a_fall_back_to_emulation_is_shown_with_its_reason(cell: VmCell) -> None:
+def test_a_fall_back_to_emulation_is_shown_with_its_reason(cell: OperatedCell) -> None:
     """Event and status agree on every host; containers are not accelerated."""
     chosen = [event["data"] for event in cell.events("acceleration_chosen") if event["server"] == 0]
     assert bool(chosen) == (cell.config.hypervisor.driver == "libvirt")
@@ -99,7 +87,7 @@ def test_a_fall_back_to_emulation_is_shown_with_its_reason(cell: VmCell) -> None
     assert [text.split(": ", 1)[1] for text in warnings] == ([reason] if reason else [])
 
 
-def test_a_passive_domain_sleeps_while_others_are_read(cell: VmCell) -> None:
+def test_a_passive_domain_sleeps_while_others_are_read(cell: OperatedCell) -> None:
     """SPARE §4.3.2: refreshed, a passive domain is suspended, and its CPU time does not move under load."""
     with framed_users(cell) as users:
         ledger = Ledger(cell)
@@ -119,7 +107,7 @@ def test_a_passive_domain_sleeps_while_others_are_read(cell: VmCell) -> None:
         assert row["cursor"] == began[name]["cursor"]
 
 
-def _keep_busy(users: FramedUsers, cell: VmCell, ledger: Ledger) -> None:
+def _keep_busy(users: FramedUsers, cell: OperatedCell, ledger: Ledger) -> None:
     """Read until every active domain has been seen to use CPU time for it."""
     before = cell.domains("active")
     assert set(before) == {"s0.g1", "s1.g1"}
@@ -134,7 +122,7 @@ def _keep_busy(users: FramedUsers, cell: VmCell, ledger: Ledger) -> None:
     until(have_worked, "active domains work")
 
 
-def _asleep(cell: VmCell) -> Rows:
+def _asleep(cell: OperatedCell) -> Rows:
     """Return the passive domains if manager and hypervisor say that they are suspended; else nothing."""
     rows = cell.domains("passive")
     is_asleep = all(row["power"] == row["hypervisor_state"] == "suspended" for row in rows.values())
@@ -142,7 +130,7 @@ def _asleep(cell: VmCell) -> Rows:
 
 
 @pytest.mark.parametrize("role", ["active", "passive"])
-def test_a_killed_machine_is_replaced(cell: VmCell, role: str) -> None:
+def test_a_killed_machine_is_replaced(cell: OperatedCell, role: str) -> None:
     """Clients notice nothing, and a fresh machine restores the redundancy without the operator."""
     victim, ledger = next(iter(cell.domains(role))), Ledger(cell)
     with framed_users(cell) as users:
@@ -155,57 +143,39 @@ def test_a_killed_machine_is_replaced(cell: VmCell, role: str) -> None:
     ledger.require()
 
 
-def test_every_machine_is_renewed_twice_while_a_client_writes(cell: VmCell) -> None:
+def test_every_machine_is_renewed_twice_while_a_client_writes(cell: OperatedCell) -> None:
     """SPARE §4.5: no write fails or waits, and the original machines and their disks are gone."""
     first, ledger = {*cell.domains("active"), *cell.domains("passive")}, Ledger(cell)
-    is_over = threading.Event()
-
-    def write() -> None:
-        with framed_users(cell) as users:
-            while not is_over.wait(PAUSE_S):
-                ledger.write(users, 1)
-
-    with ThreadPoolExecutor(1) as pool:
-        writing = pool.submit(write)
-        try:
-            # In this order: a passive domain that was active or suspected before makes any recovery a resilient one.
-            for kind in ("resilient", "lightweight"):
-                written = len(ledger.written)
-                outcome = cell.ask_spare("recover", *(["--resilient"] if kind == "resilient" else []))
-                assert (outcome["recovery"], sorted(outcome["renewed"]), outcome["given_up"]) == (kind, [0, 1], {})
-                assert len(ledger.written) > written, "nobody wrote meanwhile"
-        finally:
-            is_over.set()
-        writing.result()
+    with ledger.writing():
+        # In this order: a passive domain that was active or suspected before makes any recovery a resilient one.
+        for kind in ("resilient", "lightweight"):
+            written = len(ledger.written)
+            outcome = cell.ask_spare("recover", *(["--resilient"] if kind == "resilient" else []))
+            assert (outcome["recovery"], sorted(outcome["renewed"]), outcome["given_up"]) == (kind, [0, 1], {})
+            assert len(ledger.written) > written, "nobody wrote meanwhile"
     assert not first & {*cell.domains("active"), *cell.domains("passive")}
     until(lambda: len(cell.machines()) == 4, "the old machines are gone")
     until(lambda: not first & _disks(cell), "their disks are gone")
     ledger.require()
 
 
-def _disks(cell: VmCell) -> set[str]:
+def _disks(cell: OperatedCell) -> set[str]:
     """Return the domains that have a disk."""
     places = [Path(place) for server in cell.config.server for place in server.storage]
     return {path.name.removesuffix(".qcow2") for place in places for path in place.iterdir()}
 
 
-def test_a_killed_server_comes_back_with_its_redundancy(cell: VmCell) -> None:
-    """The cell serves without one server. The restarted server joins with two fresh machines."""
-    (stays, victim), ledger = cell.servers, Ledger(cell)
-    former = {row["domain"] for row in cell.status(stays)["domains"] if row["server"] == victim}
+def test_a_killed_server_resumes_from_its_own_disks(cell: OperatedCell) -> None:
+    """The cell serves without one server. The restarted server joins with two new domains."""
+    ledger, former = Ledger(cell), {name for name, row in cell.rows().items() if row["server"] == 1}
     with framed_users(cell) as users:
-        ledger.write(users, WRITES)
-        cell.kill_server(victim)
-        ledger.write(users, WRITES)
-    until(lambda: not cell.is_live(victim, observer=stays), f"the cell goes on without server {victim}")
-    cell.spare("server", "join", str(victim))
-    until(cell.is_whole, "redundancy is restored", BOOT_TIMEOUT_S)
+        miss_and_resume(cell, lambda: ledger.write(users, 2 * WRITES))
     assert not former & {*cell.domains("active"), *cell.domains("passive")}
     until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_TIMEOUT_S)
     ledger.require()
 
 
-def test_a_cell_that_was_stopped_starts_again_from_its_disks(cell: VmCell, before: Traces) -> None:
+def test_a_cell_that_was_stopped_starts_again_from_its_disks(cell: OperatedCell, before: Traces) -> None:
     """`cell down` leaves nothing but files; after `cell up` every acknowledged write is there, in every domain."""
     ledger = Ledger(cell)
     with framed_users(cell) as users:
@@ -219,7 +189,7 @@ def test_a_cell_that_was_stopped_starts_again_from_its_disks(cell: VmCell, befor
     ledger.require()
 
 
-def test_after_kill_9_of_everything_down_leaves_nothing(cell: VmCell, before: Traces) -> None:
+def test_after_kill_9_of_everything_down_leaves_nothing(cell: OperatedCell, before: Traces) -> None:
     """No process is left to clean up, so `spare cell down` must find everything through the runtime directory."""
     until(lambda: len(cell.machines()) == 4, "what was replaced is gone", BOOT_TIMEOUT_S)
     victims = cell.kill_everything()

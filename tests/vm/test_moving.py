@@ -20,28 +20,13 @@ from replica_manager.services.instance import Instance
 from replica_manager.services.new_site import create_site
 from replica_manager.services.site import open_site
 from tests.exec_wrapper.database_servers import database_server
+from tests.images.conftest import BUILDER
+from tests.vm.site_cell import write_site_file
 from tests.waiting import until
 
-pytestmark = [pytest.mark.vm, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.timeout(1800)]
 
 UPLOADS = "/var/lib/wordpress/wp-content/uploads"
-CELL = """\
-[cell]
-name = "t-moving"
-network = "loopback"
-runtime_dir = "run"
-[service]
-image = "{image}"
-listen = "http"
-[hypervisor]
-driver = "subprocess"
-isolation = "none"
-image_dir = "{images}"
-[timeouts]
-stall_start_ms = 20000
-stall_max_ms = 120000
-crash_ms = 30000
-"""
 PLAIN_SITE = """\
 import dataclasses, pathlib, signal
 from exec_wrapper.protocol.description import read_description
@@ -85,12 +70,18 @@ def application(environ, start_response):
 class Site:
     """A directory with a cell file, in which the operator types commands."""
 
-    def __init__(self, directory: Path, catalog: Catalog) -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._catalog = catalog
 
     def use(self, image: Image) -> None:
-        (self.directory / "spare.toml").write_text(CELL.format(image=image.image_id, images=self._catalog.directory))
+        write_site_file(self.directory / "spare.toml", image)
+
+    def create(self, template: str) -> None:
+        """Copy a template, under a name that the images of other tests do not have."""
+        create_site(self.directory, template, "subprocess")
+        (self.directory / "spare.toml").unlink()
+        description = self.directory / "service.toml"
+        description.write_text(description.read_text().replace(f'name = "{template}"', f'name = "moved-{template}"', 1))
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -108,13 +99,13 @@ class Site:
 
 
 @contextmanager
-def new_site(catalog: Catalog) -> Iterator[Site]:
+def new_site() -> Iterator[Site]:
     with tempfile.TemporaryDirectory(prefix="spare-moving-", dir="/var/tmp") as name:
-        site = Site(Path(name), catalog)
+        site = Site(Path(name))
         try:
             yield site
         finally:
-            if (site.directory / "run").exists():
+            if (site.directory / "state").exists():
                 site.spare("cell", "down", "--yes")
 
 
@@ -151,11 +142,12 @@ def run_outside_a_cell(catalog: Catalog, image: Image, password: str, directory:
     return article
 
 
+@pytest.mark.db
 @pytest.mark.long
 def test_wordpress_moves_in_and_out_with_equal_content(catalog: Catalog) -> None:
     wordpress = open_site("wordpress", catalog)
     image, password = wordpress.build(catalog), wordpress.secret("admin_password")
-    with new_site(catalog) as site:
+    with new_site() as site:
         here = site.directory
         site.use(image)
         article = run_outside_a_cell(catalog, image, password, here)
@@ -183,7 +175,7 @@ def test_wordpress_moves_in_and_out_with_equal_content(catalog: Catalog) -> None
 
 
 def test_bad_input_is_refused_and_files_move_in_and_out(catalog: Catalog) -> None:
-    with new_site(catalog) as site:
+    with new_site() as site:
         here = site.directory
         site.use(open_site("dokuwiki", catalog).build(catalog))
         assert "no store that takes --sql" in site.spare("service", "import", "--sql", "spare.toml", code=1)
@@ -206,9 +198,9 @@ def test_bad_input_is_refused_and_files_move_in_and_out(catalog: Catalog) -> Non
 
 @pytest.mark.long
 def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -> None:
-    with new_site(catalog) as site:
+    with new_site() as site:
         here = site.directory
-        create_site(here, "python", "subprocess")
+        site.create("python")
         (here / "site/notes.py").write_text(MAILING_SITE)
         image = open_site(here, catalog).build(catalog)
         try:
@@ -229,9 +221,9 @@ def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -
 
 @pytest.mark.long
 def test_django_is_upgraded_with_a_migration_and_loses_no_acknowledged_write(catalog: Catalog) -> None:
-    with new_site(catalog) as site:
+    with new_site() as site:
         here = site.directory
-        create_site(here, "django", "subprocess")
+        site.create("django")
         old_image = open_site(here, catalog).build(catalog)
         models = here / "project/notes/models.py"
         field = "    priority = models.IntegerField(default=0, editable=False)\n    changed ="

@@ -13,7 +13,7 @@ from benchmarks.harness.usage import family_of, look_at_processes, memory_bytes
 from exec_wrapper.examples.key_value_commands import OK, encode_set
 from replica_manager.lab.cell import kill_and_wait, wait_until
 
-pytestmark = pytest.mark.vm
+pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.alone]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -29,9 +29,7 @@ def memory_of(cell: MeasuredCell, role: str) -> int:
     return memory_bytes(family_of(cell.domain_pid(cell.domain(0, role)), look_at_processes()))
 
 
-@pytest.mark.parametrize(
-    "driver", ["subprocess", *(pytest.param(one, marks=pytest.mark.long) for one in ("lxc", "libvirt"))]
-)
+@pytest.mark.parametrize("driver", ["subprocess", "lxc", "libvirt"])
 def test_a_passive_replica_gives_memory_back_and_still_votes(tmp_path: Path, driver: Driver) -> None:
     plan = MeasuredPlan(tmp_path, driver=driver)
     if driver != "subprocess":
@@ -49,7 +47,6 @@ def test_a_passive_replica_gives_memory_back_and_still_votes(tmp_path: Path, dri
         assert not cell.events("domain_misbehaved", "domain_convicted")
 
 
-@pytest.mark.long
 def test_a_setting_makes_passive_replicas_keep_their_memory(tmp_path: Path) -> None:
     with measured_cell(MeasuredPlan(tmp_path, keeps_memory=True), print) as cell:
         cell.wait_until_whole()
@@ -58,7 +55,6 @@ def test_a_setting_makes_passive_replicas_keep_their_memory(tmp_path: Path) -> N
         assert cell.rows()[passive]["memory"] == "kept"
 
 
-@pytest.mark.long
 def test_the_passive_server_of_rebft_gives_memory_back(tmp_path: Path) -> None:
     with measured_cell(MeasuredPlan(tmp_path, "rebft"), print) as cell, CellClients(cell) as clients:
         clients.ask_all(0, [encode_set(b"key", b"value")] * 10)  # A server becomes passive only with a batch.

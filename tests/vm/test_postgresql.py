@@ -4,7 +4,6 @@ import os
 import random
 import signal
 import time
-import tomllib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,47 +14,52 @@ import pytest
 from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper
 from benchmarks.sql.client import Endpoint
 from replica_manager.admin.operations import recover_and_wait
-from replica_manager.lab.cell import config_text, kill_and_wait, loopback_members, write_config
+from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.cleanup import find_domains
-from replica_manager.lab.loopback_ports import free_port
 from replica_manager.services.site import Site, open_site
 from tests.postgres.list_append import Appenders
 from tests.power_loss.cell import PowerCell
+from tests.tiers import release
 from tests.vm.bank import Bank, connect
+from tests.vm.vm_cell import cell_name, new_cell_file, require_equal_states, write_cell
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.needs("psql", "pgbench"), pytest.mark.timeout(3600)]
 
-MODES = ["spare", "rebft", "pbft"]
-SCALE = int(os.environ.get("SPARE_PGBENCH_SCALE", "10"))
 DIFFERENCES = ("request_disputed", "read_disputed", "read_outvoted", "results_contradicted", "vote_contradicts")
 LOSSES = ("domain_suspected", "domain_gone")
 DEFECTS = ("internal_error", "domain_misbehaved", "server_misbehaved", "link_shut_out", "update_not_applied")
 DEFECTS += ("stray_change", "request_skipped", "results_diverged", "replacement_failed")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def site(catalog) -> Site:
     return open_site(SERVICE, catalog)
 
 
-@pytest.fixture
-def cell(directory, catalog, site, mode) -> Iterator[PowerCell]:
-    document = cell_document(f"t-sql-{os.getpid()}", mode, "lxc", site.build(catalog).image_id, catalog.directory)
-    document["cell"] |= {"network": "loopback", "restart": "never", "state_disk_mib": 8192}
-    document["hypervisor"]["cpu_weight_background"] = 1.0
-    document["timeouts"]["boot_ms"] = 600_000
-    document["recovery"] = {"dissent_interval_s": 20}
-    members = loopback_members(*((2, 1) if mode == "spare" else (4, 0)), is_http=True)
-    document |= {"fault_injection": True, **tomllib.loads(members)}
+@pytest.fixture(scope="module", params=["spare"])
+def shared_cell(request, directory, catalog, site) -> Iterator[PowerCell]:
+    image, mode = site.build(catalog), request.param
+    document = cell_document(cell_name(), mode, "lxc", image.image_id, catalog.directory)
+    document["cell"]["state_disk_mib"] = 8192
+    document |= {"fault_injection": True, "recovery": {"dissent_interval_s": 20}}
     if mode != "spare":
-        document["byzantine"]["proxy_address"] = f"127.0.0.1:{free_port()}"
         document["byzantine"]["clients"].append("second")
-    config = write_config(directory / str(time.monotonic_ns()) / "cell.toml", config_text(document))
-    with PowerCell(config.path).running() as running:
+    with PowerCell(write_cell(new_cell_file(directory), image, **document)).running() as running:
         yield running
-        for event in running.events():  # pytest shows them if the test has failed
-            print(f"{event['at_us'] / 1e6:.1f} s{event['server']} {event['kind']}: {event['text']}")
+
+
+@pytest.fixture
+def cell(shared_cell) -> Iterator[PowerCell]:
+    shared_cell.wait_until_whole(BOOT_TIMEOUT_S)
+    yield shared_cell
+    for event in shared_cell.events():  # pytest shows them if the test has failed
+        print(f"{event['at_us'] / 1e6:.1f} s{event['server']} {event['kind']}: {event['text']}")
+
+
+def in_modes(*modes):
+    """Run a test on the shared cell of each mode. Keep the modes in one order, so that pytest groups the tests."""
+    return pytest.mark.parametrize("shared_cell", modes, indirect=True)
 
 
 @contextmanager
@@ -123,18 +127,12 @@ def cut_power(cell: PowerCell, *fronts: Endpoint) -> None:
         cell.wait_until_whole(BOOT_TIMEOUT_S)
 
 
-def require_equal_states(cell: PowerCell) -> None:
-    digests = cell.checkpoint().digests
-    assert (len(digests), len(set(digests.values()))) == (4, 1), digests
-
-
 def audit(cell: PowerCell, site: Site, bank: Bank) -> None:
     with phase(cell, "the audit"), running_front(cell, site) as front:
         bank.audit(front)
         require_equal_states(cell)
 
 
-@pytest.mark.parametrize("mode", ["spare"])
 def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
     with running_front(cell, site) as front:
         bank = Bank(cell.file.parent, front, scale=0)
@@ -145,12 +143,13 @@ def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", MODES)
-def test_pgbench_through_every_fault(cell, site):
+@pytest.mark.parametrize("scale", [1, release(10)])
+@in_modes("spare", "rebft", release("pbft"))
+def test_pgbench_through_every_fault(cell, site, scale):
     """No client gets an error before the first power cut. The proxy outlives that one, and repeats its requests."""
     with running_front(cell, site) as front:
         with phase(cell, "loading"):
-            bank = Bank(cell.file.parent, front, SCALE)
+            bank = Bank(cell.file.parent, front, scale)
             require_equal_states(cell)  # A quorum has the rows now, but the victim needs them too.
         work = partial(bank.wait_for_commits, front)
         with bank.under_load(front):
@@ -167,9 +166,9 @@ def test_pgbench_through_every_fault(cell, site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", MODES)
-def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell, site, mode):
-    options = [] if mode == "spare" else ["--client", "second"]
+@in_modes(release("spare"), release("rebft"), "pbft")
+def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell, site):
+    options = [] if cell.config.cell.mode == "spare" else ["--client", "second"]
     with running_front(cell, site) as one, running_front(cell, site, *options, number=2) as two, connect(one) as db:
         appenders, first, second = Appenders(db), partial(connect, one), partial(connect, two)
         with phase(cell, "one proxy"):
@@ -188,7 +187,7 @@ def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
+@in_modes("spare", release("rebft"))
 def test_a_temporary_table_survives_a_recovery_and_a_power_cut_but_not_its_session(cell, site):
     count = "SELECT count(*) FROM pg_class WHERE relname = 'scratch'"
     with running_front(cell, site) as front:

@@ -10,14 +10,16 @@ from benchmarks.sql.cell import SERVICE, cell_document, running_front
 from images.catalog import Catalog
 from replica_manager.lab.cell import LocalCell, config_text, spare_command, write_config
 from replica_manager.services.site import open_site
+from tests.tiers import release
+from tests.vm.vm_cell import cell_name
 
-pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs("psql")]
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
+@pytest.mark.parametrize("mode", ["spare", release("rebft")])
 def test_the_data_survives_an_upgrade_a_restore_and_an_import(directory: Path, catalog: Catalog, mode: str) -> None:
     site, place = open_site(SERVICE, catalog), directory / f"sql-operations-{mode}"
-    document = cell_document("t-sql-operations", mode, "lxc", site.build(catalog).image_id, catalog.directory)
+    document = cell_document(cell_name(), mode, "lxc", site.build(catalog).image_id, catalog.directory)
     cell = LocalCell(write_config(place / "spare.toml", config_text(document)))
 
     def spare(*words: str, script: str = "") -> None:

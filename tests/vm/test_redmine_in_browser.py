@@ -1,8 +1,8 @@
-"""Chromium creates, edits and searches issues in a Redmine cell, during a lie drill and a recovery."""
+"""Chromium uses the example `redmine` in one cell: it gets mail, and works through a lie drill and a recovery."""
 
 import itertools
-import os
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,35 +11,48 @@ from playwright.sync_api import Browser, Page, expect
 
 from benchmarks.sites.flows import Article
 from images.catalog import Catalog
-from replica_manager.admin.operations import take_checkpoint
-from replica_manager.lab.cell import LocalCell
-from replica_manager.services.site import open_site
-from tests.vm.site_cell import address_of, site_cell, spare
-from tests.vm.test_wordpress_in_browser import browser
-from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S
+from tests.tiers import release
+from tests.vm.browser import open_page
+from tests.vm.examples import Example, running_example
+from tests.vm.probe_cell import ProbeCell
+from tests.vm.site_cell import address_of, require_undisturbed
+from tests.vm.vm_cell import require_equal_states
 
-__all__ = ["browser"]
-pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.long]
 
-SESSION_S = float(os.environ.get("SPARE_REDMINE_SESSION_S", "600"))
 THINKING_MS = 3000
 
 
-def create_project(page: Page, password: str) -> None:
+@pytest.fixture(scope="module", params=["spare"])
+def shared_example(request: pytest.FixtureRequest, directory: Path, catalog: Catalog) -> Iterator[Example]:
+    with running_example("redmine", directory, catalog, request.param) as example:
+        yield example
+
+
+@pytest.fixture
+def redmine(shared_example: Example) -> Example:
+    shared_example.cell.begin_test()
+    return shared_example
+
+
+def create_project(page: Page, password: str) -> str:
+    """Log in and create a project. Return the path of the form for a new issue."""
+    name = f"cell-{time.monotonic_ns()}"
     page.goto("/login")
     page.fill("#username", "admin")
     page.fill("#password", password)
     page.click("#login-submit")
     page.goto("/projects/new")
-    page.fill("#project_name", "Cell")
-    page.fill("#project_identifier", "cell")
+    page.fill("#project_name", name)
+    page.fill("#project_identifier", name)
     page.click("input[name=commit]")
     expect(page.locator("#flash_notice")).to_be_visible()
+    return f"/projects/{name}/issues/new"
 
 
-def create_edit_and_search(page: Page, article: Article) -> None:
+def create_edit_and_search(page: Page, form: str, article: Article) -> None:
     name, kind, content = article.picture
-    page.goto("/projects/cell/issues/new")
+    page.goto(form)
     page.fill("#issue_subject", article.title)
     page.fill("#issue_description", article.draft)
     with page.expect_response("**/uploads.js*"):
@@ -58,29 +71,48 @@ def create_edit_and_search(page: Page, article: Article) -> None:
     expect(page.locator("#search-results dt")).to_contain_text(article.title)
 
 
-def disturb(cell: LocalCell) -> None:
-    spare(cell, "drill", "lie", "s1.g1", "--yes")
-    spare(cell, "recover")
+def disturb(cell: ProbeCell, liar: str) -> None:
+    cell.spare("drill", "lie", liar, "--yes")
+    cell.spare("recover")
 
 
-def test_a_user_works_through_a_lie_and_a_recovery(directory: Path, catalog: Catalog, browser: Browser) -> None:
-    site, failures = open_site("redmine", catalog), []
-    with site_cell(directory, catalog, site) as cell, ThreadPoolExecutor() as pool:
-        page = browser.new_page(base_url=f"http://{address_of(cell)}")
-        page.set_default_timeout(1000 * TIMEOUT_S)
-        expect.set_options(timeout=1000 * TIMEOUT_S)
+@pytest.mark.parametrize("shared_example", ["spare", release("rebft")], indirect=True)
+def test_redmine_announces_an_issue(redmine: Example, browser: Browser) -> None:
+    page = open_page(browser, f"http://{redmine.address}")
+    form = create_project(page, redmine.password)
+    page.goto("/my/account")
+    page.uncheck("#pref_no_self_notified")
+    page.locator("input[name=commit]:visible").first.click()
+    expect(page.locator("#flash_notice")).to_be_visible()
+    for subject in ("The first issue", "Grüße aus der Zelle"):
+        page.goto(form)
+        page.fill("#issue_subject", subject)
+        page.click("input[name=commit]")
+        mail = redmine.mail(subject)
+        assert subject in mail.message["Subject"]
+        page.goto(redmine.link(mail, r"/issues/\d+"))
+        expect(page.locator(".subject h3")).to_have_text(subject)
+    require_undisturbed(redmine.cell)
+
+
+@pytest.mark.parametrize("session_s_min", [0, release(600)])
+def test_a_user_works_through_a_lie_and_a_recovery(redmine: Example, browser: Browser, session_s_min: int) -> None:
+    cell, failures = redmine.cell, []
+    liar = cell.domain(1, "active")
+    with ThreadPoolExecutor() as pool:
+        page = open_page(browser, f"http://{address_of(cell)}")
         page.on("response", lambda reply: reply.status >= 500 and failures.append((reply.status, reply.url)))
-        create_project(page, site.secret("admin_password"))
+        form = create_project(page, redmine.password)
         articles = (Article.of(str(number), 100_000) for number in itertools.count())
-        create_edit_and_search(page, next(articles))
-        disturbance, end_s = pool.submit(disturb, cell), time.monotonic() + SESSION_S
+        create_edit_and_search(page, form, next(articles))
+        disturbance, end_s = pool.submit(disturb, cell, liar), time.monotonic() + session_s_min
         while not failures and (time.monotonic() < end_s or not disturbance.done()):
-            create_edit_and_search(page, next(articles))
+            create_edit_and_search(page, form, next(articles))
             page.wait_for_timeout(THINKING_MS)
         disturbance.result()
+        create_edit_and_search(page, form, next(articles))
         assert failures == []
         disputes = [event["data"] for event in cell.events("request_disputed")]
-        assert {(domain, "drill" in one) for one in disputes for domain in one["dissenters"]} == {("s1.g1", True)}
+        assert {(domain, "drill" in one) for one in disputes for domain in one["dissenters"]} == {(liar, True)}
         assert len({one["sequence"] for one in disputes}) == 1
-        digests = take_checkpoint(cell.config, BOOT_TIMEOUT_S).digests
-        assert (len(digests), len(set(digests.values()))) == (4, 1)
+        require_equal_states(cell)

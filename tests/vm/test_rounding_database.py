@@ -4,6 +4,7 @@ Only the database of s1.g1 rounds bids to tens, with a trigger; all domains run 
 on a bid that is a multiple of ten. Any other bid makes the two active databases differ, and a passive replica decides.
 """
 
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -12,16 +13,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from sqlalchemy import Connection, select
 
 from benchmarks.chaos.auction_databases import database_on
-from images.catalog import Catalog, Image
-from rubis_adapter.schema import bids, items
+from images.catalog import Image
+from tests.tiers import release
 from tests.vm.auction_users import AuctionUser, auction_user
-from tests.vm.vm_cell import VmCell, running
+from tests.vm.vm_cell import OperatedCell, inside, new_cell_file, write_cell
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 START_US = 1_700_000_000_000_000
 """When the image's data set begins."""
@@ -34,27 +34,23 @@ BIDDER, CONTESTER, READER, LATER_BIDDER = 2, 3, 4, 5
 HONEST, ROUNDING = "s0.g1", "s1.g1"
 
 
-@pytest.fixture
-def cell(directory: Path, catalog: Catalog, rubis_image: Image, rounding_image: Image) -> Iterator[VmCell]:
+@pytest.fixture(params=["lxc", release("libvirt")])
+def cell(
+    request: pytest.FixtureRequest, directory: Path, rubis_image: Image, rounding_image: Image
+) -> Iterator[OperatedCell]:
     """Server 0 stores what it is given; server 1 boots the image whose database rounds in its first domain."""
-    sections = f"""
-[service]
-image = "{rubis_image.image_id}"
-listen = "http"
-clock_start_us = {START_US}
-
-[updates]
-refresh_updates_max = {REFRESH_UPDATES_MAX}
-
-[[server]]
-id = 0
-
-[[server]]
-id = 1
-image = "{rounding_image.image_id}"
-"""
-    cell = VmCell(directory, "t-rounding", catalog.directory, sections, head="fault_injection = true\n")
-    with running(cell):
+    file = write_cell(
+        new_cell_file(directory),
+        rubis_image,
+        request.param,
+        fault_injection=True,
+        # The test queries the databases of containers, so it needs them running.
+        cell={"network": "namespaces", "passive_mode": "running" if request.param == "lxc" else "suspended"},
+        service={"clock_start_us": START_US},
+        updates={"refresh_updates_max": REFRESH_UPDATES_MAX},
+        server=[{"id": 0}, {"id": 1, "image": rounding_image.image_id}],
+    )
+    with OperatedCell(file).running() as cell:
         yield cell
 
 
@@ -68,7 +64,7 @@ class Bids(NamedTuple):
     """Highest bid according to the item's own row."""
 
 
-def test_nothing_of_a_rounded_value_reaches_a_passive_database(cell: VmCell) -> None:
+def test_nothing_of_a_rounded_value_reaches_a_passive_database(cell: OperatedCell) -> None:
     """The disputed bid is answered, the rounding replica is replaced, and all other databases hold the exact value."""
     with auction_user(cell, 1, BIDDER) as bidder:
         agreed = _bid_until_on_disks(cell, bidder, AGREED_ITEM)
@@ -87,7 +83,8 @@ def test_nothing_of_a_rounded_value_reaches_a_passive_database(cell: VmCell) -> 
     assert len(remaining) == 4
     assert ROUNDING not in remaining
 
-    cell.kill_everything()  # an orderly end would take the disks with it
+    if cell.config.hypervisor.driver == "libvirt":
+        cell.kill_everything()  # an orderly end would take the disks with it
     with ThreadPoolExecutor(2) as readers:  # a database each
         on_disks = readers.map(partial(_bids_of, cell), sorted(remaining))
     for domain, on_disk in zip(sorted(remaining), on_disks, strict=True):
@@ -105,7 +102,7 @@ def _bid(user: AuctionUser, item: int, count: int, done: int = 0) -> list[Decima
     return amounts
 
 
-def _bid_until_on_disks(cell: VmCell, bidder: AuctionUser, item: int) -> list[Decimal]:
+def _bid_until_on_disks(cell: OperatedCell, bidder: AuctionUser, item: int) -> list[Decimal]:
     """Place bids until the first ones are on the disk of every domain; return all."""
     placed = _bid(bidder, item, 2 * REFRESH_UPDATES_MAX)
     position = cell.status(0)["delivered"]
@@ -118,7 +115,7 @@ def _bid_until_on_disks(cell: VmCell, bidder: AuctionUser, item: int) -> list[De
     return placed
 
 
-def _require_conviction(cell: VmCell) -> None:
+def _require_conviction(cell: OperatedCell) -> None:
     """Only server 1's first database voted against the stable result, and it was retired for that."""
     until(lambda: _accused(cell) == {ROUNDING}, "the rounding domain is found out")
     first = min(event["data"]["sequence"] for event in cell.events("vote_contradicts"))
@@ -130,24 +127,26 @@ def _require_conviction(cell: VmCell) -> None:
     until(lambda: ROUNDING in cell.domains("retired"), "the rounding domain is retired")
 
 
-def _accused(cell: VmCell) -> set[str]:
+def _accused(cell: OperatedCell) -> set[str]:
     return {event["data"]["domain"] for event in cell.events("vote_contradicts")}
 
 
-def _bids_of(cell: VmCell, domain: str) -> Bids:
-    with database_on(_disk_of(cell, domain)) as connection:
-        agreed, contested, later = (_amounts(connection, one) for one in (AGREED_ITEM, CONTESTED_ITEM, LATER_ITEM))
-        highest = connection.execute(select(items.c.max_bid).where(items.c.id == CONTESTED_ITEM)).scalar_one()
-        return Bids(agreed, contested, later, highest)
+def _bids_of(cell: OperatedCell, domain: str) -> Bids:
+    """Query the database in a container, or the one on the disk of a killed virtual machine."""
+    items = (AGREED_ITEM, CONTESTED_ITEM, LATER_ITEM)
+    queries = [f"SELECT bid FROM bids WHERE item_id = {item} AND bid > {FIRST_BID} ORDER BY id" for item in items]
+    queries.append(f"SELECT max_bid FROM items WHERE id = {CONTESTED_ITEM}")
+    if cell.config.hypervisor.driver == "lxc":
+        client = [*inside(cell, domain), "mariadb", "--socket=/run/rubis/database/mariadb.sock", "-N", "rubis", "-e"]
+        columns = [subprocess.check_output([*client, query], text=True).split() for query in queries]
+    else:
+        with database_on(_disk_of(cell, domain)) as connection:
+            columns = [connection.exec_driver_sql(query).scalars().all() for query in queries]
+    agreed, contested, later, (highest,) = (list(map(Decimal, column)) for column in columns)
+    return Bids(agreed, contested, later, highest)
 
 
-def _disk_of(cell: VmCell, domain: str) -> Path:
+def _disk_of(cell: OperatedCell, domain: str) -> Path:
     server = next(one for one in cell.config.server if one.id == int(domain[1]))
     (disk,) = (path for storage in server.storage for path in Path(storage).glob(f"{domain}.qcow2"))
     return disk
-
-
-def _amounts(connection: Connection, item: int) -> list[Decimal]:
-    """Return the bids of this test on an item."""
-    wanted = select(bids.c.bid).where(bids.c.item_id == item, bids.c.bid > FIRST_BID).order_by(bids.c.id)
-    return list(connection.execute(wanted).scalars())

@@ -12,19 +12,21 @@ from replica_manager.lab.cell import spare_command
 from replica_manager.protocol.reasons import DISSENT
 from replica_manager.services.instance import Instance
 from replica_manager.services.site import open_site
+from tests.tiers import release
+from tests.vm.vm_cell import cell_name
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 
 @pytest.mark.parametrize(
     ("service", "driver"),
     [
         ("dokuwiki", "lxc"),
-        pytest.param("wordpress", "lxc", marks=pytest.mark.long),
-        pytest.param("mediawiki", "lxc", marks=pytest.mark.long),
-        pytest.param("django", "lxc", marks=pytest.mark.long),
-        pytest.param("dokuwiki", "subprocess", marks=pytest.mark.long),
-        pytest.param("wordpress", "libvirt", marks=pytest.mark.long),
+        release("wordpress", "lxc"),
+        release("mediawiki", "lxc"),
+        release("django", "lxc"),
+        release("dokuwiki", "subprocess"),
+        release("wordpress", "libvirt"),
     ],
 )
 def test_users_are_served_and_all_states_are_equal(
@@ -32,7 +34,7 @@ def test_users_are_served_and_all_states_are_equal(
 ) -> None:
     place = directory / f"{service}-{driver}"
     command = spare_command(
-        *("demo", "--service", service, "--driver", driver, "--cell-name", "t-site"),
+        *("demo", "--service", service, "--driver", driver, "--cell-name", cell_name()),
         *("--directory", str(place), "--images", str(catalog.directory)),
         *("--clients", "2", "--session-s", "10", "--think-time-scale", "0.1"),
     )
@@ -54,11 +56,11 @@ def test_users_are_served_and_all_states_are_equal(
     assert (place / "summary.txt").read_text() in done.stdout
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("mode", "driver"), [("spare", "lxc"), ("pbft", "lxc"), ("rebft", "subprocess")])
+@pytest.mark.needs("psql")
+@pytest.mark.parametrize(("mode", "driver"), [("spare", "lxc"), release("pbft", "lxc"), release("rebft", "subprocess")])
 def test_a_falsified_balance_is_outvoted(directory: Path, catalog: Catalog, mode: str, driver: str) -> None:
     command = spare_command(
-        *("demo", "--service", "postgresql", "--mode", mode, "--driver", driver, "--cell-name", "t-sql-demo"),
+        *("demo", "--service", "postgresql", "--mode", mode, "--driver", driver, "--cell-name", cell_name()),
         *("--directory", str(directory / f"sql-{mode}"), "--images", str(catalog.directory)),
         *("--clients", "2", "--session-s", "10", "-o", "json"),
     )
@@ -70,7 +72,6 @@ def test_a_falsified_balance_is_outvoted(directory: Path, catalog: Catalog, mode
     assert ("s0.g1 said  row (balance) 1000000" in done.stderr) == (mode == "spare")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("service", FLOWS)
 def test_no_file_of_a_package_is_patched(catalog: Catalog, service: str) -> None:
     with Instance(catalog, open_site(service, catalog).build(catalog)) as instance:

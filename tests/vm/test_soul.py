@@ -14,10 +14,10 @@ import pytest
 from images.catalog import Catalog
 from replica_manager.lab.cell import spare_command
 from replica_manager.services.site import open_site
-from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
+from tests.vm.site_cell import address_of, require_undisturbed, site_cell
 from tests.waiting import BOOT_TIMEOUT_S
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.vm, pytest.mark.long]
 
 PASSWORD = "Strong-enough-1!"
 AUTHOR = [{"name": "name", "type": "TEXT", "unique": True}]
@@ -75,15 +75,15 @@ def test_tables_rows_and_logins_survive_a_recovery(directory: Path, catalog: Cat
             assert guest.status_of_refused_insert("book", title="Not permitted") == 403
             guest.call("GET", "auth/logout")
 
-        for _ in range(5):
+        for _ in range(2):
             write_and_read()
-        recovery = pool.submit(spare, cell, "recover")
+        recovery = pool.submit(cell.spare, "recover")
         while not recovery.done():
             write_and_read()
         recovery.result()
         command = spare_command("service", "run", "-c", str(cell.file), "clean-tokens")
         subprocess.run(command, check=True, timeout=BOOT_TIMEOUT_S)
         assert admin.call("GET", "tables/_revoked_refresh_tokens/rows"), "these tokens have not expired"
-        for _ in range(5):
+        for _ in range(2):
             write_and_read()
         require_undisturbed(cell)

@@ -1,25 +1,20 @@
 """A store with a defect cannot apply an acknowledged update.  The cell says so, and the data can still be dumped."""
 
 import random
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from replica_manager.lab.cell import spare_command
 from replica_manager.state.rescue.disks import local_disks
 from tests.power_loss.cell import BOOT_S
+from tests.tiers import release
 from tests.vm.probe_cell import ProbeCell, probe_cell
+from tests.vm.vm_cell import run_spare
 from tests.waiting import until
 
-pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.long]
 
 DUMPED = {"files": "files/var/lib/site/tokens", "mariadb": "mariadb.sql", "postgresql": "postgresql.sql"}
-
-
-def spare(cell: ProbeCell, *words: str) -> subprocess.CompletedProcess[str]:
-    command = spare_command(*words, "-c", str(cell.file))
-    return subprocess.run(command, capture_output=True, text=True, timeout=BOOT_S)
 
 
 def add(cell: ProbeCell, store: str, *tokens: str) -> None:
@@ -28,8 +23,7 @@ def add(cell: ProbeCell, store: str, *tokens: str) -> None:
 
 
 def require_dumped(cell: ProbeCell, directory: Path, tokens: dict[str, list[str]]) -> str:
-    done = spare(cell, "service", "dump", str(directory))
-    assert done.returncode == 0, done.stderr
+    done = run_spare(cell, "service", "dump", str(directory))
     for store, name in DUMPED.items():
         text = (directory / name).read_text()
         assert [token for token in ["genuine", *tokens[store]] if text.count(token) != 1] == [], store
@@ -42,17 +36,13 @@ def await_alarm(cell: ProbeCell, store: str, count: int = 0) -> None:
     assert "planted defect" in events[0]["data"]["reason"]
 
     def is_shown() -> bool:
-        status = spare(cell, "status")
+        status = run_spare(cell, "status", codes=None)
         return status.returncode != 0 and "could not apply" in status.stdout
 
     until(is_shown, "the status shows the cause", BOOT_S)
 
 
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
-
-
-@pytest.mark.parametrize("store", ["postgresql", long("mariadb"), long("files")])
+@pytest.mark.parametrize("store", ["postgresql", release("mariadb"), release("files")])
 def test_a_power_cut_before_anything_has_noticed_the_defect_loses_nothing(directory, catalog, store):
     """No replica has tried the update, no journal may have it, and no snapshot with it loads."""
     tokens = {one: ["earlier", *["unloadable"] * (one == store), "later"] for one in DUMPED}
@@ -73,14 +63,13 @@ def test_a_power_cut_before_anything_has_noticed_the_defect_loses_nothing(direct
         assert set(disks) <= set(local_disks(cell.config))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("store", DUMPED)
+@pytest.mark.parametrize("store", ["files", release("mariadb"), release("postgresql")])
 def test_a_cell_that_cannot_load_fresh_replicas_serves_and_is_dumped(directory, catalog, store):
     tokens = {one: ["unloadable"] * (one == store) + ["later"] for one in DUMPED}
     with probe_cell(directory, catalog) as cell:
         active = set(cell.domains("active"))
         add(cell, store, "unloadable")
-        assert spare(cell, "checkpoint").returncode != 0
+        assert run_spare(cell, "checkpoint", codes=None).returncode != 0
         await_alarm(cell, store)
         for one in DUMPED:
             add(cell, one, "later")
@@ -91,14 +80,13 @@ def test_a_cell_that_cannot_load_fresh_replicas_serves_and_is_dumped(directory, 
         require_dumped(cell, cell.file.with_name("stopped"), tokens)
 
 
-@pytest.mark.long
 def test_a_recovery_replaces_the_journals_that_hold_the_update(directory, catalog):
     with probe_cell(directory, catalog) as cell:
         add(cell, "mariadb", "unappliable")
-        assert spare(cell, "checkpoint").returncode != 0
+        assert run_spare(cell, "checkpoint", codes=None).returncode != 0
         await_alarm(cell, "mariadb")
         until(lambda: len(cell.domains("passive")) == 2, "the passive replicas are replaced", BOOT_S)
-        assert spare(cell, "status").returncode == 3
+        cell.spare("status", codes=(3,))
 
         cell.spare("recover")
         until(cell.serves, "the condition ends", BOOT_S)

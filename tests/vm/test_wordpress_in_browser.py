@@ -10,69 +10,40 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from playwright.sync_api import Browser, Page, Response, expect, sync_playwright
+from playwright.sync_api import Browser, Page, Response, expect
 
 from benchmarks.sites import demo_site
 from benchmarks.sites.flows import PICTURE_SIZE, Article
 from images.catalog import Catalog
-from replica_manager.admin.operations import take_checkpoint
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.services.site import open_site
 from tests.replica_manager.intake.certificates import issue
-from tests.vm.site_cell import address_of, require_undisturbed, site_cell, spare
-from tests.vm.vm_cell import OperatedCell, VmCell, running
-from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
+from tests.vm.browser import SCREENSHOTS, SITE_NAME, log_in, open_page
+from tests.vm.site_cell import address_of, require_undisturbed, site_cell
+from tests.vm.vm_cell import OperatedCell, inside, require_equal_states, write_cell
+from tests.waiting import until
 
-pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.long]
 
-SCREENSHOTS = Path(__file__).parents[2] / "var" / "screenshots"
-SITE_NAME = "WordPress in a cell"
 TITLE = "Served by four replicas"
 TEXT = "One replica had a falsified database, and a proactive recovery ran."
 COMMENT = "A visitor sees only the page that the replicas agree on."
 FORGERY = "FORGED"
-CHROMIUM_ARGUMENTS = [
-    "--no-sandbox",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-]
-SECTIONS = """
-[service]
-image = "{image}"
-listen = "http"
-
-[limits]
-request_bytes_max = 16_777_216
-
-[http]
-tls_certificate = "site.crt"
-tls_key = "site.key"
-
-[[server]]
-id = 0
-publish = "127.0.0.1:{port}"
-
-[[server]]
-id = 1
-"""
 
 
 @pytest.fixture
 def cell(directory: Path, catalog: Catalog) -> Iterator[OperatedCell]:
-    image = demo_site.build_example("wordpress", catalog.directory, lambda line: None)
     issue(directory)
-    sections = SECTIONS.format(image=image, port=free_port())
-    with running(VmCell(directory, "t-wordpress", catalog.directory, sections, driver="lxc")) as started:
+    file = write_cell(
+        directory / "cell.toml",
+        open_site("wordpress", catalog).build(catalog),
+        cell={"network": "namespaces"},
+        limits={"request_bytes_max": 16 << 20},
+        http={"tls_certificate": "site.crt", "tls_key": "site.key"},
+        server=[{"id": 0, "publish": f"127.0.0.1:{free_port()}"}, {"id": 1}],
+    )
+    with OperatedCell(file).running() as started:
         yield started
-
-
-@pytest.fixture
-def browser() -> Iterator[Browser]:
-    with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=CHROMIUM_ARGUMENTS)
-        yield launched
-        launched.close()
 
 
 def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog, browser: Browser) -> None:
@@ -97,8 +68,7 @@ def test_the_browser_shows_only_right_pages(cell: OperatedCell, catalog: Catalog
     assert {domain for event in cell.events("request_disputed") for domain in event["data"]["dissenters"]} == {"s0.g1"}
     until(lambda: cell.is_whole() and "s0.g1" not in _in_use(cell), "the falsified replica is replaced")
     assert not first_active & set(cell.domains("active"))
-    checkpoint = take_checkpoint(cell.config, BOOT_TIMEOUT_S)
-    assert (checkpoint.is_equal, len(checkpoint.digests)) == (True, 4)
+    require_equal_states(cell)
 
 
 def test_uploaded_code_runs_and_survives_a_recovery(directory: Path, catalog: Catalog, browser: Browser) -> None:
@@ -107,8 +77,7 @@ def test_uploaded_code_runs_and_survives_a_recovery(directory: Path, catalog: Ca
     plugin = "<?php /* Plugin Name: Greeter */ add_action('wp_footer', fn () => print('from a plug-in'));"
     theme = {"style.css": "/* Theme Name: Bare */", "index.php": "from a theme, <?php wp_footer();"}
     with site_cell(directory, catalog, site) as cell:
-        page = browser.new_page(base_url=f"http://{address_of(cell)}")
-        page.set_default_timeout(1000 * TIMEOUT_S)
+        page = open_page(browser, f"http://{address_of(cell)}")
         log_in(page, site.secret("admin_password"))
         for kind, files in (("plugin", {"greeter.php": plugin}), ("theme", theme)):
             with zipfile.ZipFile(packed := io.BytesIO(), "w") as archive:
@@ -120,7 +89,7 @@ def test_uploaded_code_runs_and_survives_a_recovery(directory: Path, catalog: Ca
             page.set_input_files(f"#{kind}zip", upload)
             page.click(f"#install-{kind}-submit")
             page.click(".wrap a[href*='action=activate']")
-        spare(cell, "recover")
+        cell.spare("recover")
         page.goto("/")
         assert "from a theme, from a plug-in" in " ".join(page.inner_text("body").split())
         require_undisturbed(cell)
@@ -132,7 +101,7 @@ def _in_use(cell: OperatedCell) -> set[str]:
 
 def _falsify(cell: OperatedCell, domain: str, statement: str) -> None:
     """Change a row in a container's database, unseen by capture, as an intruder would."""
-    enter = ["nsenter", "--all", "--root", "--wd", "--target", str(cell.domain_process(domain).pid)]
+    enter = inside(cell, domain)
     script = f"SET sql_log_bin = 0; {statement}; SELECT ROW_COUNT()"
     assert subprocess.check_output([*enter, "mariadb", "-N", "wordpress", "-e", script], text=True).split() == ["1"]
 
@@ -140,9 +109,7 @@ def _falsify(cell: OperatedCell, domain: str, statement: str) -> None:
 def _open(browser: Browser, cell: OperatedCell, wrong: list[str]) -> Page:
     """Return a page with cookies of its own; `wrong` collects its errors and falsified pages."""
     origin = f"https://{cell.config.server[0].publish}"
-    page = browser.new_page(base_url=origin, ignore_https_errors=True, viewport={"width": 1100, "height": 800})
-    page.set_default_timeout(1000 * TIMEOUT_S)
-    expect.set_options(timeout=1000 * TIMEOUT_S)
+    page = open_page(browser, origin, ignore_https_errors=True, viewport={"width": 1100, "height": 800})
 
     def check_status(response: Response) -> None:
         if response.status >= 400 or not response.url.removeprefix("blob:").startswith(origin):
@@ -155,18 +122,6 @@ def _open(browser: Browser, cell: OperatedCell, wrong: list[str]) -> Page:
     page.on("response", check_status)
     page.on("domcontentloaded", check_content)
     return page
-
-
-def log_in(page: Page, password: str) -> None:
-    page.goto("/wp-login.php")
-    assert SITE_NAME in page.title()
-    # The page clears the password field when it moves the focus, shortly after loading.
-    expect(page.locator("#user_login")).to_be_focused()
-    page.fill("#user_login", "admin")
-    page.fill("#user_pass", password)
-    page.click("#wp-submit")
-    expect(page.locator("#wp-admin-bar-site-name > a")).to_have_text(SITE_NAME)
-    page.screenshot(path=SCREENSHOTS / "wordpress-dashboard.png")
 
 
 def _publish(page: Page) -> str:

@@ -1,48 +1,81 @@
 """A one-machine cell of real virtual machines or containers, driven by the commands that an operator types."""
 
+import itertools
 import json
 import os
 import signal
 import subprocess
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from images.catalog import Image
 from images.overlay import PROJECT_ROOT
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.config.loader import load
-from replica_manager.lab.cell import LocalCell, ignore, kill_and_wait, spare_command
+from replica_manager.lab.cell import (
+    LocalCell,
+    byzantine_members,
+    config_text,
+    ignore,
+    kill_and_wait,
+    loopback_members,
+    spare_command,
+    write_config,
+)
 from replica_manager.lab.cleanup import find_domains, find_marked
 from replica_manager.lab.up import stored_config
 from replica_manager.records.processes import Reporter
 from replica_manager.system.processes import ProcessIdentity
-from tests.waiting import BOOT_TIMEOUT_S
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 CellT = TypeVar("CellT", bound="OperatedCell")
 
 
-CELL = """[cell]
-name = "{name}"
-f = 1
-state_dir = "cell"
-restart = "never"
-
-[hypervisor]
-cpu_weight_background = 1.0  # or boots wait for every load on this machine
-driver = "{driver}"
-image_dir = "{images}"
-
-[timeouts]
-boot_ms = 600_000
-stall_start_ms = {stall_start_ms}
-"""
 STALL_START_MS = 15_000
-"""An emulated machine that was just woken takes seconds to its first vote on busy processors.  Who is suspected
-earlier is replaced, and the machine that boots for it slows all others further."""
+"""On busy processors, a domain that was just resumed takes seconds to vote. It must not be replaced for that."""
+_cell_numbers = itertools.count()
+
+
+def cell_name() -> str:
+    """Return a name that no other cell on this machine has. It determines the namespaces and the runtime directory."""
+    return f"t-{os.getpid()}-{next(_cell_numbers)}"
+
+
+def write_cell(file: Path, image: Image, driver: str = "lxc", **sections: Any) -> Path:
+    """Write the file of a cell that can run beside others. `sections` add to the defaults, or replace their keys."""
+    document = {
+        "cell": {"name": cell_name(), "mode": "spare", "network": "loopback", "state_dir": "state", "restart": "never"},
+        "service": {"image": image.image_id, "listen": "http"},
+        "hypervisor": {
+            "driver": driver,
+            "isolation": "none" if driver == "subprocess" else None,
+            "image_dir": image.directory.parent,
+            "cpu_weight_background": 1.0,  # Otherwise boots wait for every other load on this machine.
+        },
+        "timeouts": {"boot_ms": 600_000, "stall_start_ms": STALL_START_MS},
+    }
+    for name, section in sections.items():
+        document[name] = document[name] | section if name in document else section
+    if document["cell"]["network"] != "loopback":
+        members = ""
+    elif document["cell"]["mode"] == "spare":
+        members = loopback_members(is_http=True)
+    else:
+        members = byzantine_members(is_http=True, **document.pop("byzantine", {}))
+    write_config(file, config_text(document) + members)
+    return file
+
+
+def new_cell_file(directory: Path) -> Path:
+    """Return the path for a cell file in a directory of its own."""
+    return directory / str(time.monotonic_ns()) / "cell.toml"
 
 
 class OperatedCell(LocalCell):
-    """A cell that is started, stopped and asked for its events through the `spare` command line."""
+    """A cell that is started and stopped through the `spare` command line."""
 
     def __init__(self, file: Path) -> None:
         """Look at the cell of `file`, whoever wrote it."""
@@ -52,12 +85,7 @@ class OperatedCell(LocalCell):
 
     def spare(self, *words: str, codes: Sequence[int] = (0,)) -> str:
         """Run a command of `spare` on this cell; return its standard output."""
-        command = spare_command(*words, "-c", str(self.file))
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_TIMEOUT_S, check=False
-        )
-        assert done.returncode in codes, f"{words} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
-        return done.stdout
+        return run_spare(self, *words, codes=codes).stdout
 
     def ask_spare(self, *words: str) -> Any:
         """Run a command and return its JSON."""
@@ -81,11 +109,6 @@ class OperatedCell(LocalCell):
         """Return the domains with a role, each as its own server reports it."""
         return {name: row for name, row in self.rows().items() if row["role"] == role}
 
-    def events(self, *kinds: str) -> list[dict[str, Any]]:
-        """Return the events of these kinds that `spare events` prints, oldest first."""
-        options = [word for kind in kinds for word in ("-k", kind)]
-        return list(self.ask_spare("events", *options, "-n", "1000")["events"])
-
     def is_live(self, server: int, *, observer: int) -> bool:
         """Return whether another server sees this one as a live member."""
         return any(row["server"] == server and row["live"] for row in self.status(observer)["servers"])
@@ -105,35 +128,6 @@ class OperatedCell(LocalCell):
         victims = [*self.members().values(), *self.machines(), *find_marked(self.paths)]
         kill_and_wait(victims)
         return victims
-
-    def kill_server(self, server: int) -> None:
-        """`kill -9` of a server's manager and of its machines, as if its host lost power."""
-        machines = find_domains(self.paths, server).values()
-        assert machines
-        kill_and_wait([self.members()[f"server {server}"], *machines])
-
-
-class VmCell(OperatedCell):
-    """A cell of a test; its file is in a directory of its own."""
-
-    def __init__(
-        self, directory: Path, name: str, images: Path, sections: str, head: str = "", driver: str = "libvirt"
-    ) -> None:
-        """Write the cell's file.
-
-        Args:
-            directory: of the file and of the cell's state.
-            name: of the cell; at most 24 characters.
-            images: directory of the catalog.
-            sections: TOML behind the common sections; `head`: before them.
-            driver: of the hypervisor.
-        """
-        file = directory / "cell.toml"
-        common = CELL.format(name=name, images=images, driver=driver, stall_start_ms=STALL_START_MS)
-        if driver == "subprocess":
-            common = common.replace("[hypervisor]\n", '[hypervisor]\nisolation = "none"\n')
-        file.write_text(head + common + sections)
-        super().__init__(file)
 
 
 @contextmanager
@@ -166,3 +160,43 @@ def press_ctrl_c(process: "subprocess.Popen[str]") -> None:
 def running(cell: CellT) -> AbstractContextManager[CellT]:
     """Run `cell` for the duration of a block; see `LocalCell.running`."""
     return cell.running()
+
+
+def key_value_cell(directory: Path, image: Image, driver: str = "lxc", **sections: Any) -> OperatedCell:
+    """Return a stopped cell with network namespaces that speaks the framed protocol."""
+    sections |= {"cell": {"network": "namespaces"}, "service": {"listen": "framed"}}
+    return OperatedCell(write_cell(new_cell_file(directory), image, driver, **sections))
+
+
+def run_spare(cell: LocalCell, *words: str, codes: Sequence[int] | None = (0,)) -> subprocess.CompletedProcess[str]:
+    """Run a command of `spare` on a cell. It must exit with one of `codes`, unless that is None."""
+    command = spare_command(*words, "-c", str(cell.file))
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_TIMEOUT_S)
+    assert codes is None or done.returncode in codes, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
+    return done
+
+
+def require_equal_states(cell: LocalCell) -> None:
+    digests = take_checkpoint(cell.config, BOOT_TIMEOUT_S).digests
+    assert (len(digests), len(set(digests.values()))) == (4, 1), digests
+
+
+def miss_and_resume(cell: LocalCell, write: Callable[[], None]) -> None:
+    """Kill server 1 with its domains, write without it, and check that it rejoins from its own disks."""
+    write()
+    killed_us = time.time_ns() // 1000
+    kill_and_wait([cell.manager_process(1), *find_domains(cell.paths, 1).values()])
+    write()
+    until(lambda: not OperatedCell(cell.file).is_live(1, observer=0), "the cell goes on without server 1")
+    run_spare(cell, "server", "join", "1")
+    until(lambda: cell.is_whole() and not cell.status(0)["repair"], "redundancy is restored", BOOT_TIMEOUT_S)
+    events = cell.events("domain_resumed", "filling_began")
+    own = [event for event in events if event["server"] == 1 and event["at_us"] > killed_us]
+    assert [event["kind"] for event in own] == ["domain_resumed"] * 2
+    assert all(event["data"]["updates"] for event in own)
+    write()
+
+
+def inside(cell: LocalCell, domain: str) -> list[str]:
+    """Return the beginning of a command that runs as root in a container."""
+    return ["nsenter", "--all", "--root", "--wd", f"--target={cell.domain_pid(domain)}"]

@@ -6,12 +6,11 @@ import pytest
 
 from exec_wrapper.protocol.wire import SEED_BYTES
 from replica_manager.services.instance import Instance
-from replica_manager.services.site import open_site
 from replica_manager.state.moving import Mover, Target, find_sources
-from tests.replica_manager.services.test_redis_image import REQUEST, TIME_US
-from tests.replica_manager.services.test_site_image import CATALOG
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG, REQUEST, TIME_US, written_site
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 
 SITE = """
 name = "databases-trixie"
@@ -55,8 +54,7 @@ mariadb site -e "$table"
 
 
 def test_replicas_agree_and_the_data_can_be_dumped_and_imported(tmp_path: Path) -> None:
-    (tmp_path / "service.toml").write_text(SITE)
-    image = open_site(tmp_path, CATALOG).build(CATALOG)
+    image = written_site(tmp_path, SITE).build(CATALOG)
     outcomes = []
     for _ in range(2):
         with Instance(CATALOG, image) as instance:

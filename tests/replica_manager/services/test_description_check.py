@@ -148,6 +148,7 @@ def test_the_reference_documents_every_key_and_no_other() -> None:
     assert documented == expected
 
 
+@pytest.mark.needs("/bin/busybox")
 def test_a_static_server_is_refused_before_the_build(tmp_path: Path) -> None:
     shutil.copy("/bin/busybox", tmp_path / "server")
     text = TOP + '[http]\nsocket = "127.0.0.1:80"\n[[file]]\npath = "/srv/server"\nsource = "server"\n'

@@ -9,20 +9,19 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from images.build import build
-from images.catalog import Catalog, Image
+from images.catalog import Image
 from images.container_root import sandbox_root
-from images.overlay import PROJECT_ROOT
 from replica_manager.hypervisor.domain_process import find_process, process_usage
 from replica_manager.hypervisor.process_tree import has_ended, read_children, tree_of
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.instance import TIMEOUT_S, Instance
 from replica_manager.services.wrapper_client import WrapperClient
+from tests.images.conftest import BUILDER
 from tests.replica_manager.hypervisor.benches import child_spec
+from tests.replica_manager.services.sites import CATALOG
 
-pytestmark = pytest.mark.netns
-
-CATALOG = Catalog(PROJECT_ROOT / "var" / "images")
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")

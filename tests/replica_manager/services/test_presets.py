@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from replica_manager.services.instance import Instance
-from replica_manager.services.site import open_site
-from tests.replica_manager.services.test_site_image import CATALOG
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG, written_site
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 
 # With the packages of all three presets, the sites share one package layer.
 COMMON = """
@@ -64,8 +64,8 @@ TIME_S = 1_900_000_000
 
 @pytest.mark.parametrize("preset", SITES)
 def test_the_result_depends_only_on_the_request(tmp_path: Path, preset: str) -> None:
-    (tmp_path / "service.toml").write_text(f'name = "{preset}-probe"{COMMON}{SITES[preset]}')
-    with Instance(CATALOG, open_site(tmp_path, CATALOG).build(CATALOG)) as instance:
+    site = written_site(tmp_path, f'name = "{preset}-probe"{COMMON}{SITES[preset]}')
+    with Instance(CATALOG, site.build(CATALOG)) as instance:
         wrapper = instance.start().connect()
         first, other, again = (wrapper.execute(REQUEST, TIME_S * 10**6, bytes([seed]) * 32) for seed in (1, 2, 1))
     text = first.reply.partition(b"\r\n\r\n")[2]

@@ -6,12 +6,12 @@ import pytest
 
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
 from replica_manager.services.instance import Instance
-from replica_manager.services.site import open_site
 from replica_manager.state.moving import Mover, Target, find_sources
 from tests.exec_wrapper.stores.redis.servers import plain_dump
-from tests.replica_manager.services.test_site_image import CATALOG
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG, REQUEST, TIME_US, written_site
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 
 SITE = """
 packages = ["python3-redis"]
@@ -36,14 +36,11 @@ name = "counting from 100"
 user = "www-data"
 run = "python3 -c 'import redis; redis.Redis().set(\\"visits\\", 100)'"
 """
-REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
-TIME_US = 1_900_000_000 * 10**6
 
 
-@pytest.mark.parametrize("release", ["bookworm", "trixie"])
+@pytest.mark.parametrize("release", [pytest.param("bookworm", marks=pytest.mark.release), "trixie"])
 def test_a_site_keeps_its_state_in_redis(tmp_path: Path, release: str) -> None:
-    (tmp_path / "service.toml").write_text(f'name = "redis-{release}"\nrelease = "{release}"{SITE}')
-    image = open_site(tmp_path, CATALOG).build(CATALOG)
+    image = written_site(tmp_path, f'name = "redis-{release}"\nrelease = "{release}"{SITE}').build(CATALOG)
     with Instance(CATALOG, image) as instance:
         wrapper = instance.start().connect()
         assert wrapper.execute(REQUEST, TIME_US).reply.endswith(b"\r\n\r\n101")

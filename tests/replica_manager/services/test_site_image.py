@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from exec_wrapper.protocol.image_interface import MARKS
-from images.catalog import Catalog, Image
+from images.catalog import Image
 from images.errors import BuildFailed
-from images.overlay import PROJECT_ROOT
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.lab.cell import spare_command
@@ -20,11 +19,12 @@ from replica_manager.services.instance import Instance
 from replica_manager.services.new_site import create_site
 from replica_manager.services.site import Site, open_site
 from replica_manager.services.wrapper_client import WrapperClient
-from tests.vm.vm_cell import OperatedCell
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG, written_site
+from tests.vm.vm_cell import OperatedCell, cell_name
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.timeout(1800)]
 
-CATALOG = Catalog(PROJECT_ROOT / "var" / "images")
 FORWARDED = "X-Forwarded-For: 203.0.113.7\r\nX-Forwarded-Proto: https\r\n"
 POST_NOTE = """
 import sys, urllib.request as web
@@ -81,12 +81,7 @@ grep : /proc/net/dev > /var/lib/probe/interfaces
 
 def probe_site(directory: Path, name: str = "preset-probe", more: str = "") -> Site:
     packages = json.dumps(open_site("dokuwiki", CATALOG).description.packages)
-    (directory / "service.toml").write_text(f'name = "{name}"' + PROBE.replace("PACKAGES", packages) + more)
-    # With the secrets of the last run, its image is reused.
-    secrets = CATALOG.directory / ".secrets" / name
-    secrets.mkdir(parents=True, exist_ok=True)
-    (directory / "secrets").symlink_to(secrets)
-    return open_site(directory, CATALOG)
+    return written_site(directory, f'name = "{name}"' + PROBE.replace("PACKAGES", packages) + more)
 
 
 @pytest.fixture(scope="module")
@@ -206,6 +201,7 @@ def test_get_shows_the_page_and_the_files_outside_the_stores(site: Site, image: 
     assert done.stderr.endswith("`state`:\n  /var/cache/probe/stray\n")
 
 
+@pytest.mark.long
 def test_get_shows_the_end_of_the_requests_own_log(site: Site, image: Image) -> None:
     command = spare_command("service", "get", "/?log=50", "--site", str(site.directory), "-d", str(CATALOG.directory))
     short, full = (
@@ -230,7 +226,7 @@ def test_a_failed_step_is_named_with_its_output(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("template", ["php", "python"])
 def test_a_new_site_works_as_it_is(tmp_path: Path, template: str) -> None:
-    directory = tmp_path / f"new-{template}"
+    directory = tmp_path / cell_name()
     create_site(directory, template, "subprocess")
     (directory / "var").mkdir()
     (directory / "var" / "images").symlink_to(CATALOG.directory)

@@ -11,15 +11,13 @@ from benchmarks.sites.flows import run_flow
 from exec_wrapper.protocol import wire
 from exec_wrapper.protocol.description import NO_READS_VARIABLE
 from exec_wrapper.service_adapter import LANES_VARIABLE
-from images.catalog import Catalog
-from images.overlay import PROJECT_ROOT
 from replica_manager.services.instance import Instance
 from replica_manager.services.site import open_site
 from replica_manager.services.wrapper_client import WrapperClient
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
-
-CATALOG = Catalog(PROJECT_ROOT / "var" / "images")
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 
 
 class Step(NamedTuple):

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import tomllib
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -10,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from images.catalog import Catalog
-from images.overlay import PROJECT_ROOT
 from replica_manager.lab.cell import config_text, loopback_members, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.services.instance import Instance
@@ -20,12 +17,14 @@ from replica_manager.services.rehearsal.outside import CannedGateway, read_answe
 from replica_manager.services.rehearsal.report import render_text
 from replica_manager.services.rehearsal.runner import Rehearsal
 from replica_manager.services.site import Site, open_site
+from tests.images.conftest import BUILDER
 from tests.outside.servers import Endpoint
-from tests.vm.vm_cell import OperatedCell
+from tests.replica_manager.services.sites import CATALOG, written_site
+from tests.tiers import release
+from tests.vm.vm_cell import OperatedCell, cell_name
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.long]
 
-CATALOG = Catalog(PROJECT_ROOT / "var" / "images")
 CLIENTS = ("stream", "curl", "python", "certifi", "wordpress", "node", "ruby")
 SITE = r"""
 name = "outside-probe"
@@ -89,17 +88,9 @@ echo trim(match ($_GET['page'] ?? '') {
 """
 
 
-def probe_site(directory: Path, text: str) -> Site:
-    (directory / "service.toml").write_text(text)
-    secrets = CATALOG.directory / ".secrets" / tomllib.loads(text)["name"]
-    secrets.mkdir(parents=True, exist_ok=True)
-    (directory / "secrets").symlink_to(secrets)  # With the secrets of the last run, its image is reused.
-    return open_site(directory, CATALOG)
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
-    return probe_site(tmp_path_factory.mktemp("outside"), SITE)
+    return written_site(tmp_path_factory.mktemp("outside"), SITE)
 
 
 def test_a_rehearsal_answers_every_runtime_and_lists_what_would_leave(site: Site, tmp_path: Path) -> None:
@@ -170,14 +161,14 @@ echo strlen(file_get_contents('/var/lib/probe/count'));
 """
 
 
-@pytest.mark.parametrize("way", ["upgrade", "roll-out"])
+@pytest.mark.parametrize("way", ["upgrade", release("roll-out")])
 def test_a_site_gains_rules_and_keeps_its_data(tmp_path: Path, way: str) -> None:
     def get(address: object, query: str = "") -> str:
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/{query}") as reply:
             return str(reply.read().decode())
 
     sections: dict[str, Any] = {
-        "cell": {"name": f"gaining-{way}", "network": "loopback", "state_dir": "cell"},
+        "cell": {"name": cell_name(), "network": "loopback", "state_dir": "cell"},
         "service": {"image": "counter-probe"},
         "hypervisor": {"driver": "subprocess", "isolation": "none", "image_dir": CATALOG.directory},
         "recovery": {"proving_votes": 2},
@@ -185,7 +176,7 @@ def test_a_site_gains_rules_and_keeps_its_data(tmp_path: Path, way: str) -> None
         "gateway": {"address": f"127.0.0.1:{free_port()}"},
     }
     (tmp_path / "spare.toml").write_text(config_text(sections) + loopback_members(is_http=True))
-    site = probe_site(tmp_path, COUNTER)
+    site = written_site(tmp_path, COUNTER)
     key = site.secrets_directory / "gateway" / "api_key"
     key.unlink(missing_ok=True)
     site.build(CATALOG)

@@ -11,8 +11,6 @@ import pytest
 
 from benchmarks.sites.client import Client
 from benchmarks.sites.flows import FLOWS, Article, run_flow
-from images.catalog import Catalog
-from images.overlay import PROJECT_ROOT
 from replica_manager.lab.cell import spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.recording.format import RecordedRequest, RecordingHead, encode_head, encode_request
@@ -27,12 +25,14 @@ from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
 from replica_manager.services.rehearsal.traffic import Traffic
 from replica_manager.services.site import open_site
 from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
+from tests.images.conftest import BUILDER
+from tests.replica_manager.services.sites import CATALOG
+from tests.tiers import release
 from tests.vm.vm_cell import press_ctrl_c, start_spare
 from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.netns, pytest.mark.needs(*BUILDER), pytest.mark.timeout(1800)]
 
-CATALOG = Catalog(PROJECT_ROOT / "var" / "images")
 PLANTED = {Path(__file__).with_name("planted.php"): "/usr/share/dokuwiki/planted.php"}
 
 
@@ -95,6 +95,7 @@ class StartsOnce(Instance):
         return wrapper
 
 
+@pytest.mark.long
 def test_a_failed_start_is_an_error_with_the_log_and_no_divergence() -> None:
     image = open_site("dokuwiki", CATALOG).build(CATALOG)
     with pytest.raises(InstanceStartFailed, match="'nginx' exited with status 1") as raised:
@@ -113,11 +114,12 @@ def test_late_work_is_part_of_its_request_unless_it_never_ends() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("service", FLOWS)
-def test_an_example_has_no_divergence(service: str) -> None:
+@pytest.mark.parametrize("crawl_count", [10, release(60)])
+def test_an_example_has_no_divergence(service: str, crawl_count: int) -> None:
     def traffic(rehearsal: Rehearsal) -> None:
         password = open_site(service, CATALOG).secret("admin_password")
         run_flow(service, rehearsal.send, password, upload_bytes=200_000, origin=f"http://{rehearsal.description.host}")
-        Traffic(crawl_count=60)(rehearsal)
+        Traffic(crawl_count=crawl_count)(rehearsal)
 
     result = Rehearsal(lambda: make_instance(service)).run(traffic)
     assert_no_findings(to_document(result))
@@ -170,13 +172,10 @@ def run_command(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("service", "source"),
-    [
-        ("dokuwiki", "har"),
-        pytest.param("django", "har", marks=pytest.mark.long),
-        pytest.param("dokuwiki", "recording", marks=pytest.mark.long),
-    ],
+    [("django", "har"), ("dokuwiki", "recording"), release("dokuwiki", "har")],
 )
 def test_a_recorded_session_is_replayed_with_its_login(tmp_path: Path, service: str, source: str) -> None:
     """A replay whose login or form token failed would get other statuses, and so a warning."""

@@ -1,7 +1,4 @@
-"""A domain that lies to its clients: on order, server 1's active domain changes its replies.
-
-The reply that a client gets is the one that two virtual machines agreed on.
-"""
+"""A cell of real virtual machines outvotes a domain that lies, and renews its machines while a client writes."""
 
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -16,12 +13,14 @@ from exec_wrapper.examples.key_value_commands import OK, encode_echo, encode_fie
 from images.catalog import Catalog, Image
 from images.fault_orders import FaultKind, FaultOrder, key_value_read
 from replica_manager.core.voting.vote_count import vote_digest
+from replica_manager.lab.cleanup import find_domains
 from replica_manager.protocol.requests import Outcome
 from tests.vm.framed_users import Answer, FramedUsers, User, framed_users
-from tests.vm.vm_cell import VmCell, running
-from tests.waiting import TIMEOUT_S, until
+from tests.vm.ledger import Ledger
+from tests.vm.vm_cell import OperatedCell, key_value_cell
+from tests.waiting import BOOT_TIMEOUT_S, TIMEOUT_S, until
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.timeout(1800)]
 
 USERS_PER_SERVER = 12
 HONEST, LIAR = "s0.g1", "s1.g1"
@@ -47,15 +46,11 @@ class Asked:
 
 
 @pytest.fixture(scope="module")
-def cell(directory: Path, catalog: Catalog, treacherous_image: Image) -> Iterator[VmCell]:
+def cell(directory: Path, catalog: Catalog, treacherous_image: Image) -> Iterator[OperatedCell]:
     """All domains run an image that accepts fault orders, and one is ordered to lie."""
-    sections = f"""
-[service]
-image = "{treacherous_image.image_id}"
-listen = "framed"
-"""
-    cell = VmCell(directory, "t-wrong-reply", catalog.directory, sections, head="fault_injection = true\n")
-    with running(cell):
+    emulated = {"acceleration": "tcg"}  # Where KVM does not work, each server would first probe it for 20 s.
+    cell = key_value_cell(directory, treacherous_image, "libvirt", fault_injection=True, hypervisor=emulated)
+    with cell.running():
         yield cell
 
 
@@ -74,7 +69,7 @@ def _ask_all(users: list[User], round_number: int) -> list[Asked]:
     return asked
 
 
-def _converse(cell: VmCell, users: FramedUsers) -> list[Asked]:
+def _converse(cell: OperatedCell, users: FramedUsers) -> list[Asked]:
     """Have users talk to both servers, each storing, reading and echoing; every reply is the right one."""
     people = [users.enter(server) for server in cell.servers for _ in range(USERS_PER_SERVER)]
     order = FaultOrder(1, LIAR, FaultKind.WRONG_REPLY, first=HONEST_REQUESTS, amount=1000)
@@ -88,14 +83,14 @@ def _converse(cell: VmCell, users: FramedUsers) -> list[Asked]:
     return everything
 
 
-def _contradictions(cell: VmCell) -> set[int]:
+def _contradictions(cell: OperatedCell) -> set[int]:
     """Return the sequence numbers at which both servers have detected the lie."""
     events = [event for event in cell.events("vote_contradicts") if event["data"]["domain"] == LIAR]
     found = [{event["data"]["sequence"] for event in events if event["server"] == server} for server in cell.servers]
     return set.intersection(*found)
 
 
-def test_wrong_bytes_reach_no_client_and_the_liar_loses_its_role(cell: VmCell) -> None:
+def test_wrong_bytes_reach_no_client_and_the_liar_loses_its_role(cell: OperatedCell) -> None:
     """Every reply is correct. Only the domain whose votes differ is convicted, and `explain` shows why."""
     with framed_users(cell) as users:
         everything = _converse(cell, users)
@@ -128,3 +123,16 @@ def _require_table(text: str, sequence: int) -> None:
     assert "stable" in text
     for domain, verdict in ((HONEST, "agrees"), (LIAR, "differs")):
         assert any(domain in line and verdict in line for line in text.splitlines()), text
+
+
+def test_a_recovery_replaces_the_active_machines_while_a_client_writes(cell: OperatedCell) -> None:
+    ledger = Ledger(cell)
+    with ledger.writing():
+        cell.wait_until_whole(BOOT_TIMEOUT_S)
+        active, written = set(cell.domains("active")), len(ledger.written)
+        outcome = cell.ask_spare("recover")
+        assert len(ledger.written) > written, "nobody wrote meanwhile"
+    assert (sorted(outcome["renewed"]), outcome["given_up"]) == ([0, 1], {})
+    until(lambda: not active & set(find_domains(cell.paths)), "the old machines are gone")
+    assert cell.events("machine_restored"), "fresh domains start from a saved machine"
+    ledger.require()
