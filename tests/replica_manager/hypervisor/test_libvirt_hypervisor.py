@@ -36,9 +36,9 @@ from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.qemu.acceleration import PROBE_MARK, stopping_guest
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.protocol.identifiers import DomainId
-from tests.replica_manager.hypervisor.benches import (
+from tests.replica_manager.hypervisor.benches import Bench
+from tests.replica_manager.hypervisor.libvirt_benches import (
     NAME_PREFIX,
-    Bench,
     as_test,
     embedded_qemu,
     libvirt_test_driver,

@@ -19,14 +19,15 @@ from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.qemu.acceleration import PROBE_MARK
 from replica_manager.hypervisor.qemu.virtual_machines import VirtualMachines
 from replica_manager.lab.cleanup import find_machines
-from tests.replica_manager.hypervisor.benches import (
+from tests.replica_manager.hypervisor.benches import Bench, Implementation
+from tests.replica_manager.hypervisor.libvirt_benches import (
     NAME_PREFIX,
-    Bench,
-    Implementation,
+    embedded_options,
     embedded_qemu,
     libvirt_test_driver,
+    libvirtd_qemu,
+    translated,
 )
-from tests.replica_manager.hypervisor.libvirt_benches import embedded_options, libvirtd_qemu, translated
 from tests.tiers import long
 
 
