@@ -1,51 +1,39 @@
 """Fixtures: one replica per database, started once per test session and set back before every test."""
 
-import shutil
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 
 from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import KINDS, Replicas
 from tests.rubis_adapter.running_replica import RunningReplica
-
-
-def running(kind: DatabaseKind, lanes: int = 1) -> Iterator[RunningReplica]:
-    # Not below pytest's own directory: databases run as accounts that cannot enter it.
-    directory = Path(tempfile.mkdtemp(prefix=f"rubis-{kind}-"))
-    directory.chmod(0o711)
-    replica = RunningReplica(kind, directory, lanes)
-    try:
-        replica.create()
-        yield replica
-    finally:
-        replica.replica.stop()
-        shutil.rmtree(directory)
+from tests.rubis_adapter.watched_engine import Watched
 
 
 @pytest.fixture(scope="session")
-def running_mariadb() -> Iterator[RunningReplica]:
-    yield from running(DatabaseKind.MARIADB)
+def replicas() -> Iterator[Replicas]:
+    with ExitStack() as cleanup:
+        yield Replicas(cleanup)
 
 
-@pytest.fixture(scope="session")
-def running_postgres() -> Iterator[RunningReplica]:
-    yield from running(DatabaseKind.POSTGRESQL)
-
-
-@pytest.fixture(params=[DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
-def site(request: pytest.FixtureRequest) -> RunningReplica:
-    """A replica on each of the databases in turn, with the data set as it was made."""
-    name = "running_mariadb" if request.param == DatabaseKind.MARIADB else "running_postgres"
-    replica: RunningReplica = request.getfixturevalue(name)
-    replica.reset()
-    return replica
+@pytest.fixture(params=KINDS)
+def site(request: pytest.FixtureRequest, replicas: Replicas) -> RunningReplica:
+    """A replica on each of the databases in turn. A test can select some with `only_on`."""
+    return replicas.shared(request.param)
 
 
 @pytest.fixture
-def both(running_mariadb: RunningReplica, running_postgres: RunningReplica) -> tuple[RunningReplica, RunningReplica]:
-    """Two replicas on different databases, with the data set as it was made."""
-    running_mariadb.reset()
-    running_postgres.reset()
-    return running_mariadb, running_postgres
+def both(site: RunningReplica, replicas: Replicas) -> tuple[RunningReplica, RunningReplica]:
+    """`site` and a replica on the next database, so that each database meets both others."""
+    kinds = list(DatabaseKind)
+    return site, replicas.shared(kinds[(kinds.index(site.kind) + 1) % len(kinds)])
+
+
+@pytest.fixture
+def watched(site: RunningReplica) -> Iterator[Watched]:
+    site.expect_changes()
+    found = Watched(site)
+    yield found
+    found.engine.dispose()
+    site.replica.open_adapter()  # its cursor has been passed

@@ -9,12 +9,9 @@ from urllib.parse import urlencode
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.auction.addresses import SERVLETS
-from rubis_adapter.databases import open_engine
 from rubis_adapter.guest import ReplicaOfRubis
 from rubis_adapter.population.data_sets import DataSet
-from rubis_adapter.population.load import load
-from rubis_adapter.population.rows import Population
-from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, database_server
+from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration
 
 MINI = DataSet("mini", users=30, items=60, old_items=20, bids=200, comments=60, buy_now=10)
 START_US = 1_900_000_000_000_000
@@ -59,7 +56,7 @@ def parse_reply(reply: bytes) -> Reply:
 
 
 class RunningReplica:
-    """Three real tiers and an adapter over the mini data set."""
+    """Real tiers and an adapter over the mini data set."""
 
     def __init__(self, kind: DatabaseKind, directory: Path, lanes: int = 1) -> None:
         self.kind = kind
@@ -69,18 +66,7 @@ class RunningReplica:
         self._is_changed = False
         self._base = 0
 
-    def create(self) -> None:
-        """Makes the data directory, loads the data set, starts everything."""
-        self.configuration.run_dir.mkdir(parents=True)
-        self.configuration.run_dir.chmod(0o711)
-        server = database_server(self.configuration)
-        server.initialise()
-        server.start()
-        server.create_tables()
-        engine = open_engine(server.administrator_url())
-        load(engine, Population(MINI, 1, START_US))
-        engine.dispose()
-        server.stop()
+    def start(self) -> None:
         self.replica.start()
         self.pristine = self.state()
 

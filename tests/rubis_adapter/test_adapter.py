@@ -1,4 +1,4 @@
-"""The adapter's contract, its failures, and what survives a crash, over real tiers on both databases.
+"""The adapter's contract, its failures, and what survives a crash, over real tiers on every database.
 
 Source: SPARE §4.10.2.
 """
@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,9 +18,11 @@ from exec_wrapper import adapter_contract
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, ServiceAdapter
 from rubis_adapter.adapter import RubisAdapter
 from rubis_adapter.databases import open_engine
-from rubis_adapter.errors import FeedMisuse, MalformedUpdate, ServiceFailed
+from rubis_adapter.errors import FeedMisuse, MalformedUpdate, ProcessFailed, ServiceFailed
 from rubis_adapter.guest import WARM_UP_REQUESTS
+from rubis_adapter.tiers.service_processes import DatabaseKind
 from rubis_adapter.tiers.tier_process import log_tail
+from tests.rubis_adapter.replicas import SERVERS, Replicas, only_on
 from tests.rubis_adapter.running_replica import (
     FIRST_ITEM,
     START_US,
@@ -57,7 +60,7 @@ def lent(both: tuple[RunningReplica, RunningReplica]) -> Iterator["Lender"]:
 
 
 class Lender:
-    """Hands out the two replicas in turn, so that every comparison is one of two databases."""
+    """Hands out the two replicas in turn."""
 
     def __init__(self, both: tuple[RunningReplica, RunningReplica]) -> None:
         self._both = both
@@ -79,8 +82,24 @@ class Lender:
         return replica.adapter
 
 
+@pytest.mark.long
 def test_the_adapter_keeps_its_contract_across_databases(lent: Lender) -> None:
     adapter_contract.check_adapter(lent.make, REQUESTS, lent.reopen)
+
+
+@only_on(DatabaseKind.SQLITE)
+def test_the_adapter_keeps_its_contract_on_sqlite_alone(site: RunningReplica, replicas: Replicas) -> None:
+    with replicas.running(site.kind) as other:
+        lender = Lender((site, other))
+        try:
+            adapter_contract.check_adapter(lender.make, REQUESTS, lender.reopen)
+        finally:
+            site.replica.open_adapter()
+
+
+def test_a_missing_sqlite_file_is_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
+    with pytest.raises(ProcessFailed, match="does not exist"):
+        RunningReplica(DatabaseKind.SQLITE, tmp_path).start()
 
 
 def test_synced_changes_survive_a_crash(site: RunningReplica) -> None:
@@ -162,7 +181,15 @@ def restarted(site: RunningReplica) -> Iterator[RunningReplica]:
     site.expect_changes()  # what was not synced is lost, the data set too
 
 
-@pytest.mark.parametrize("tier", ["web", "application", "database"])
+@pytest.mark.parametrize(
+    ("site", "tier"),
+    [
+        (DatabaseKind.SQLITE, "application"),
+        *product((DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL), ("web", "application", "database")),
+    ],
+    indirect=["site"],
+)
+@pytest.mark.long
 def test_a_dead_tier_is_a_failure_and_no_reply(restarted: RunningReplica, tier: str) -> None:
     restarted.execute(VIEW)
     getattr(restarted.replica.processes, tier).kill()
@@ -172,6 +199,7 @@ def test_a_dead_tier_is_a_failure_and_no_reply(restarted: RunningReplica, tier: 
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@only_on(*SERVERS)
 def test_a_dead_database_is_a_failure_of_every_method(restarted: RunningReplica) -> None:
     update = restarted.execute(COMMENT).update
     cursor = restarted.adapter.cursor()
@@ -187,6 +215,7 @@ def test_a_dead_database_is_a_failure_of_every_method(restarted: RunningReplica)
     gc.collect()  # PyMySQL forgets to close a socket that it cannot connect
 
 
+@pytest.mark.long
 def test_a_hanging_tier_is_a_failure(restarted: RunningReplica) -> None:
     restarted.replica.close_adapter()
     processes = restarted.replica.processes
@@ -211,20 +240,22 @@ def children_of(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()]
 
 
-def test_a_web_connection_that_was_closed_while_idle_is_opened_again(restarted: RunningReplica) -> None:
-    restarted.execute(VIEW)
-    web = restarted.replica.processes.web
+@pytest.mark.long
+def test_a_web_connection_that_was_closed_while_idle_is_opened_again(site: RunningReplica) -> None:
+    site.execute(VIEW)
+    web = site.replica.processes.web
     web.stop()
     web.start()
-    assert b" 200 OK" in restarted.execute(VIEW).reply
+    assert b" 200 OK" in site.execute(VIEW).reply
 
 
-def test_a_restarted_application_reports_its_updates_again(restarted: RunningReplica) -> None:
-    assert restarted.execute(COMMENT).update
-    application = restarted.replica.processes.application
+@pytest.mark.long
+def test_a_restarted_application_reports_its_updates_again(site: RunningReplica) -> None:
+    assert site.execute(COMMENT).update
+    application = site.replica.processes.application
     application.stop()
     application.start()
-    assert restarted.execute(COMMENT).update
+    assert site.execute(COMMENT).update
 
 
 def test_nothing_is_logged_by_a_day_of_work(site: RunningReplica) -> None:
@@ -239,6 +270,7 @@ def test_nothing_is_logged_by_a_day_of_work(site: RunningReplica) -> None:
     assert after == before, {path.name: log_tail(path) for path in after if after[path] != before[path]}
 
 
+@only_on(*SERVERS)
 def test_the_web_server_logs_nothing_of_files_that_are_not_there(site: RunningReplica) -> None:
     """Asked past the gate, which knows them all today."""
     log = site.configuration.run_dir / "web" / "web.log"
@@ -252,7 +284,7 @@ def test_the_web_server_logs_nothing_of_files_that_are_not_there(site: RunningRe
 
 def test_files_and_sockets_are_closed_to_others(site: RunningReplica) -> None:
     run_dir = site.configuration.run_dir
-    for directory in (run_dir / "database", run_dir / "web", run_dir / "updates", site.configuration.data_dir):
+    for directory in (*run_dir.iterdir(), site.configuration.data_dir):
         assert directory.stat().st_mode & 0o777 == 0o700, directory
 
 

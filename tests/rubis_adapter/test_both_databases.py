@@ -3,26 +3,31 @@
 Source: SPARE §4.6.2 (heterogeneous replicas), §4.10.2 (merged batches).
 """
 
+from itertools import product
+
 import pytest
 
 from rubis_adapter.auction.addresses import SERVLETS, STATIC_ADDRESSES
+from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.random_requests import REQUESTS, walk
+from tests.rubis_adapter.replicas import Replicas
 from tests.rubis_adapter.running_replica import RunningReplica, get_request
 
 pytestmark = pytest.mark.db
 
 
-def test_replies_updates_and_states_are_equal(both: tuple[RunningReplica, RunningReplica]) -> None:
-    first, second = both
+def test_replies_updates_and_states_are_equal(replicas: Replicas) -> None:
+    first, second, third = map(replicas.shared, DatabaseKind)
     changed = 0
     for request in walk(1):
-        one, other = first.execute(request), second.execute(request)
-        assert one == other, request
-        changed += bool(one.update)
+        outcome = first.execute(request)
+        assert outcome == second.execute(request) == third.execute(request), request
+        changed += bool(outcome.update)
     assert changed > REQUESTS // 4
-    assert first.state() == second.state() != first.pristine
+    assert first.state() == second.state() == third.state() != first.pristine
 
 
+@pytest.mark.long
 def test_every_address_is_answered_alike_whether_or_not_there_is_a_page(
     both: tuple[RunningReplica, RunningReplica],
 ) -> None:
@@ -35,25 +40,20 @@ def test_every_address_is_answered_alike_whether_or_not_there_is_a_page(
             assert first.execute(request) == second.execute(request), address
 
 
-@pytest.mark.parametrize("batch_size", [1, 7, 100])
-@pytest.mark.parametrize("turn", [0, 1])
-def test_updates_lead_the_other_database_to_the_same_state(
-    both: tuple[RunningReplica, RunningReplica], turn: int, batch_size: int
-) -> None:
-    active, passive = both[turn], both[1 - turn]
-    updates = []
-    for request in walk(2):
-        sequence = active.adapter.cursor()
-        updates.append((sequence, active.execute(request).update))
-    shift = passive.adapter.cursor() - updates[0][0]
-    moved = [(sequence + shift, update) for sequence, update in updates]
-    for start in range(0, len(moved), batch_size):
-        batch = moved[start : start + batch_size]
-        passive.apply(batch, batch[-1][0])
-        assert passive.adapter.cursor() == batch[-1][0] + 1
-    assert passive.state() == active.state()
+@pytest.mark.long
+def test_updates_lead_the_other_databases_to_the_same_state(site: RunningReplica, replicas: Replicas) -> None:
+    updates = [site.execute(request).update for request in walk(2)]
+    for kind, batch_size in product(sorted(set(DatabaseKind) - {site.kind}), (1, 7, 100)):
+        passive = replicas.shared(kind)
+        numbered = list(enumerate(updates, passive.adapter.cursor()))
+        for start in range(0, len(numbered), batch_size):
+            batch = numbered[start : start + batch_size]
+            passive.apply(batch, batch[-1][0])
+            assert passive.adapter.cursor() == batch[-1][0] + 1
+        assert passive.state() == site.state(), (kind, batch_size)
 
 
+@pytest.mark.long
 def test_a_state_moves_to_the_other_database(both: tuple[RunningReplica, RunningReplica]) -> None:
     """And a replica that got its state continues like the one that gave it."""
     first, second = both

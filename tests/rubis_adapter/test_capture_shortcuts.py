@@ -10,11 +10,11 @@ from sqlalchemy import Connection, bindparam, delete, event, insert, select, upd
 from rubis_adapter.errors import UnsupportedStatement
 from rubis_adapter.schema import bids, categories, regions, users
 from rubis_adapter.update_manager.row_images import RowImage, decode_images
-from tests.rubis_adapter.test_update_manager import BID_ROW, BIDS, CATEGORIES, Watched, category_names, watched
+from tests.rubis_adapter.replicas import SERVERS, only_on
+from tests.rubis_adapter.watched_engine import BID_ROW, BIDS, CATEGORIES, Watched, category_names
 
 pytestmark = pytest.mark.db
 
-__all__ = ["watched"]
 LOCK = select(categories).where(categories.c.id == bindparam("key")).with_for_update()
 FIRST = update(categories).where(categories.c.id == 1)
 
@@ -24,6 +24,7 @@ def lock(connection: Connection, key: int = 1) -> str:
     return name
 
 
+@only_on(*SERVERS)
 def test_a_locked_row_is_not_read_again_before_its_update(watched: Watched) -> None:
     def change(connection: Connection) -> None:
         connection.execute(FIRST.values(name=lock(connection) + "!"))

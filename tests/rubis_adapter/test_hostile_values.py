@@ -1,6 +1,6 @@
 """Whatever clients send as values, databases of different kind answer, change and hold the same.
 
-Between MariaDB and PostgreSQL differ: collation, padding, NUL bytes, unsigned and huge numbers, over-long text,
+The databases differ in collation, padding, NUL bytes, unsigned and huge numbers, over-long text,
 broken UTF-8, fractions of a cent.
 """
 
@@ -11,9 +11,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rubis_adapter.auction.addresses import SERVLETS
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import Replicas
 from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica, get_request, post_request
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
 LOGIN = {"nickname": b"user3", "password": b"password3"}
 FORMS: dict[str, dict[str, bytes]] = {
@@ -78,13 +80,18 @@ def hostile_requests(draw: st.DrawFn) -> bytes:
     return get_request(f"{SERVLETS}{servlet}?{form}")
 
 
+@pytest.fixture
+def sites(replicas: Replicas) -> list[RunningReplica]:
+    return [replicas.shared(kind) for kind in DatabaseKind]
+
+
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(request=hostile_requests())
-def test_hostile_values_make_no_difference(both: tuple[RunningReplica, RunningReplica], request: bytes) -> None:
+def test_hostile_values_make_no_difference(sites: list[RunningReplica], request: bytes) -> None:
     """The state grows from example to example; it is compared after every change."""
-    first, second = both
-    one, other = first.execute(request), second.execute(request)
-    assert one == other
-    assert b" 500 " not in one.reply.split(b"\r\n", 1)[0]
-    if one.update:
-        assert first.state() == second.state()
+    first, second, third = sites
+    outcome = first.execute(request)
+    assert outcome == second.execute(request) == third.execute(request)
+    assert b" 500 " not in outcome.reply.split(b"\r\n", 1)[0]
+    if outcome.update:
+        assert first.state() == second.state() == third.state()

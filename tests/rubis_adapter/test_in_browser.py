@@ -8,18 +8,20 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import ConsoleMessage, Page, sync_playwright
 
-from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import Replicas
+from tests.rubis_adapter.running_replica import FIRST_ITEM
 
-pytestmark = [pytest.mark.db, pytest.mark.browser]
+pytestmark = [pytest.mark.db, pytest.mark.browser, pytest.mark.long]
 
 CHROMIUM = Path("/usr/bin/chromium")
 WIDTHS = (1200, 400)
 
 
 @pytest.fixture
-def address(running_mariadb: RunningReplica) -> Iterator[str]:
+def address(replicas: Replicas) -> Iterator[str]:
     """The site behind a TCP port: what an intake does, without a cell."""
-    running_mariadb.reset()
+    site = replicas.shared(DatabaseKind.SQLITE)
     lock = threading.Lock()
 
     class Handler(BaseHTTPRequestHandler):
@@ -29,7 +31,7 @@ def address(running_mariadb: RunningReplica) -> Iterator[str]:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             head = [self.requestline, *(f"{name}: {value}" for name, value in self.headers.items()), "", ""]
             with lock:
-                outcome = running_mariadb.execute("\r\n".join(head).encode("latin-1") + body)
+                outcome = site.execute("\r\n".join(head).encode("latin-1") + body)
             self.wfile.write(outcome.reply)
 
         do_POST = do_GET  # noqa: N815 - the base class looks for this name

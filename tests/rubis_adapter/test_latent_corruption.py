@@ -3,8 +3,7 @@
 Source: SPARE §4.5.
 """
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,9 @@ from benchmarks.recovery.single import remains_of, serving_domains, wait_until_a
 from replica_manager.admin.operations import recover_and_wait, take_checkpoint
 from rubis_adapter.databases import open_engine
 from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.waiting import until
 
-pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
 TIMEOUT_S = 300.0
 REQUESTS = 40
@@ -33,7 +33,7 @@ def say(_line: str) -> None:
 @pytest.fixture(scope="module")
 def rubis() -> Iterator[NativeRubis]:
     """The data set."""
-    with native_rubis(DatabaseKind.MARIADB) as found:
+    with native_rubis(DatabaseKind.SQLITE) as found:
         yield found
 
 
@@ -52,14 +52,6 @@ def serve_some(cell: MeasuredCell, seed: int) -> None:
     with MixLoad(cell.client_addresses, "", 4, 0.0, seed) as load:
         until(lambda: len(load.result().replied_us) >= REQUESTS)
     assert load.result().failed == []
-
-
-def until(condition: Callable[[], bool]) -> None:
-    """Wait."""
-    end_s = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
 
 
 def corrupt(rubis: NativeRubis, domain: str) -> None:

@@ -1,4 +1,4 @@
-"""Every page of the site over real tiers, on both databases.
+"""Every page of the site over real tiers, on every database.
 
 Source: RUBiS's pages and what its client emulator reads from them.
 """

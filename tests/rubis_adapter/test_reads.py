@@ -24,9 +24,10 @@ from rubis_adapter.request_gate import READ_PREFIXES
 from rubis_adapter.schema import categories
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from rubis_adapter.update_manager.manager import UpdateManager
-from tests.rubis_adapter.conftest import running
 from tests.rubis_adapter.random_requests import walk
+from tests.rubis_adapter.replicas import KINDS, SERVERS, Replicas, only_on
 from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica, get_request, page_request, post_request
+from tests.tiers import long, release
 
 LANES = 3
 DEADLINE_SECONDS = 60
@@ -101,11 +102,21 @@ def test_the_end_of_a_run_advances_the_cursor(site: RunningReplica) -> None:
     [
         lambda connection: connection.execute(insert(categories), {"id": 99, "name": "new"}),
         lambda connection: connection.execute(text("DELETE FROM categories")),
-        lambda connection: connection.execute(select(categories).with_for_update()),
     ],
-    ids=["insert", "raw SQL", "locking read"],
+    ids=["insert", "raw SQL"],
 )
 def test_a_page_that_hides_a_refusal_is_declined(site: RunningReplica, attempt: Callable[[Connection], object]) -> None:
+    assert_declined(site, attempt)
+
+
+@pytest.mark.db
+@only_on(*SERVERS)
+def test_a_page_that_locks_rows_is_declined(site: RunningReplica) -> None:
+    """SQLite has no locking reads."""
+    assert_declined(site, lambda connection: connection.execute(select(categories).with_for_update()))
+
+
+def assert_declined(site: RunningReplica, attempt: Callable[[Connection], object]) -> None:
     engine = open_engine(site.replica.processes.database.application_url())
 
     def page() -> str:
@@ -125,16 +136,15 @@ def test_the_database_refuses_a_write_without_the_update_manager(site: RunningRe
         set_read_only(connection, True)
         connection.commit()
         assert connection.execute(select(func.count()).select_from(categories)).scalar_one() > 0
-        with pytest.raises(DBAPIError, match=r"(?i)read.only transaction"):
+        with pytest.raises(DBAPIError, match=r"(?i)read.only transaction|readonly database"):
             connection.execute(categories.delete())
     engine.dispose()
 
 
-@pytest.fixture(
-    scope="module", params=[DatabaseKind.MARIADB, pytest.param(DatabaseKind.POSTGRESQL, marks=pytest.mark.long)]
-)
-def started_with_lanes(request: pytest.FixtureRequest) -> Iterator[RunningReplica]:
-    yield from running(request.param, LANES)
+@pytest.fixture(scope="module", params=KINDS)
+def started_with_lanes(request: pytest.FixtureRequest, replicas: Replicas) -> Iterator[RunningReplica]:
+    with replicas.running(request.param, LANES) as site:
+        yield site
 
 
 @pytest.fixture
@@ -160,12 +170,11 @@ def read_in_parallel(site: RunningReplica, requests: Sequence[bytes]) -> list[by
 
 
 @pytest.mark.db
-@pytest.mark.parametrize("count", [60, pytest.param(5000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [60, long(400), release(5000)])
 def test_a_replica_with_lanes_agrees_with_one_that_only_executes(
-    with_lanes: RunningReplica, both: tuple[RunningReplica, RunningReplica], count: int
+    with_lanes: RunningReplica, replicas: Replicas, count: int
 ) -> None:
-    """The other replica runs the other database, web server and application server."""
-    [other] = [replica for replica in both if replica.kind != with_lanes.kind]
+    other = replicas.shared(DatabaseKind.SQLITE)
     with_lanes.adapter.warm_up(WARM_UP_REQUESTS)
     for is_read, group in groupby([*walk(4, count=count), *READS], lambda request: request.startswith(READ_PREFIXES)):
         requests = list(group)
@@ -228,7 +237,9 @@ def test_all_workers_end_with_their_server_and_a_dead_lane_fails_the_run(with_la
         with pytest.raises(ServiceFailed):
             with_lanes.adapter.end_reads(with_lanes.adapter.cursor() - 1)
     finally:
-        with_lanes.replica.processes.web.stop()
+        web = with_lanes.replica.processes.web
+        web.stop()
         application.start()
-        with_lanes.replica.processes.web.start()
+        if web is not application:
+            web.start()
     with_lanes.adapter.end_reads(with_lanes.adapter.cursor() - 1)

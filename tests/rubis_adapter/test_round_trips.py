@@ -7,9 +7,11 @@ import pytest
 from sqlalchemy import Connection, text
 
 from rubis_adapter.databases import open_engine
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import Replicas
 from tests.rubis_adapter.running_replica import FIRST_ITEM, RunningReplica
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
 ITEM = FIRST_ITEM + 4
 BID: dict[str, object] = {
@@ -18,15 +20,11 @@ BID: dict[str, object] = {
 KINDS = ("select", "insert", "update", "commit", "rollback")
 
 
-class Statements(dict[str, int]):
-    """By kind."""
-
-
 @pytest.fixture
-def mariadb(running_mariadb: RunningReplica) -> RunningReplica:
-    running_mariadb.reset()
-    running_mariadb.page("ViewItem", itemId=ITEM)  # connections are there
-    return running_mariadb
+def mariadb(replicas: Replicas) -> RunningReplica:
+    site = replicas.shared(DatabaseKind.MARIADB)
+    site.page("ViewItem", itemId=ITEM)  # connections are there
+    return site
 
 
 def _counters(connection: Connection) -> dict[str, int]:
@@ -34,9 +32,9 @@ def _counters(connection: Connection) -> dict[str, int]:
 
 
 @contextmanager
-def counted(site: RunningReplica) -> Iterator[Statements]:
+def counted(site: RunningReplica) -> Iterator[dict[str, int]]:
     """The statements of the pages in the block, and that none of them has left a transaction open."""
-    found = Statements()
+    found = {}
     engine = open_engine(site.replica.processes.database.administrator_url(), ends_transactions=True)
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         before = _counters(connection)
@@ -66,3 +64,18 @@ def test_rows_of_different_tables_are_read_back_together(mariadb: RunningReplica
         _, update = mariadb.changing_page("StoreBid", **BID)
     assert update
     assert statements == {"select": 4, "insert": 1, "update": 3, "commit": 1, "rollback": 0}
+
+
+@pytest.mark.parametrize("count", [1, 100])
+def test_a_batch_of_updates_takes_one_statement_per_table(mariadb: RunningReplica, count: int) -> None:
+    """The tables are those of the bids, the items, the ids and the cursor. Executing takes nine statements per bid."""
+    bids = [BID | {"bid": 6000 + number, "maxBid": 7000} for number in range(count)]
+    updates = [mariadb.changing_page("StoreBid", **bid)[1] for bid in bids]
+    assert all(updates)
+    executed = mariadb.state()
+    mariadb.reset()
+    batch = list(enumerate(updates, mariadb.adapter.cursor()))
+    with counted(mariadb) as statements:
+        mariadb.apply(batch, batch[-1][0])
+    assert [statements[kind] for kind in ("select", "insert", "update", "commit")] == [0, 3, 1, 1]
+    assert mariadb.state() == executed

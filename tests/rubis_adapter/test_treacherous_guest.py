@@ -4,7 +4,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,12 +13,14 @@ from exec_wrapper.protocol.wire import Execute, Executed, Hello, WrapperHello
 from images.fault_orders import FaultKind, FaultOrder, encode_order, http_form, http_read, treacherous_command
 from images.recipes.fault_injection.treacherous.service_faults import CRASH_EXIT_CODE
 from rubis_adapter.auction.addresses import SERVLETS
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.guest_link import DEADLINE_SECONDS, Manager, group_members
+from tests.rubis_adapter.replicas import Replicas, open_directory
 from tests.rubis_adapter.running_replica import START_US, page_request
-from tests.rubis_adapter.test_guest import DEADLINE_SECONDS, Manager, data_dir, directory, group_members
+from tests.waiting import until
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
-__all__ = ["data_dir", "directory"]
 HOME = b"GET /rubis_servlets/ HTTP/1.1\r\nHost: spare\r\n\r\n"
 
 
@@ -28,7 +29,8 @@ class Domain:
 
     def __init__(self, directory: Path, data_dir: Path) -> None:
         link = directory / "link.sock"
-        words = ("--link", "unix:{channel}", "--data-dir", str(data_dir), "--run-dir", str(directory / "run"))
+        words = ("--link", "unix:{channel}", "--database", "sqlite", "--initial-data", str(data_dir))
+        words += ("--data-dir", "{disk}/data", "--run-dir", "{disk}/run")
         values = {"{channel}": str(link), "{disk}": str(directory), "{domain}": "s0.g1"}
         command = list(treacherous_command("rubis_adapter.guest", *words))
         for placeholder, value in values.items():
@@ -52,19 +54,22 @@ class Domain:
 
 
 @pytest.fixture
-def domain(directory: Path, data_dir: Path) -> Iterator[Domain]:
+def directory() -> Iterator[Path]:
+    with open_directory() as made:
+        yield made
+
+
+@pytest.fixture
+def domain(directory: Path, replicas: Replicas) -> Iterator[Domain]:
     """A domain over a small data set."""
-    it = Domain(directory, data_dir)
+    it = Domain(directory, replicas.template(DatabaseKind.SQLITE))
     yield it
     it.manager.close()
     # As the hypervisor driver does: a domain that crashed leaves its tiers behind.
     with contextlib.suppress(ProcessLookupError):
         os.killpg(it.process.pid, signal.SIGKILL)
     it.process.wait(DEADLINE_SECONDS)
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while group_members(it.process.pid):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    until(lambda: not group_members(it.process.pid), "all tiers have ended")
 
 
 def test_a_fault_command_is_a_page_that_does_not_exist(domain: Domain) -> None:

@@ -4,65 +4,36 @@ Source: SPARE §4.10.2.
 """
 
 from collections.abc import Callable, Iterator
-from datetime import datetime
 from decimal import Decimal
 
 import pytest
-from sqlalchemy import Connection, Engine, bindparam, delete, event, exists, func, insert, select, text, update
+from sqlalchemy import Connection, bindparam, delete, event, exists, func, insert, select, text, update
 from sqlalchemy.dialects import mysql, postgresql
 from sqlalchemy.exc import IntegrityError
 
 from rubis_adapter.databases import open_engine
 from rubis_adapter.errors import UnsupportedStatement
-from rubis_adapter.schema import SERVICE_TABLES, bids, categories, comments, items, regions, spare_state, users
+from rubis_adapter.schema import bids, categories, comments, items, regions, spare_state, users
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from rubis_adapter.update_application import apply_rows, merge, read_cursor
-from rubis_adapter.update_manager.manager import UpdateManager
 from rubis_adapter.update_manager.reading_back import read_back
 from rubis_adapter.update_manager.row_images import RowImage, decode_images
+from tests.rubis_adapter.replicas import only_on
 from tests.rubis_adapter.running_replica import RunningReplica
+from tests.rubis_adapter.watched_engine import (
+    BID,
+    BID_ROW,
+    BIDS,
+    CATEGORIES,
+    NOW,
+    REGIONS,
+    USERS,
+    Watched,
+    category_names,
+)
+from tests.tiers import long
 
 pytestmark = pytest.mark.db
-
-NOW = datetime(2030, 1, 2, 3, 4, 5)  # noqa: DTZ001 - the databases hold UTC without a zone
-BID = {"id": 1001, "user_id": 3, "item_id": 25, "qty": 1, "bid": Decimal("7.25"), "max_bid": Decimal("9.10")}
-BID_ROW = BID | {"date": NOW}
-BIDS, CATEGORIES, REGIONS, USERS = (SERVICE_TABLES.index(table) for table in (bids, categories, regions, users))
-
-
-class Watched:
-    """An engine of the application's user with an update manager of its own."""
-
-    def __init__(self, site: RunningReplica) -> None:
-        self.engine: Engine = open_engine(site.replica.processes.database.application_url())
-        self.manager = UpdateManager(self.engine)
-        self.sequence = site.adapter.cursor()
-
-    def update_of(self, change: Callable[[Connection], object]) -> bytes:
-        """Runs one request with one transaction."""
-        self.manager.begin(self.sequence)
-        with self.engine.begin() as connection:
-            change(connection)
-        self.sequence += 1
-        return self.manager.finish()
-
-    def images_of(self, change: Callable[[Connection], object]) -> list[RowImage]:
-        update_bytes = self.update_of(change)
-        return decode_images(update_bytes) if update_bytes else []
-
-
-@pytest.fixture
-def watched(site: RunningReplica) -> Iterator[Watched]:
-    site.expect_changes()
-    found = Watched(site)
-    yield found
-    found.engine.dispose()
-    site.replica.open_adapter()  # its cursor has been passed
-
-
-def category_names(watched: Watched) -> dict[int, str]:
-    with watched.engine.connect() as connection:
-        return {row.id: row.name for row in connection.execute(select(categories))}
 
 
 def test_an_insert_is_reported_as_it_is_stored(watched: Watched) -> None:
@@ -235,7 +206,7 @@ def test_a_refused_insert_rolls_the_whole_request_back(watched: Watched) -> None
         connection.execute(delete(categories).where(categories.c.id == 1))
         connection.execute(insert(regions), {"id": 1, "name": "taken"})
 
-    with pytest.raises(Exception, match=r"(?i)duplicate"):
+    with pytest.raises(IntegrityError, match=r"(?i)duplicate|unique"):
         watched.update_of(change)
     assert watched.manager.finish() == b""
     assert 1 in category_names(watched)
@@ -312,6 +283,7 @@ def test_a_statement_that_cannot_be_captured_is_refused_and_leaves_nothing(
     assert category_names(watched) == names
 
 
+@pytest.mark.long
 def test_reported_images_applied_elsewhere_give_the_same_rows(
     watched: Watched, both: tuple[RunningReplica, RunningReplica], site: RunningReplica
 ) -> None:
@@ -358,6 +330,9 @@ def rounding_trigger(site: RunningReplica) -> Iterator[None]:
     if site.kind == DatabaseKind.MARIADB:
         make = ["CREATE TRIGGER rounding BEFORE INSERT ON bids FOR EACH ROW SET NEW.bid = ROUND(NEW.bid, 0)"]
         drop = ["DROP TRIGGER rounding"]
+    elif site.kind == DatabaseKind.SQLITE:
+        body = "BEGIN UPDATE bids SET bid = round(bid) WHERE id = NEW.id; END"
+        make, drop = [f"CREATE TRIGGER rounding AFTER INSERT ON bids {body}"], ["DROP TRIGGER rounding"]
     else:
         body = "BEGIN NEW.bid := round(NEW.bid); RETURN NEW; END"
         make = [
@@ -375,6 +350,7 @@ def rounding_trigger(site: RunningReplica) -> Iterator[None]:
     engine.dispose()
 
 
+@pytest.mark.long
 def test_a_database_that_rounds_shows_in_its_updates(
     rounding_trigger: None, site: RunningReplica, both: tuple[RunningReplica, RunningReplica]
 ) -> None:
@@ -392,15 +368,15 @@ def test_a_database_that_rounds_shows_in_its_updates(
     assert list(prices.values()) == [Decimal("7000.37")]
 
 
-def test_a_column_of_another_type_shows_in_the_updates(running_mariadb: RunningReplica) -> None:
+@only_on(long(DatabaseKind.MARIADB))
+def test_a_column_of_another_type_shows_in_the_updates(site: RunningReplica) -> None:
     """No Python differs, only the table: its price has one digit."""
-    running_mariadb.reset()
     bid = {"itemId": 25, "userId": 3, "minBid": "0.01", "bid": "7000.37", "maxBid": "8000.00", "qty": 1, "maxQty": 1}
-    engine = open_engine(running_mariadb.replica.processes.database.administrator_url())
+    engine = open_engine(site.replica.processes.database.administrator_url())
     with engine.begin() as connection:
         connection.exec_driver_sql("ALTER TABLE bids MODIFY bid DECIMAL(12,1) NOT NULL")
     try:
-        _, update_bytes = running_mariadb.changing_page("StoreBid", **bid)
+        _, update_bytes = site.changing_page("StoreBid", **bid)
     finally:
         with engine.begin() as connection:
             connection.exec_driver_sql("ALTER TABLE bids MODIFY bid DECIMAL(12,2) NOT NULL")
@@ -410,16 +386,16 @@ def test_a_column_of_another_type_shows_in_the_updates(running_mariadb: RunningR
     assert image.values[3] == Decimal("7000.40")
 
 
-def test_a_commit_that_the_database_refuses_is_not_reported(running_postgres: RunningReplica) -> None:
+@only_on(long(DatabaseKind.POSTGRESQL))
+def test_a_commit_that_the_database_refuses_is_not_reported(site: RunningReplica) -> None:
     """PostgreSQL checks deferred constraints within COMMIT; no rollback is announced after it."""
-    running_postgres.reset()
-    running_postgres.expect_changes()
-    administrator = open_engine(running_postgres.replica.processes.database.administrator_url())
+    site.expect_changes()
+    administrator = open_engine(site.replica.processes.database.administrator_url())
     with administrator.begin() as connection:
         connection.exec_driver_sql(
             "ALTER TABLE categories ADD CONSTRAINT late UNIQUE (name) DEFERRABLE INITIALLY DEFERRED"
         )
-    watched = Watched(running_postgres)
+    watched = Watched(site)
     try:
         with pytest.raises(IntegrityError, match="late"):
             watched.update_of(lambda connection: connection.execute(update(categories).values(name="same")))

@@ -1,4 +1,4 @@
-"""The real auction site with all its tiers, natively, behind a TCP port: what a cell of one replica would serve."""
+"""The real auction site behind a TCP port: what a cell of one replica would serve."""
 
 import asyncio
 import re
@@ -8,12 +8,10 @@ import time
 from hashlib import sha256
 from pathlib import Path
 
-from sqlalchemy import create_engine
-
 from exec_wrapper.service_adapter import RequestContext
 from rubis_adapter.guest import ReplicaOfRubis
 from rubis_adapter.population.data_sets import data_set
-from rubis_adapter.population.load import load
+from rubis_adapter.population.load import create_data_directory
 from rubis_adapter.population.rows import Population
 from rubis_adapter.tiers.service_processes import DatabaseKind, ServiceConfiguration, database_server
 
@@ -21,13 +19,14 @@ _CONTENT_LENGTH = re.compile(rb"\r\nContent-Length: (\d+)\r\n")
 
 
 class NativeSite:
-    """Database, application and web server over the tiny data set; requests are numbered as they come."""
+    """A replica on SQLite with the tiny data set; requests are numbered as they come."""
 
-    def __init__(self, database: DatabaseKind) -> None:
+    def __init__(self) -> None:
         self.port = 0
         self._directory = Path(tempfile.mkdtemp(prefix="rubis-site-"))
-        self._directory.chmod(0o755)
-        self._configuration = ServiceConfiguration(database, self._directory / "data", self._directory / "run")
+        self._configuration = ServiceConfiguration(
+            DatabaseKind.SQLITE, self._directory / "data", self._directory / "run"
+        )
         self._replica = ReplicaOfRubis(self._configuration)
         self._sequence = 0
         self._one_at_a_time = asyncio.Lock()
@@ -53,16 +52,8 @@ class NativeSite:
         await asyncio.to_thread(self._remove)
 
     def _start(self) -> None:
-        (self._directory / "run").mkdir()
-        (self._directory / "run").chmod(0o711)
-        server = database_server(self._configuration)
-        server.initialise()
-        server.start()
-        server.create_tables()
-        engine = create_engine(server.administrator_url())
-        load(engine, Population(data_set("tiny"), 1, time.time_ns() // 1000))
-        engine.dispose()
-        server.stop()
+        population = Population(data_set("tiny"), 1, time.time_ns() // 1000)
+        create_data_directory(database_server(self._configuration), population)
         self._replica.start()
 
     def _remove(self) -> None:

@@ -1,4 +1,4 @@
-"""The emulator against the real auction site, on both databases: pages and their readers must agree."""
+"""The emulator against the real auction site: pages and their readers must agree."""
 
 import asyncio
 from random import Random
@@ -10,20 +10,18 @@ from rubis_adapter.client_emulator.http_client import HttpClient
 from rubis_adapter.client_emulator.interactions import Interaction
 from rubis_adapter.client_emulator.replies import FailedRequest, Reply, found_nothing, judge
 from rubis_adapter.client_emulator.requests import HttpRequest, RequestBuilder
-from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.client_emulator.native_site import NativeSite
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
 EXPECTED_OFTEN = 10
 
 
-@pytest.mark.parametrize("database", [DatabaseKind.MARIADB, DatabaseKind.POSTGRESQL])
-def test_twenty_users_shop_and_bid_without_a_failed_request(database: DatabaseKind) -> None:
+def test_twenty_users_shop_and_bid_without_a_failed_request() -> None:
     """Whatever a page links to can be followed, and whatever a form holds can be sent."""
 
     async def run() -> None:
-        async with NativeSite(database) as site:
+        async with NativeSite() as site:
             settings = EmulatorSettings(
                 addresses=(("127.0.0.1", site.port),),
                 clients=20,
@@ -93,7 +91,7 @@ def test_pages_that_the_mixes_do_not_reliably_reach() -> None:
     """A comment through the login that no table leads to; and the id 0, which users draw and nothing has."""
 
     async def run() -> None:
-        async with NativeSite(DatabaseKind.MARIADB) as site:
+        async with NativeSite() as site:
             reader = Reader(site)
             reader.page = b'<a href="ViewItem?itemId=201">'
             for interaction in COMMENTING:

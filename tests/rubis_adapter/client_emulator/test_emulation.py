@@ -69,6 +69,7 @@ def test_an_emulation_without_faults_reports_none_and_visits_most_interactions()
     assert (told[-1].running_clients, told[-1].requests) == (0, len(site.seen))
 
 
+@pytest.mark.long
 def test_expected_interactions_were_visited_and_add_up() -> None:
     document = emulate(session_s=3.0)[0].to_json()
     expected = document["expected_interactions"]

@@ -15,9 +15,10 @@ from rubis_adapter.population.load import load
 from rubis_adapter.population.rows import Population
 from rubis_adapter.schema import metadata
 from rubis_adapter.tiers.database_server import DatabaseServer
-from rubis_adapter.tiers.mariadb import MariaDbServer
+from rubis_adapter.tiers.service_processes import ServiceConfiguration, database_server
+from tests.rubis_adapter.replicas import SERVERS, Replicas
 
-pytestmark = pytest.mark.db
+pytestmark = [pytest.mark.db, pytest.mark.long]
 
 START_US = 1_900_000_000_000_000
 
@@ -25,6 +26,25 @@ START_US = 1_900_000_000_000_000
 @pytest.fixture(scope="module")
 def population() -> Population:
     return Population(data_set("tiny"), 3, START_US)
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def server(request: pytest.FixtureRequest, replicas: Replicas) -> Iterator[DatabaseServer]:
+    with replicas.directory(request.param) as directory:
+        started = database_server(ServiceConfiguration(request.param, directory / "data", directory))
+        started.start()
+        yield started
+        started.stop()
+
+
+@pytest.fixture
+def empty_database(server: DatabaseServer) -> DatabaseServer:
+    """The server with all tables made again."""
+    engine = create_engine(server.administrator_url())
+    metadata.drop_all(engine)
+    metadata.create_all(engine)
+    engine.dispose()
+    return server
 
 
 @pytest.fixture
@@ -48,7 +68,7 @@ def assert_filled(engine: Engine, population: Population) -> None:
 
 def run_script(server: DatabaseServer, script: Path) -> None:
     url = server.administrator_url()
-    if isinstance(server, MariaDbServer):
+    if dialect_of(server) == "mariadb":
         socket = str(url.query["unix_socket"])
         command = ["mariadb", "--no-defaults", "--local-infile=1", f"--socket={socket}", "--user=root", "rubis"]
     else:
@@ -60,7 +80,7 @@ def run_script(server: DatabaseServer, script: Path) -> None:
 
 
 def dialect_of(server: DatabaseServer) -> str:
-    return "mariadb" if isinstance(server, MariaDbServer) else "postgresql"
+    return "postgresql" if server.administrator_url().get_backend_name() == "postgresql" else "mariadb"
 
 
 def test_inserting_fills_all_tables(engine: Engine, population: Population) -> None:
