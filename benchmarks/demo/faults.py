@@ -12,7 +12,7 @@ from benchmarks.demo.settings import RUBIS, DemoSettings
 from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.report import Report
 from benchmarks.sites import demo_site
-from replica_manager.admin.disputes import Dispute, list_disputes, read_dispute
+from replica_manager.admin.disputes.collection import Dispute, list_disputes, read_dispute
 from replica_manager.admin.drills import plan_drill, run_drill, summary_lines
 from replica_manager.admin.operations import recover_and_wait
 from replica_manager.lab.cell import LocalCell, config_text

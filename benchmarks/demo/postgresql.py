@@ -25,14 +25,14 @@ from benchmarks.sql.cell import cell_document, running_front, tamper
 from benchmarks.sql.client import OWNER, SEARCH_PATH
 from images.catalog import Catalog
 from images.services.schema import OWNER_PASSWORD
-from replica_manager.admin.disputes import list_disputes, read_dispute
+from replica_manager.admin.disputes.collection import list_disputes, read_dispute
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.admin.services.site import open_site
 from replica_manager.cli.image import ProgressLine
 from replica_manager.cli.streams import silence
 from replica_manager.lab.cell import LocalCell, config_text, wait_until
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import parse_address
+from replica_manager.services.site import open_site
 from replica_manager.system.processes import wait_for
 
 OWNERS, BALANCE, FALSE_BALANCE = ("alice", "bob", "carol"), 250, 1_000_000

@@ -1,12 +1,15 @@
 """The commands of the tutorial work for a user without privileges, and print what the page shows.
 
-The commands run as they are written, in one shell. That shell has a network, a process table and a home directory of
-its own, so the page's ports are free and no process outlives the test.
+The commands run as they are written, in one shell. Only the ports and the runtime directory are replaced, so that
+the test disturbs no cell that already runs on this machine.
 """
 
+import os
 import re
+import signal
 import subprocess
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,9 +18,13 @@ from typing import NamedTuple
 
 import pytest
 
+from replica_manager.config.loader import load
+from replica_manager.lab.cell import LocalCell, config_text, loopback_members, spare_command, write_config
+from replica_manager.lab.loopback_ports import free_port
+from tests.unprivileged import User, unprivileged_user
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "tutorial.md"
-NOBODY = 65534
 OMISSION = "..."
 END = "exit code of the command: "
 OBSERVERS = ("spare status", "spare events", "cat proxy.log")
@@ -27,6 +34,7 @@ CONTINUATION = r"\n {14}(?=\w)"
 """A line break within a value of the drill's report. Its place depends on the length of the numbers."""
 
 VARYING = {
+    r"(?<=GET /monday \()\d+": "N",  # the request contains the proxy's port
     r"^\[ *[\d.]+ s\]": "[ELAPSED]",
     r"(\w{3} [ \d]\d |\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?": "TIME",
     r"\d{8}T\d{6}Z": "TIME",
@@ -43,21 +51,6 @@ VARYING = {
     r"s\d\.g(?!1\b)\d+": "DOMAIN",
 }
 """What differs from run to run, and what replaces it before lines are compared."""
-
-SESSION = f"""
-ip link set lo up
-cd "$2"
-mount --rbind "$1" checkout
-for directory in /home /dev/shm "${{@:3}}"; do mount -t tmpfs tmpfs "$directory"; done
-mkdir -p "$1" /home/you
-mount --no-canonicalize --rbind checkout "$1"
-mount --no-canonicalize --bind home /home/you
-chown {NOBODY} /home/you
-cd "$1"
-exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups \
-    env -i HOME=/home/you PATH=/usr/bin:/bin LANG=C.UTF-8 COLUMNS=100 bash
-"""
-"""Arguments: the checkout, a scratch directory, and the directories above the checkout that the user may not enter."""
 
 
 class Step(NamedTuple):
@@ -103,18 +96,29 @@ def processes(lines: list[str]) -> dict[str, str]:
 
 
 @contextmanager
-def unprivileged_shell(scratch: Path) -> Iterator[subprocess.Popen[str]]:
-    for name in ("checkout", "home"):
-        (scratch / name).mkdir()
-    closed = [str(parent) for parent in ROOT.parents if not parent.stat().st_mode & 0o001]
-    namespaces = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
-    command = [*namespaces, "bash", "-ec", SESSION, "session", str(ROOT), str(scratch), *closed]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as shell:
+def shell_of(user: User, cell_file: Path) -> Iterator[subprocess.Popen[str]]:
+    command, pipe = [*user.prefix, "COLUMNS=100", "bash"], subprocess.PIPE
+    with subprocess.Popen(
+        command, cwd=ROOT, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True, start_new_session=True
+    ) as shell:
         try:
             yield shell
         finally:
-            shell.kill()
+            os.killpg(shell.pid, signal.SIGKILL)
+            if (user.home / "run").exists():
+                subprocess.run([*user.prefix, *spare_command("cell", "down", "-c", str(cell_file))], check=True)
+
+
+def move_cell(cell_file: Path, runtime_dir: Path) -> dict[str, str]:
+    """Give the cell free ports and another runtime directory. Map its former client addresses to the new ones."""
+    former, document = load(cell_file), tomllib.loads(cell_file.read_text())
+    document["cell"]["runtime_dir"] = runtime_dir
+    moved = write_config(cell_file, config_text(document) + loopback_members(is_http=True))
+    return dict(zip(LocalCell(former).addresses, LocalCell(moved).addresses, strict=True))
+
+
+def substitute(line: str, actual: dict[str, str]) -> str:
+    return re.sub("|".join(map(re.escape, actual)), lambda match: actual[match[0]], line)
 
 
 def run(shell: subprocess.Popen[str], command: str) -> tuple[int, list[str]]:
@@ -131,16 +135,19 @@ def run(shell: subprocess.Popen[str], command: str) -> tuple[int, list[str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.netns
-def test_every_command_succeeds_and_prints_what_the_page_shows(tmp_path: Path) -> None:
+def test_every_command_succeeds_and_prints_what_the_page_shows() -> None:
     tutorial = steps(PAGE.read_text())
     assert len(tutorial) > 20
-    real_pids: dict[str, str] = {}
-    with unprivileged_shell(tmp_path) as shell:
-        assert run(shell, "id -u") == (0, [str(NOBODY)])
-        for command, shown in tutorial:
+    with unprivileged_user() as user, shell_of(user, cell_file := user.home / "tutorial/spare.toml") as shell:
+        assert run(shell, "grep CapEff /proc/self/status") == (0, ["CapEff:\t0000000000000000"])
+        actual = {"/home/you": str(user.home), "127.0.0.1:8080": f"127.0.0.1:{free_port()}"}
+        real_pids: dict[str, str] = {}
+        for step in tutorial:
+            command, *shown = (substitute(line, actual) for line in (step.command, *step.output))
             if command.startswith("kill -9 "):
                 command = "kill -9 " + real_pids[command.split()[-1]]
+            if command == "cd ~/tutorial":
+                actual |= move_cell(cell_file, user.home / "run")
             deadline = time.monotonic() + (SETTLE_S if command.startswith(OBSERVERS) else 0)
             code, printed = run(shell, command)
             while (code or differences(shown, printed)) and time.monotonic() < deadline:
