@@ -21,6 +21,7 @@ import os
 import posixpath
 import re
 import shutil
+import subprocess
 import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -123,7 +124,7 @@ def check_tools() -> None:
     """Check that this machine can build images.
 
     Raises:
-        BuildToolMissing: a required program is not installed, or the user is not root.
+        BuildToolMissing: a required program is not installed, or this process may not mount file systems.
     """
     if os.geteuid() != 0:
         raise BuildToolMissing("Images can only be built as root.", "Run the command with sudo.")
@@ -132,6 +133,12 @@ def check_tools() -> None:
     if missing:
         names, packages = ", ".join(missing), " ".join(sorted(set(missing.values())))
         raise BuildToolMissing(f"Images cannot be built without {names}.", f"apt-get install {packages}")
+    probe = subprocess.run(["unshare", "--mount", "true"], capture_output=True, text=True, check=False)
+    if probe.returncode:
+        raise BuildToolMissing(
+            f"Building an image mounts file systems, which fails here ({probe.stderr.strip()}).",
+            "Build it with CAP_SYS_ADMIN, as in a privileged container, and outside a chroot.",
+        )
 
 
 def _reuse(catalog: Catalog, definition: ImageDefinition, inputs: BuildInputs) -> Image | None:

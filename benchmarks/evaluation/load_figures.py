@@ -92,7 +92,7 @@ class Resource(NamedTuple):
     """The reason to report if there are samples but no figure."""
 
 
-_NETWORKS_ABSENCE = "measuring public traffic requires network namespaces; run as root"
+_NETWORKS_ABSENCE = "measuring public traffic requires network namespaces; see `spare doctor`"
 _WRITES_ABSENCE = "nothing was written to disk"
 
 CPU = Resource("CPU, whole cell", LoadSample.cpu_s)

@@ -24,6 +24,7 @@ from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.topology import PRIVATE, PUBLIC
 from replica_manager.protocol.addresses import Address
 from replica_manager.records.processes import ProcessRecord
+from replica_manager.system.abilities import Ability, lacking
 
 # -- the interface ---------------------------------------------------------------------------------------------
 
@@ -95,8 +96,8 @@ class System(Protocol):
 
 
 def may_make_networks() -> bool:
-    """Return whether this process may create network namespaces, which requires root."""
-    return os.geteuid() == 0
+    """Return whether this process may create network namespaces."""
+    return lacking(Ability.MOUNTS, Ability.NETWORKS) is None
 
 
 @dataclass(frozen=True)

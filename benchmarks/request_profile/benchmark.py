@@ -47,7 +47,7 @@ class ProfilerFailed(Exception):
     permission.
     """
 
-    hint = "run as root or with CAP_SYS_PTRACE; see ptrace(2) and /proc/sys/kernel/yama/ptrace_scope"
+    hint = "run with CAP_SYS_PTRACE; see ptrace(2) and /proc/sys/kernel/yama/ptrace_scope"
 
 
 @dataclass(frozen=True)

@@ -93,7 +93,7 @@ def _show_stored(rules: BackupSection, output: str, indent: int | None, stored: 
         if archive_trial is not None:
             click.echo(inert(_archive_text(archive_trial)))
         if trial.result == "untried":
-            click.echo("for a test restore, run `spare backup --verify` as root on the workstation")
+            click.echo("for a test restore, run `spare backup --verify` on the workstation; it needs CAP_SYS_ADMIN")
         click.echo(f"digest {base.digest}")
         for one in deleted:
             click.echo(f"deleted backup {one.number}")
@@ -181,7 +181,7 @@ def list_backups(config: Config, rules: BackupSection, output: str, *, verify: b
     if verify and rows:
         _require_restorable(config)
     if may_load and any(one.load.result == "untried" for one in tests.values()):
-        hint = "run this as root on a machine that has the cell's image; --no-load checks only the checksums"
+        hint = "this needs the cell's image, and root with CAP_SYS_ADMIN; --no-load checks only the checksums"
         raise BackupError("this was no test restore, because no instance of the service starts here", hint)
     if verify and rows and rows[-1]["verified"]:
         tell_servers(config, "note_restore_test")
@@ -389,7 +389,10 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
                 hint = "; ".join(filter(None, (f"--until {error.point} restores what came before them", error.hint)))
                 raise ArchiveError(str(error), hint) from error
             except NoInstance as error:
-                hint = f"run this as root, with the cell's image; --until {plan.base.point} restores the backup alone"
+                hint = (
+                    "this needs the cell's image, and root with CAP_SYS_ADMIN; "
+                    f"--until {plan.base.point} restores the backup alone"
+                )
                 raise NoInstance(f"the updates cannot be applied, because {error}", hint) from error
         lines = [f"timeline {timeline_name(plan.base.timeline)}, backup {plan.base.number}"]
         for words, record in (("last update included", found.last), ("first update left out", found.excluded)):

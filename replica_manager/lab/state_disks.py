@@ -168,4 +168,6 @@ def _run(*command: str) -> None:
         raise ProcessError(f"`{' '.join(command)}` did not finish in {COMMAND_TIMEOUT_S:g} s") from error
     if done.returncode != 0:
         words = done.stderr.decode(errors="replace").strip().replace("\n", "; ")
-        raise ProcessError(f"`{' '.join(command)}` failed: {words}", "state_disk_mib needs root and loop devices")
+        raise ProcessError(
+            f"`{' '.join(command)}` failed: {words}", "state_disk_mib needs root with CAP_SYS_ADMIN, and loop devices"
+        )

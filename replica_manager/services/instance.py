@@ -28,6 +28,7 @@ from replica_manager.hypervisor.process_tree import read_children, signal_all
 from replica_manager.hypervisor.sandbox import GUEST_ENVIRONMENT, INIT, listen_on, sandbox_command
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.wrapper_client import FRAME_BYTES_MAX, PART_BYTES_MAX, WrapperClient
+from replica_manager.system.abilities import Ability, lacking
 from replica_manager.system.scratch import disposable_directory
 
 TIMEOUT_S: Final = 300.0
@@ -61,6 +62,8 @@ class Instance:
         """
         if os.geteuid() != 0:
             raise InstanceFailed("An image can only be run as root.", "Run the command with sudo.")
+        if obstacle := lacking(Ability.MOUNTS):
+            raise InstanceFailed(f"An image cannot run here, because {obstacle.problem}.", obstacle.remedy)
         base = sandbox_root(catalog, image)
         self._binds = dict(binds or {})
         self.environment = {"SPARE_IMAGE": image.image_id, **(environment or {})}

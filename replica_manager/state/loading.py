@@ -170,7 +170,9 @@ def _fresh_image(config: Config, state: StateFile, name: str) -> Iterator[Wrappe
     from replica_manager.services.instance import Instance
 
     if os.geteuid() != 0 or not _may_mount():
-        raise InstanceFailed("Running an image needs root, outside the confinement of the packaged units.")
+        raise InstanceFailed(
+            "Running an image needs root with CAP_SYS_ADMIN, outside the confinement of the packaged units."
+        )
     catalog = Catalog(Path(config.hypervisor.image_dir))
     with Instance(catalog, boot_image(config, config.server[0].id, name)) as instance:
         yield instance.start().connect(_timeout_s(state), part_bytes_max=state.head.part_bytes_max)

@@ -23,7 +23,7 @@ _MS_REC: Final = 0x4000
 _MS_PRIVATE: Final = 0x4_0000
 _SIOCBRADDBR: Final = 0x89A0
 _INTERFACE_NAME_BYTES: Final = 16
-_CAPABILITY_BITS: Final = {"CAP_NET_ADMIN": 12, "CAP_SYS_PTRACE": 19, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
+_CAPABILITY_BITS: Final = {"CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
 _ALL_USERS: Final = ["0", "0", str(2**32 - 1)]
 """The `uid_map` of a process outside any user namespace. Source: user_namespaces(7)."""
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.system.abilities import Ability, lacking
 from replica_manager.system.directories import DATA_VARIABLE, data_directory
 from replica_manager.system.release import EXTRAS, install_command
 
@@ -50,9 +51,10 @@ def check_machine() -> Iterator[Check]:
 
 
 def _root() -> Check:
-    if os.geteuid() == 0:
+    if (obstacle := lacking(Ability.MOUNTS, Ability.NETWORKS)) is None:
         return Check("root")
-    return Check("root", "image builds, containers and network namespaces need root", "run spare as root")
+    problem = f"{obstacle.problem}; image builds, containers and network namespaces need that"
+    return Check("root", problem, obstacle.remedy)
 
 
 def _packages(feature: str) -> Check:

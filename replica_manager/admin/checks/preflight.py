@@ -22,6 +22,7 @@ from replica_manager.hypervisor.interface import DomainRefused
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
 from replica_manager.hypervisor.qemu.confinement import Privileges, choose_account, exposure, is_system_daemon
 from replica_manager.intake.site_certificate import SiteCertificate
+from replica_manager.system.abilities import Ability, how_to_get, lacking
 from replica_manager.system.errors import CertificateUnusable
 from replica_manager.system.manual import locate_pages
 
@@ -104,24 +105,25 @@ def _check_disks(config: Config, report: Report) -> None:
 
 
 def _check_privileges(config: Config, report: Report) -> None:
-    if config.cell.kind == "one-machine" and config.cell.network == "namespaces" and os.geteuid() != 0:
+    has_namespaces = config.cell.kind == "one-machine" and config.cell.network == "namespaces"
+    if has_namespaces and (obstacle := lacking(Ability.NETWORKS)):
         report.warning(
-            ("cell", "network"),
-            "network namespaces need root",
-            'run as root, or set network = "loopback" in [cell]',
+            ("cell", "network"), obstacle.problem, f'{obstacle.remedy}, or set network = "loopback" in [cell]'
         )
     if config.hypervisor.driver == "lxc" and any(is_here(config, server.host) for server in config.server):
         _check_containers(report)
     is_sandboxed = config.hypervisor.driver == "subprocess" and config.service.image and not config.service.command
-    if is_sandboxed and os.geteuid() != 0:
-        report.error(("service", "image"), "the subprocess driver needs root to run an image", "run as root")
-    if config.cell.state_disk_mib and os.geteuid() != 0:
-        report.error(("cell", "state_disk_mib"), "mounting disks needs root", "run as root, or remove `state_disk_mib`")
+    if is_sandboxed and (obstacle := lacking(Ability.MOUNTS)):
+        report.error(("service", "image"), f"{obstacle.problem}, which running an image needs", obstacle.remedy)
+    if config.cell.state_disk_mib and (obstacle := lacking(Ability.MOUNTS)):
+        report.error(("cell", "state_disk_mib"), obstacle.problem, f"{obstacle.remedy}, or remove `state_disk_mib`")
 
 
 def _check_containers(report: Report) -> None:
-    if os.geteuid() != 0:
-        report.error(_DRIVER, "containers need root", 'run as root, or set driver = "libvirt"')
+    if obstacle := lacking(Ability.MOUNTS):
+        report.error(
+            _DRIVER, f"{obstacle.problem}, which containers need", f'{obstacle.remedy}, or set driver = "libvirt"'
+        )
     missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))
     if missing:
         report.error(
@@ -192,7 +194,7 @@ def check_host(config: Config, servers: Sequence[ServerSection], report: Report)
         is_lowered = report.is_given(("hypervisor", key)) and getattr(hypervisor, key) < 1
         if uses_nice and is_lowered and not can_raise_priority():
             message = PRIORITY_IS_FINAL.replace("cpu_weight_background", key)
-            report.warning(("hypervisor", key), message, "run as root, or set it to 1.0")
+            report.warning(("hypervisor", key), message, f"{how_to_get('CAP_SYS_NICE')}, or set it to 1.0")
 
 
 def _check_user(qemu_user: str, report: Report) -> None:

@@ -29,6 +29,7 @@ from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
     read_hierarchies,
     used_hierarchies,
 )
+from replica_manager.system.abilities import how_to_get
 from replica_manager.system.processes import wait_for
 
 PIDS_MAX: Final = 4096
@@ -110,7 +111,7 @@ class Partition:
                     (directory / "pids.max").write_text(str(PARTITION_PIDS_MAX))
         except OSError as error:
             raise HypervisorUnavailable(
-                f"The control group {error.filename} cannot be created: {error.strerror} (containers need root)."
+                f"The control group {error.filename} cannot be created: {error.strerror}; {how_to_get()}."
             ) from error
 
     @property

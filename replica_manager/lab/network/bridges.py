@@ -4,6 +4,7 @@ All operations are idempotent. They block, and must not run in a thread with a r
 synchronous interface runs its own.
 """
 
+import errno
 import os
 import subprocess
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
 from replica_manager.lab.network.errors import NetworkError
+from replica_manager.system.abilities import how_to_get
 
 INTERFACE_NAME_BYTES_MAX = 15
 NFT_TIMEOUT_S = 30
@@ -199,4 +201,5 @@ def _named(what: str) -> Iterator[None]:
     try:
         yield
     except NetlinkError as error:
-        raise NetworkError(f"{what}: {os.strerror(error.code)}") from error
+        hint = f"; {how_to_get('CAP_NET_ADMIN')}" if error.code == errno.EPERM else ""
+        raise NetworkError(f"{what}: {os.strerror(error.code)}{hint}") from error

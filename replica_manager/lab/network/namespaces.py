@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from replica_manager.lab.network.errors import NetworkError
+from replica_manager.system.abilities import how_to_get
 
 DIRECTORY = Path("/run/netns")
 PROCESSES = Path("/proc")
@@ -190,5 +191,5 @@ def _check(status: int, what: str) -> None:
     """
     if status != 0:
         code = ctypes.get_errno()
-        hint = "; run as root" if code == errno.EPERM else ""
+        hint = f"; {how_to_get('CAP_SYS_ADMIN', 'CAP_NET_ADMIN')}" if code == errno.EPERM else ""
         raise NetworkError(f"{what}: {os.strerror(code)}{hint}")

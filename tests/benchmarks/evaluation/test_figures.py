@@ -99,7 +99,7 @@ def test_every_target_is_reported_even_if_it_was_not_measured() -> None:
     for samples in ({}, first_round, every):
         assert goals(figures(PROFILE, samples)) == wanted
     found = by_name(figures(PROFILE, every))
-    assert "run as root" in found["public and private network, SPARE / CRASH"].note
+    assert "network namespaces" in found["public and private network, SPARE / CRASH"].note
     assert found["disk writes of domains, SPARE / CRASH"].note == "not measured: nothing was written to disk"
     assert "public and private network, SPARE / APPBFT" not in found, "nothing is to be reached"
     one = by_name(figures(PROFILE, first_round))["CPU, whole cell, SPARE / CRASH"]
