@@ -2,23 +2,26 @@
 
 import atexit
 import functools
+import os
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
-import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from exec_wrapper.protocol.description import Process, StoreSpec
-from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process, StoreSpec
+from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS, mariadb_server, postgresql_server
+from tests.needs import need
+from tests.scratch import scratch_directory
+from tests.waiting import until
 
 DATABASE = "site"
 USER = "www-data"
 SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
+NEEDS = {"mariadb": ("/usr/sbin/mariadbd", "root"), "postgresql": (f"{POSTGRESQL_PROGRAMS}/postgres", "root")}
 _WITHOUT_SYNC = {
     "mariadb": {"debug-no-sync": "on", "innodb-flush-method": "nosync"},
     "postgresql": {"fsync": "off", "full_page_writes": "off"},
@@ -31,31 +34,16 @@ def database_server(
     kind: str, environment: Mapping[str, str] | None = None, settings: Mapping[str, str] | None = None
 ) -> Iterator[StoreSpec]:
     """Run a server of `kind` with an empty database, and give the description of its store."""
-    with tempfile.TemporaryDirectory(prefix="spare-sql-") as name:
-        root = Path(name)
-        root.chmod(0o755)
-        settings = {**_WITHOUT_SYNC[kind], **(settings or {})}
-        process, store = SERVERS[kind](DATABASE, USER, settings, f"{root}/server", f"{root}/run")
-        for directory in process.directories:
-            Path(directory.path).mkdir(directory.mode)
-            shutil.chown(directory.path, directory.user)
-        template, kept = root / "server/template", _template(kind, frozenset(settings.items()))
-        if kept.exists():
-            subprocess.run(["cp", "-a", kept, template], check=True)
-        prepared = subprocess.run(process.prepare_command, user=process.user, cwd="/", capture_output=True, text=True)
-        assert prepared.returncode == 0, prepared.stderr
-        if not kept.exists():
-            subprocess.run(["cp", "-a", template, kept], check=True)
+    with scratch_directory() as root:
+        process, store = installed_server(kind, root / "server", root / "run", settings, syncs=False)
+        _prepare(process)
         with (root / "log").open("wb") as log:
             server = subprocess.Popen(
                 process.command, user=process.user, cwd="/", env=environment, stdout=log, stderr=log
             )
         try:
-            deadline = time.monotonic() + process.ready_timeout_ms / 1000
-            while not _is_ready(process):
-                assert server.poll() is None, (root / "log").read_text()
-                assert time.monotonic() < deadline, (root / "log").read_text()
-                time.sleep(0.02)
+            until(lambda: server.poll() is not None or _is_ready(process), f"{kind} is ready")
+            assert server.poll() is None, (root / "log").read_text()
             yield store
         finally:
             server.send_signal(signal.Signals[process.stop_signal])
@@ -63,12 +51,37 @@ def database_server(
                 print((root / "log").read_text(errors="replace")[-8000:], file=sys.stderr)
 
 
+def installed_server(
+    kind: str, directory: Path, sockets: Path, settings: Mapping[str, str] | None = None, syncs: bool = True
+) -> tuple[Process, StoreSpec]:
+    """Describe a server, and put the template of its empty database into `directory`, as an image has it."""
+    need(*NEEDS[kind])
+    settings = settings or {}
+    merged = settings if syncs else {**_WITHOUT_SYNC[kind], **settings}
+    process, store = SERVERS[kind](DATABASE, USER, merged, str(directory), str(sockets))
+    for place in process.directories:
+        Path(place.path).mkdir(place.mode, parents=True)
+        shutil.chown(place.path, place.user)
+    template, kept = directory / "template", _template(kind, frozenset(settings.items()))
+    if kept.exists():
+        subprocess.run(["cp", "-a", kept, template], check=True)
+    else:
+        _prepare(process, {**os.environ, KEEPS_DATA_VARIABLE: "1"})  # Creates only the template.
+        subprocess.run(["cp", "-a", template, kept], check=True)
+    return process, store
+
+
+def _prepare(process: Process, environment: Mapping[str, str] | None = None) -> None:
+    done = subprocess.run(process.prepare_command, user=process.user, cwd="/", env=environment, capture_output=True)
+    assert done.returncode == 0, done.stderr.decode()
+
+
 @functools.cache
 def _template(kind: str, settings: frozenset[tuple[str, str]]) -> Path:
     """Initializing a server takes seconds, so it is done once for each kind and its settings."""
-    directory = tempfile.mkdtemp(prefix="spare-sql-templates-")
-    atexit.register(shutil.rmtree, directory)
-    return Path(directory) / kind
+    stack = ExitStack()
+    atexit.register(stack.close)
+    return stack.enter_context(scratch_directory()) / kind
 
 
 def _is_ready(process: Process) -> bool:

@@ -1,25 +1,16 @@
 """The loop of a wrapper, over channels in memory."""
 
 import logging
-import queue
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 
 import pytest
 
-from exec_wrapper.errors import LinkClosed
-from exec_wrapper.host_link import SLOW_STEP_S, HostLink, failure_text
-from exec_wrapper.protocol.framing import decode_from_wrapper, encode_frame
+from exec_wrapper.host_link import SLOW_STEP_S, failure_text
 from exec_wrapper.protocol.wire import (
     TEXT_BYTES_MAX,
     CancelState,
-    Execute,
     Executed,
     Failed,
-    FromWrapper,
-    Hello,
     NextPart,
     Ping,
     Pong,
@@ -28,100 +19,18 @@ from exec_wrapper.protocol.wire import (
     StatePart,
     StateSet,
     TakeState,
-    ToWrapper,
     WrapperHello,
 )
-from exec_wrapper.service_adapter import Outcome, RequestContext, ServiceAdapter
+from exec_wrapper.service_adapter import Outcome, RequestContext
+from tests.exec_wrapper.memory_link import (
+    HELLO,
+    TIMEOUT_S,
+    MemoryChannel,
+    execute,
+    serving,
+)
 from tests.exec_wrapper.recording_adapter import RecordingAdapter
-
-TIMEOUT_S = 60.0
-HELLO = Hello(bytes(16), 1 << 20, 1 << 16)
-SEED = bytes(32)
-
-
-class MemoryChannel:
-    """A connection whose other end is the test."""
-
-    def __init__(self) -> None:
-        self.input: queue.Queue[bytes] = queue.Queue()
-        self.output: queue.Queue[bytes] = queue.Queue()
-        self.is_open = True
-        self._decoder = decode_from_wrapper()
-        self._messages: list[FromWrapper] = []
-
-    def read(self) -> bytes:
-        return self.input.get(timeout=TIMEOUT_S)
-
-    def write(self, data: bytes) -> None:
-        if not self.is_open:
-            raise LinkClosed("hung up")
-        self.output.put(data)
-
-    def close(self) -> None:
-        self.is_open = False
-
-    def say(self, *messages: ToWrapper) -> None:
-        """Send messages in one read."""
-        self.input.put(b"".join(encode_frame(message) for message in messages))
-
-    def hang_up(self) -> None:
-        """End the connection, as a host does that disconnects."""
-        self.input.put(b"")
-
-    def hear(self, count: int = 1) -> list[FromWrapper]:
-        """Wait for messages."""
-        while len(self._messages) < count:
-            self._messages += self._decoder.feed(self.output.get(timeout=TIMEOUT_S))
-        heard, self._messages = self._messages[:count], self._messages[count:]
-        return heard
-
-
-class MemoryLink:
-    """Gives the prepared channels, one after the other, then breaks."""
-
-    def __init__(self, channels: Sequence[MemoryChannel]) -> None:
-        self._channels = list(channels)
-
-    def open_channel(self) -> MemoryChannel:
-        if not self._channels:
-            raise EndOfTest
-        return self._channels.pop(0)
-
-
-class EndOfTest(Exception):
-    """Ends a wrapper that waits for another connection."""
-
-
-@contextmanager
-def serving(adapter: ServiceAdapter, *channels: MemoryChannel) -> Iterator[Callable[[], int | None]]:
-    """Run a wrapper in a thread; yields a function that waits for its exit code, `None` if it waits for a host."""
-    results: list[int | None] = []
-
-    def serve() -> None:
-        try:
-            results.append(HostLink(adapter, MemoryLink(channels), "image").serve())
-        except EndOfTest:
-            results.append(None)
-
-    thread = threading.Thread(target=serve)
-    thread.start()
-
-    def wait() -> int | None:
-        thread.join(TIMEOUT_S)
-        assert not thread.is_alive()
-        return results[0]
-
-    try:
-        yield wait
-    finally:
-        for channel in channels:
-            channel.hang_up()
-        thread.join(TIMEOUT_S)
-
-
-def execute(sequence: int, payload: bytes = b"w") -> Execute:
-    """Return a request that follows the number before it."""
-    return Execute(sequence - 1, sequence, 0, SEED, payload)
+from tests.waiting import until
 
 
 class Gated(RecordingAdapter):
@@ -234,9 +143,7 @@ def test_a_cancelled_concurrent_state_sends_nothing_more() -> None:
         channel.say(TakeState(2, 3, 3), NextPart(9))
         parts = [message for message in channel.hear(5) if isinstance(message, StatePart)]
         assert parts == [StatePart(3, 0, False, b"a"), StatePart(3, 1, True, b"b")]
-    deadline_s = time.monotonic() + 30  # a snapshot's own thread closes it, after the last part
-    while adapter.closed_snapshots < 2 and time.monotonic() < deadline_s:
-        time.sleep(0.01)
+    until(lambda: adapter.closed_snapshots >= 2, "the thread of each snapshot has closed it")
     assert adapter.closed_snapshots == 2
 
 

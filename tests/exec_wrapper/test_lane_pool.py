@@ -33,8 +33,8 @@ from exec_wrapper.protocol.wire import (
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.system.processes import wait_for
+from tests.exec_wrapper.memory_link import HELLO, TIMEOUT_S, MemoryChannel, execute, serving
 from tests.exec_wrapper.reading_service import BLOCKED, BROKEN, ReadingService
-from tests.exec_wrapper.test_host_link import HELLO, TIMEOUT_S, MemoryChannel, execute, serving
 from tests.exec_wrapper.test_reads import GET, HIT, SET, Rewinding, names, read
 
 

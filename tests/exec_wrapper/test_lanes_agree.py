@@ -13,8 +13,9 @@ from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, Read, Rea
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.session import Session
 from tests.exec_wrapper.conversation import HELLO
+from tests.exec_wrapper.memory_link import MemoryChannel, serving
 from tests.exec_wrapper.reading_service import ReadingService
-from tests.exec_wrapper.test_host_link import MemoryChannel, serving
+from tests.tiers import long, release
 
 KEYS = (b"a", b"b", b"c", b"hit", b"lazy 1", b"lazy 2")
 
@@ -122,7 +123,7 @@ def check_order(answers: Sequence[FromWrapper], history: History) -> None:
     assert next(wanted, None) is None
 
 
-@pytest.mark.parametrize("count", [400, pytest.param(50_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [400, long(5000), release(50_000)])
 @pytest.mark.parametrize("lanes", [1, 2, 8])
 @pytest.mark.parametrize("run", [with_seeded_schedule, with_threads])
 def test_lanes_agree_with_sequential_execution(

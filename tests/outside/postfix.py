@@ -5,12 +5,15 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from shutil import chown, copytree
+
+from tests.needs import need
+from tests.scratch import scratch_directory
+from tests.waiting import until
 
 PACKAGE = Path(sys.prefix, "clients/usr/lib/postfix")
 DOMAINS = "home.test, xn--bcher-kva.test, xn--strae-oqa.test, xn--p1b6ci4b4b3a.test"
@@ -84,21 +87,18 @@ class Postfix:
         return (self.home / "log").read_text(errors="replace")
 
     def wait_until(self, is_true: Callable[[], bool]) -> None:
-        deadline_s = time.monotonic() + 90
-        while not is_true():
-            assert time.monotonic() < deadline_s, self.log
-            assert "fatal:" not in self.log, self.log
-            time.sleep(0.02)
+        until(lambda: is_true() or "fatal:" in self.log)
+        assert "fatal:" not in self.log, self.log
 
 
 @contextmanager
 def running_postfix(*settings: str) -> Iterator[Postfix]:
     """Run Postfix with these further lines in `main.cf`."""
-    assert PACKAGE.is_dir(), "run .ci/setup, which unpacks the Debian package postfix"
-    with tempfile.TemporaryDirectory(prefix="postfix-") as name:
-        postfix = Postfix(home := Path(name))
-        home.chmod(0o755)
-        copytree(PACKAGE, home / "lib")  # Its users may not be able to read the checkout.
+    need(str(PACKAGE), "root")
+    with scratch_directory() as home, tempfile.TemporaryDirectory(prefix="postfix-") as programs:
+        postfix = Postfix(home)
+        (home / "lib").symlink_to(programs)
+        copytree(PACKAGE, programs, dirs_exist_ok=True)  # Its users may not be able to read the checkout.
         for one in ("data", *(f"queue/{one}" for one in (*_QUEUES, "bounce", "defer", "private", "public", "pid"))):
             (home / one).mkdir(parents=True)
             chown(home / one, "mail")
@@ -108,7 +108,7 @@ def running_postfix(*settings: str) -> Iterator[Postfix]:
         (home / "master.cf").write_text(_SERVICES.format(address=postfix.address))
         (home / "main.cf").write_text(_SETTINGS.format(home=home, domains=DOMAINS) + "\n".join([*settings, ""]))
         os.utime(home / "main.cf", (0, 0))  # Postfix waits until a new file has stopped changing.
-        environment = {"MAIL_CONFIG": name, "LD_LIBRARY_PATH": str(home / "lib")}
+        environment = {"MAIL_CONFIG": str(home), "LD_LIBRARY_PATH": str(home / "lib")}
         # The master ends its whole process group when it is terminated.
         with subprocess.Popen([home / "lib/sbin/master", "-d"], env=environment, start_new_session=True) as master:
             try:

@@ -8,7 +8,6 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -26,7 +25,9 @@ from images.services.gateway import SIGNING_KEY, public_keys
 from replica_manager.lab.cell import LocalCell, byzantine_members, config_text, kill_and_wait, loopback_members
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.services.site import Site
+from tests.exec_wrapper.conftest import compiled_shim
 from tests.outside.servers import MailServer, PaymentServer
+from tests.scratch import scratch_directory
 from tests.vm.probe_cell import NO_REPLY, ProbeCell
 from tests.waiting import until
 
@@ -120,7 +121,6 @@ class ShopCell(ProbeCell):
 
 @contextmanager
 def shop_cell(
-    shim: str,
     mode: str = "spare",
     deadline_s: int = DEADLINE_S,
     network: str = "loopback",
@@ -134,22 +134,20 @@ def shop_cell(
     `deadline_s` is that of an unanswered call, if the timeouts of a request and of a call have their defaults.
     `sections` are added to the cell file.
     """
-    with tempfile.TemporaryDirectory(prefix="spare-shop-", dir="/var/tmp") as name:
-        place = Path(name)
-        with PaymentServer(place) as payments, MailServer(place) as relay:
-            rules = payments.rules(**{"timeout_s": call_timeout_s, "per_minute": 100_000} | rule_keys)
-            site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
-            _describe_domain(site, shim, timeout_s)
-            (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network) + sections)
-            cell = ShopCell(place / "cell.toml", site, payments, relay)
-            try:
-                cell.up()
-                yield cell
-            finally:
-                cell.down(purge=True)
+    with scratch_directory() as place, PaymentServer(place) as payments, MailServer(place) as relay:
+        rules = payments.rules(**{"timeout_s": call_timeout_s, "per_minute": 100_000} | rule_keys)
+        site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
+        _describe_domain(site, timeout_s)
+        (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network) + sections)
+        cell = ShopCell(place / "cell.toml", site, payments, relay)
+        try:
+            cell.up()
+            yield cell
+        finally:
+            cell.down(purge=True)
 
 
-def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
+def _describe_domain(site: Site, timeout_s: int) -> None:
     """Write the description that an image would have, with this machine's gunicorn and a domain's own directory."""
     certificate = str(outside.certificate_for([PaymentServer.host], site.secrets_directory))
     address, paths = "unix:@DISK@/http", f"{SHOP}:{Path(__file__).parent}"
@@ -166,7 +164,7 @@ def _describe_domain(site: Site, shim: str, timeout_s: int) -> None:
         scratch_directories=[],
         state_directory="@DISK@/state",
         run_directory="@DISK@/run",
-        shim_path=shim,
+        shim_path=compiled_shim(),
         outside_certificate=certificate,
     )
     (site.directory / "service.json").write_text(description.to_json())

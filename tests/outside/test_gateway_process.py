@@ -10,7 +10,6 @@ import pytest
 
 from replica_manager.lab.cell import LocalCell
 from replica_manager.protocol.addresses import Address
-from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import MailServer, PaymentServer
 from tests.outside.shop_cell import ShopCell, shop_cell
 from tests.replica_manager.intake.certificates import issue
@@ -39,8 +38,8 @@ def require_harmless_polls(cell: ShopCell) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mode", "network"), [("spare", "namespaces"), ("rebft", "loopback")])
-def test_a_gateway_from_start_to_shutdown(shim_library: str, mode: str, network: str) -> None:  # noqa: F811
-    with shop_cell(shim_library, mode, network=network, timeout_s=20) as cell, ThreadPoolExecutor() as pool:
+def test_a_gateway_from_start_to_shutdown(mode: str, network: str) -> None:
+    with shop_cell(mode, network=network, timeout_s=20) as cell, ThreadPoolExecutor() as pool:
         log = cell.paths.log("proxy", 0)
         threads = Path(f"/proc/{cell.record('proxy 0').identity.pid}/task").glob("*/status")
         privileges = {tuple(re.findall(r"(?:Uid|CapPrm|NoNewPrivs):\t(\w+)", one.read_text())) for one in threads}
@@ -65,7 +64,7 @@ def test_a_gateway_from_start_to_shutdown(shim_library: str, mode: str, network:
         assert not re.search(f"{PaymentServer.api_key}|{MailServer.password}|Traceback", log.read_text())
 
 
-def test_a_gateway_serves_https_also_after_a_renewal(shim_library: str, tmp_path: Path) -> None:  # noqa: F811
+def test_a_gateway_serves_https_also_after_a_renewal(tmp_path: Path) -> None:
     def order(item: str, tls: ssl.SSLContext) -> int:
         with connect(Address("127.0.0.1", cell.port), tls) as connection:
             connection.request("POST", "/orders", f"item={item}")
@@ -74,7 +73,7 @@ def test_a_gateway_serves_https_also_after_a_renewal(shim_library: str, tmp_path
     tls = issue(tmp_path)
     tmp_path.chmod(0o700)  # The gateway cannot read the files once it has given up root.
     section = f'\n[http]\ntls_certificate = "{tmp_path}/site.crt"\ntls_key = "{tmp_path}/site.key"\n'
-    with shop_cell(shim_library, timeout_s=20, sections=section) as cell:
+    with shop_cell(timeout_s=20, sections=section) as cell:
         assert order("first", tls) == 200
         assert cell.send("POST /orders", item="plain")[0] in (400, NO_REPLY)
         renewed = issue(tmp_path)

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from benchmarks.sites.client import send_to
 from exec_wrapper.protocol import outside_messages as messages
-from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.shop_cell import ShopCell, shop_cell
+from tests.tiers import release
 from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -24,28 +24,30 @@ def is_reported(cell: ShopCell, domain: str) -> bool:
     return any(domain in event["data"]["dissenters"] for event in cell.events("request_disputed"))
 
 
-@pytest.mark.parametrize("mode", ["spare", "rebft"])
-def test_a_lying_replica_gets_nothing_out_and_is_replaced(shim_library: str, mode: str) -> None:  # noqa: F811
-    with shop_cell(shim_library, mode) as cell:
-        for number, lie in enumerate(LIES, 1):
+@pytest.mark.parametrize(
+    ("mode", "lies"), [("spare", LIES[::2]), ("rebft", LIES[1::2]), release("spare", LIES), release("rebft", LIES)]
+)
+def test_a_lying_replica_gets_nothing_out_and_is_replaced(mode: str, lies: list[str]) -> None:
+    with shop_cell(mode) as cell:
+        for number, lie in enumerate(lies, 1):
             liar = cell.corrupt(lie)
             status, body = cell.send("POST /orders", item=lie, email=CUSTOMER)
             assert (status, json.loads(body)) == (200, {"id": number, "charge": cell.payments.charges[-1]["id"]})
             until(partial(is_reported, cell, liar), f"an alarm names {liar}")
             cell.wait_until_replaced(liar)
             print(f"{liar} {lie}: replaced")
-        until(lambda: len(cell.relay.mails) >= len(LIES), "the receipts arrive")
+        until(lambda: len(cell.relay.mails) >= len(lies), "the receipts arrive")
         until(lambda: not json.loads(cell.spare("outbox", "list", "-o", "json"))["items"], "the outbox is empty")
 
-        orders = [{"order": str(number), "item": lie, "cents": "1000"} for number, lie in enumerate(LIES, 1)]
+        orders = [{"order": str(number), "item": lie, "cents": "1000"} for number, lie in enumerate(lies, 1)]
         assert [call.fields for call in cell.payments.calls] == orders
         receipts = [([CUSTOMER], f"Receipt {order['order']}") for order in orders]
         assert sorted((mail.recipients, mail.message["Subject"]) for mail in cell.relay.mails) == receipts
         cell.require_equal_states()
 
 
-def test_a_client_cannot_forge_an_answer(shim_library: str) -> None:  # noqa: F811
-    with shop_cell(shim_library) as cell:
+def test_a_client_cannot_forge_an_answer() -> None:
+    with shop_cell() as cell:
         to_server, to_gateway = send_to(cell.client_addresses[0]), send_to(("127.0.0.1", cell.port))
         real_key = Ed25519PrivateKey.from_private_bytes(cell.site.gateway_settings().signing_key)
         cell.kill_gateway()

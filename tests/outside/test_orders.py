@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, require_secrets_only_in_the_gateway, shop_cell
 from tests.power_loss.cell import BOOT_S
+from tests.tiers import long, release
 from tests.vm.probe_cell import NO_REPLY, repeating
 from tests.waiting import until
 
@@ -126,27 +126,28 @@ def cut_power_at_any_time(cell: ShopCell, chance: random.Random) -> None:
 
 
 SHORT = [lie, crash_server, kill_gateway, cut_power]
-LONG = [*SHORT, kill_gateway_at_any_time, cut_power_at_any_time, lie, crash_server, kill_gateway_at_any_time]
+EACH = [*SHORT, kill_gateway_at_any_time, cut_power_at_any_time]
+LONG = [*EACH, lie, crash_server, kill_gateway_at_any_time]
 
 
 @pytest.mark.parametrize(
     ("mode", "orders", "faults", "deadline_s"),
     [
         pytest.param("spare", 20, SHORT, 4, id="20"),
-        pytest.param("spare", 500, LONG, DEADLINE_S, id="500", marks=pytest.mark.long),
-        pytest.param("rebft", 40, SHORT, DEADLINE_S, id="40 with rebft", marks=pytest.mark.long),
+        long("spare", 40, EACH, 8, id="40"),
+        long("rebft", 40, SHORT, 8, id="40 with rebft"),
+        release("spare", 500, LONG, DEADLINE_S, id="500"),
     ],
 )
 def test_each_payment_is_made_once_and_has_its_order(
-    shim_library: str,  # noqa: F811
     mode: str,
     orders: int,
     faults: list[Callable[[ShopCell, random.Random], None]],
     deadline_s: int,
 ) -> None:
     """The short form sends no receipts, whose lease takes a minute to end."""
-    is_long, chance = deadline_s == DEADLINE_S, random.Random(orders)
-    with shop_cell(shim_library, mode, deadline_s) as cell:
+    is_long, chance = orders > 20, random.Random(orders)
+    with shop_cell(mode, deadline_s) as cell:
         customers = Customers(cell, wants_receipts=is_long)
         with repeating(customers.order, customers.order, customers.fill_cart):
             for number, fault in enumerate(faults, 1):

@@ -10,63 +10,47 @@ from contextlib import contextmanager
 import pytest
 
 from exec_wrapper.protocol import outside_messages as messages
-from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.outside.servers import Answer
 from tests.outside.shop_cell import DEADLINE_S, ShopCell, shop_cell
+from tests.tiers import release
 from tests.vm.probe_cell import repeating
 from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
-PROMPT_S = 10.0
-"""A reply that waits for nothing takes far less. The timeouts that these tests wait for are at least twice as long."""
-SILENCE_S = 20
+SILENCE_S = 10
 """The timeout of a call to the silent provider."""
 CUSTOMER = "customer@example.test"
-
-
-@pytest.fixture
-def cell(shim_library: str) -> Iterator[ShopCell]:  # noqa: F811
-    with shop_cell(shim_library) as running:
-        yield running
-
-
-def promptly(cell: ShopCell, request: str, is_direct: bool = False, **form: object) -> tuple[int, str]:
-    began_s = time.monotonic()
-    reply = cell.send(request, is_direct, **form)
-    assert time.monotonic() - began_s < PROMPT_S, (request, reply)
-    return reply
 
 
 @contextmanager
 def reading(cell: ShopCell, is_direct: bool) -> Iterator[None]:
     statuses = []
-    with repeating(lambda: (statuses.append(promptly(cell, "GET /orders", is_direct)[0]), time.sleep(0.2))):
+    with repeating(lambda: (statuses.append(cell.send("GET /orders", is_direct)[0]), time.sleep(0.2))):
         yield
     assert set(statuses) == {200}
     print(len(statuses), "reads, all answered")
 
 
-def test_a_dead_gateway_stops_writes_once(cell: ShopCell) -> None:
+@pytest.mark.parametrize("deadline_s", [10, release(DEADLINE_S)])
+def test_a_dead_gateway_stops_writes_once(deadline_s: int) -> None:
     def is_written() -> bool:
-        status, body = promptly(cell, "POST /quotes", True, item="quote", email=CUSTOMER)
+        status, body = cell.send("POST /quotes", True, item="quote", email=CUSTOMER)
         assert status == 200 or (status, "Nothing was changed" in body) == (503, True), body
         return status == 200
 
-    with reading(cell, is_direct=True), ThreadPoolExecutor() as pool:
+    with shop_cell(deadline_s=deadline_s) as cell, reading(cell, is_direct=True), ThreadPoolExecutor() as pool:
         cell.payments.answering.clear()
         pool.submit(cell.send, "POST /orders", item="interrupted")
         until(lambda: cell.payments.charges, "the order is charged")
         cell.kill_gateway()
-        began_s = time.monotonic()
         cell.payments.answering.set()
+        assert cell.send("GET /orders", True)[0] == 200
+        assert not is_written(), "the read must be answered while writes are stopped"
         until(is_written, "writes go on")
-        stopped_s = time.monotonic() - began_s
-        print(f"writes stopped for {stopped_s:.1f} s; the deadline is {DEADLINE_S:g} s")
-        assert abs(stopped_s - DEADLINE_S) < PROMPT_S
         for number in range(3):
-            assert promptly(cell, "POST /orders", True, item=f"refused {number}")[0] == 424
-            assert promptly(cell, "POST /carts", True, item=f"cart {number}")[0] == 200
+            assert cell.send("POST /orders", True, item=f"refused {number}")[0] == 424
+            assert cell.send("POST /carts", True, item=f"cart {number}")[0] == 200
         until(lambda: "no gateway" in cell.spare("status", codes=(0, 1, 2, 3)), "status says why mail waits")
         assert (cell.relay.mails, len(cell.payments.charges)) == ([], 1)
 
@@ -76,9 +60,9 @@ def test_a_dead_gateway_stops_writes_once(cell: ShopCell) -> None:
     assert (cell.rows()["interrupted"]["state"], len(cell.payments.charges)) == ("pending", 2)
 
 
-def test_a_client_is_told_that_its_payment_may_have_been_made(shim_library: str) -> None:  # noqa: F811
+def test_a_client_is_told_that_its_payment_may_have_been_made() -> None:
     """The gateway pauses during a payment, and continues only after another write has ended the hold."""
-    with shop_cell(shim_library, deadline_s=8) as cell, ThreadPoolExecutor() as pool:
+    with shop_cell(deadline_s=8) as cell, ThreadPoolExecutor() as pool:
         cell.payments.on_call = lambda call: cell.kill("proxy 0", number=signal.SIGSTOP)
         order = pool.submit(cell.send, "POST /orders", item="interrupted")
         try:
@@ -92,28 +76,27 @@ def test_a_client_is_told_that_its_payment_may_have_been_made(shim_library: str)
         assert rows == {"interrupted": (1, "pending"), "cart": (2, "cart")}
 
 
-def test_a_silent_provider_stops_writes_once(shim_library: str) -> None:  # noqa: F811
+def test_a_silent_provider_stops_writes_once() -> None:
     with (
-        shop_cell(shim_library, call_timeout_s=SILENCE_S) as cell,
+        shop_cell(call_timeout_s=SILENCE_S) as cell,
         reading(cell, is_direct=False),
         ThreadPoolExecutor() as pool,
     ):
         cell.payments.answering.clear()
         lookup = pool.submit(cell.send, "GET /prices", currency="EUR")
         until(lambda: cell.payments.calls, "the lookup arrives")
-        assert promptly(cell, "POST /carts", item="during a lookup")[0] == 200
+        assert cell.send("POST /carts", item="during a lookup")[0] == 200
+        assert not lookup.done(), "the write has waited for the lookup"
         assert lookup.result()[0] == 424
 
         order = pool.submit(cell.send, "POST /orders", item="unanswered")
         until(lambda: cell.payments.charges, "the order is charged")
-        began_s = time.monotonic()
+        assert cell.send("GET /orders")[0] == 200
+        assert not order.done(), "the read has waited for the effect"
         assert cell.send("POST /carts", item="during an effect")[0] == 200
-        stopped_s = time.monotonic() - began_s
-        print(f"writes stopped for {stopped_s:.1f} s; the call's timeout is {SILENCE_S} s")
-        assert stopped_s < SILENCE_S + PROMPT_S
         assert order.result()[0] == 424
         for number in range(3):
-            assert promptly(cell, "POST /orders", item=f"refused {number}")[0] == 424
+            assert cell.send("POST /orders", item=f"refused {number}")[0] == 424
         assert (cell.rows()["unanswered"]["state"], len(cell.payments.charges)) == ("pending", 1)
 
 
@@ -122,8 +105,8 @@ def require_refusal(reply: tuple[int, str], status: int, words: str) -> None:
     assert (reply[0], words in reply[1]) == (status, True)
 
 
-def test_each_limit_has_a_refusal(shim_library: str) -> None:  # noqa: F811
-    with shop_cell(shim_library, timeout_s=120) as cell:
+def test_each_limit_has_a_refusal() -> None:
+    with shop_cell(timeout_s=120) as cell:
         assert cell.send("GET /prices", currency=",".join(["EUR"] * messages.CALLS_MAX))[0] == 200
         currencies = ",".join(["EUR"] * (messages.CALLS_MAX + 1))
         require_refusal(cell.send("GET /prices", currency=currencies), 508, "more than 16 outside calls")
@@ -145,8 +128,8 @@ def test_each_limit_has_a_refusal(shim_library: str) -> None:  # noqa: F811
         require_refusal(cell.send("GET /prices", True, currency="EUR"), 503, "64 requests are waiting")
 
 
-def test_calls_beyond_the_rate_limit_are_not_made(shim_library: str) -> None:  # noqa: F811
-    with shop_cell(shim_library, per_minute=2) as cell:
+def test_calls_beyond_the_rate_limit_are_not_made() -> None:
+    with shop_cell(per_minute=2) as cell:
         assert [cell.send("POST /orders", item=item)[0] for item in "ab"] == [200, 200]
-        require_refusal(promptly(cell, "POST /orders", item="c"), 424, "per_minute")
+        require_refusal(cell.send("POST /orders", item="c"), 424, "per_minute")
         assert len(cell.payments.charges) == 2

@@ -14,6 +14,7 @@ from replica_manager.proxy.gateway.core import Failure
 from tests.exec_wrapper.adapters.outside.test_dialogues import converse
 from tests.outside.postfix import Postfix, running_postfix
 from tests.replica_manager.proxy.gateway.test_sender import Outlet
+from tests.tiers import long, release
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +60,7 @@ def test_more_unknown_users_than_postfix_tolerates(postfix: Postfix) -> None:
     assert received.keys() == set(members) - refused
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))])
+@pytest.mark.parametrize("seed", [0, 1, *map(long, range(2, 9)), *map(release, range(9, 24))])
 def test_any_list_under_any_limits(seed: int) -> None:
     random = Random(seed)
     limits = (

@@ -6,6 +6,11 @@ import pytest
 
 from tests.postgres.replicas import Replicas, running_replicas
 
+SETTING = (
+    "CREATE FUNCTION setting(int) RETURNS text IMMUTABLE LANGUAGE plpgsql"
+    " AS $$ BEGIN RETURN coalesce(current_setting('my.number', true), 'none'); END $$"
+)
+
 
 @pytest.fixture(scope="session")
 def _running() -> Iterator[Replicas]:
@@ -42,3 +47,12 @@ def sqlstate(connection: psycopg.Connection, query: str) -> str | None:
     with pytest.raises(psycopg.Error) as caught:
         connection.execute(query)
     return caught.value.sqlstate
+
+
+def use_copies(replicas) -> None:
+    """Activate a replica that has applied the updates, and one that has loaded a snapshot into an empty database."""
+    replicas.assert_equal()
+    replicas.do(replicas.rotate)
+    replicas.do(replicas.rotate)
+    replicas.do(lambda: replicas.adapters[1].set_state(1, 1, iter(replicas._initial)))
+    replicas.do(replicas.reload)

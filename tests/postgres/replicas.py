@@ -5,20 +5,17 @@
 
 import asyncio
 import os
-import subprocess
-import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters.shim import compile_command
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.protocol.description import Command, Description
@@ -28,6 +25,10 @@ from images.services.front_key import public_half
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.postgresql.database import Database
 from replica_manager.proxy.postgresql.listener import PostgresListener
+from tests.exec_wrapper.conftest import compiled_shim
+from tests.exec_wrapper.database_servers import NEEDS
+from tests.needs import need
+from tests.scratch import scratch_directory
 
 KEY, PASSWORD = b"the key of the front", "the-password"
 
@@ -202,11 +203,8 @@ def _describe(root: Path, number: int, shim: str, settings: dict[str, str] | Non
 
 @contextmanager
 def running_replicas() -> Iterator[Replicas]:
-    with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-")))
-        root.chmod(0o755)
-        subprocess.run([*compile_command(f"{root}/shim.so"), "-Wall", "-Werror"], check=True)
-        replicas = stack.enter_context(closing(Replicas(root, f"{root}/shim.so")))
+    need(*NEEDS["postgresql"])
+    with scratch_directory() as root, closing(Replicas(root, compiled_shim())) as replicas:
         replicas.start()
         yield replicas
 

@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Iterator
 from decimal import Decimal
@@ -18,9 +17,11 @@ import psycopg2
 import psycopg2.extras
 import pytest
 
+from tests.needs import need
 from tests.postgres import compare
 from tests.postgres.plain import Environment, Plain, plain_server, run_client
 from tests.postgres.replicas import PASSWORD, Replicas
+from tests.waiting import until
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
@@ -43,7 +44,7 @@ def front(replicas: Replicas) -> Environment:
 
 def unpacked(path: str) -> str:
     found = ROOT / ".venv/clients" / path
-    assert found.exists(), f"{found} is missing; run .ci/setup"
+    need(str(found))
     return str(found)
 
 
@@ -187,6 +188,7 @@ def test_psycopg2_with_copy_and_server_cursors(front, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.needs("java")
 def test_jdbc_with_batches_a_fetch_size_and_metadata(front):
     url = f"jdbc:postgresql://127.0.0.1:{front['PGPORT']}/app?user=app&password={PASSWORD}"
     driver = unpacked("usr/share/java/postgresql.jar")
@@ -194,6 +196,7 @@ def test_jdbc_with_batches_a_fetch_size_and_metadata(front):
 
 
 @pytest.mark.long
+@pytest.mark.needs("node")
 def test_node_postgres_with_a_pool_and_a_cursor(front):
     environment = {**front, "NODE_PATH": unpacked("usr/share/nodejs")}
     assert run_client(environment, "node", PROGRAMS / "node_postgres.js").endswith("done\n")
@@ -251,8 +254,7 @@ def test_crowdsec_which_is_written_in_go_migrates_and_serves_its_api(front, tmp_
     run_client(front, *PSQL, "-c", "ALTER TABLE decisions DROP ip_size")  # The server's migration adds it again.
     with subprocess.Popen([unpacked("usr/bin/crowdsec"), "-c", configuration, "-no-cs"], env={}) as server:
         try:
-            while server.poll() is None and not is_listening(port):
-                time.sleep(0.1)
+            until(lambda: server.poll() is not None or is_listening(port), "CrowdSec listens")
             for name in ("ann", "bob", "eve"):
                 cscli(f"decisions add --scope user --value {name}")
             cscli("decisions delete --id 2")

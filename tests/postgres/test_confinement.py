@@ -6,8 +6,7 @@ See docs/internals/rules/postgresql.md.
 import psycopg2
 import pytest
 
-from tests.postgres.conftest import rows, sqlstate, value
-from tests.postgres.test_loadable import use_copies
+from tests.postgres.conftest import rows, sqlstate, use_copies, value
 
 pytestmark = pytest.mark.db
 long = pytest.mark.long

@@ -4,8 +4,7 @@ import struct
 
 import pytest
 
-from tests.postgres.conftest import rows, sqlstate, value
-from tests.postgres.test_loadable import SETTING, use_copies
+from tests.postgres.conftest import SETTING, rows, sqlstate, use_copies, value
 
 pytestmark = pytest.mark.db
 long = pytest.mark.long

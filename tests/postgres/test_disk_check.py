@@ -3,7 +3,7 @@
 import pytest
 
 from exec_wrapper.scrub.steps import BUSY
-from tests.exec_wrapper.scrub.test_stores import uncovered_by
+from tests.exec_wrapper.scrub.replicas import uncovered_by
 from tests.postgres.conftest import rows
 
 pytestmark = [pytest.mark.db, pytest.mark.long]

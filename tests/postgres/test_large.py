@@ -12,9 +12,8 @@ from exec_wrapper.adapters.sql import row_order
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.sql import requests
-from tests.exec_wrapper.scrub.test_stores import uncovered_by
-from tests.postgres.conftest import rows, sqlstate, value
-from tests.postgres.test_loadable import use_copies
+from tests.exec_wrapper.scrub.replicas import uncovered_by
+from tests.postgres.conftest import rows, sqlstate, use_copies, value
 
 pytestmark = pytest.mark.db
 ROWS = [(number, hashlib.shake_128(b"%d" % number).hexdigest(5000)) for number in range(300)]

@@ -3,14 +3,10 @@
 import pytest
 
 from exec_wrapper.adapter_contract import state_parts
-from tests.postgres.conftest import rows, sqlstate, value
+from tests.postgres.conftest import SETTING, rows, sqlstate, use_copies, value
 
 pytestmark = pytest.mark.db
 long = pytest.mark.long
-SETTING = (
-    "CREATE FUNCTION setting(int) RETURNS text IMMUTABLE LANGUAGE plpgsql"
-    " AS $$ BEGIN RETURN coalesce(current_setting('my.number', true), 'none'); END $$"
-)
 WITH_LZ4 = "SET LOCAL default_toast_compression = lz4;"
 
 
@@ -21,15 +17,6 @@ def noise(size: int) -> str:
 
 def columns(count: int, definition: str) -> str:
     return "ALTER TABLE t " + ",".join(f"ADD c{number} {definition}" for number in range(count))
-
-
-def use_copies(replicas) -> None:
-    """Activate a replica that has applied the updates, and one that has loaded a snapshot into an empty database."""
-    replicas.assert_equal()
-    replicas.do(replicas.rotate)
-    replicas.do(replicas.rotate)
-    replicas.do(lambda: replicas.adapters[1].set_state(1, 1, iter(replicas._initial)))
-    replicas.do(replicas.reload)
 
 
 @pytest.fixture(autouse=True)

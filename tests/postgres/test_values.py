@@ -3,10 +3,9 @@
 import psycopg
 import pytest
 
-from tests.exec_wrapper.stores.postgresql.test_store import pair, servers  # noqa: F401
-from tests.postgres.conftest import rows, sqlstate
+from tests.exec_wrapper.stores.postgresql.conftest import pair, servers  # noqa: F401
+from tests.postgres.conftest import rows, sqlstate, use_copies
 from tests.postgres.plain import plain_server
-from tests.postgres.test_loadable import use_copies
 from tests.postgres.values import VALUES, WITHOUT_INPUT, typed
 
 # The limit includes starting and stopping up to six servers.

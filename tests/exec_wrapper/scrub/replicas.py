@@ -5,7 +5,6 @@ import os
 import sqlite3
 import struct
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -20,10 +19,12 @@ from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, StoreS
 from exec_wrapper.scrub.steps import Check, Damage, Query, Uncovered
 from exec_wrapper.stores.resume_point import RESUME_FILE
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, _make, mount_state_disk, unmount_state_disk
-from tests.exec_wrapper.database_servers import SERVERS
+from tests.exec_wrapper.database_servers import NEEDS, SERVERS, installed_server
 from tests.exec_wrapper.stores.contract import parts_of
 from tests.exec_wrapper.stores.redis.servers import NOW_US, native_redis
 from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
+from tests.needs import need
+from tests.scratch import scratch_directory
 
 _FIBMAP = 1
 
@@ -103,15 +104,16 @@ class Stores:
 
     def __init__(self, kind: str, disk: Disk, shim: str) -> None:
         self.kind, self.disk, self.sql, root = kind, disk, None, disk.path.parent
-        places = {"directory": f"{disk.path}/db", "socket_directory": f"{root}/sockets"}
         processes, store = [], StoreSpec("files", "files", {"path": f"{disk.path}/files"})
         if kind == "redis":
             _, processes, store = native_redis(disk.path, root / "run")
         elif kind == "sql":
+            need(*NEEDS["postgresql"])
+            places = {"directory": f"{disk.path}/db", "socket_directory": f"{root}/sockets"}
             (root / "password").write_text("unused")
             *processes, store = sql_server("app", str(root), None, f"{root}/run", **places)
         elif kind in SERVERS:
-            *processes, store = SERVERS[kind]("site", **places)
+            *processes, store = installed_server(kind, disk.path / "db", root / "sockets")
         if store.name in SUBJECTS:
             self.sql = SUBJECTS[store.name](store)
         own = {"state_directory": f"{disk.path}/state", "run_directory": f"{root}/run", "shim_path": shim}
@@ -171,8 +173,7 @@ class Stores:
 def filled_replica(kind: str, shim: str) -> Iterator[KeyValue | Stores]:
     """Yield a replica whose journal has a snapshot with the writes 0 to 3, and updates with the writes 4 to 7."""
     with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-")))
-        root.chmod(0o755)
+        root = stack.enter_context(scratch_directory())
         disk = Disk(root / "disk")
         stack.callback(disk.unmount)
         replica = KeyValue(disk) if kind == "key-value" else Stores(kind, disk, shim)
@@ -185,3 +186,8 @@ def filled_replica(kind: str, shim: str) -> Iterator[KeyValue | Stores]:
         replica.settle()
         subprocess.run(["sync", "--file-system", disk.path], check=True)
         yield replica
+
+
+def uncovered_by(check) -> str:
+    results = (step.run() if isinstance(step, Query) else step for step in check)
+    return "; ".join(result.text for result in results if isinstance(result, Uncovered))

@@ -17,6 +17,7 @@ from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_RUNNING
 from exec_wrapper.scrub.steps import Scrubber
 from exec_wrapper.stores.store import StoreError
 from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
+from tests.tiers import long, release
 
 pytestmark = [pytest.mark.db, pytest.mark.disk]
 SEEDS = range(*map(int, os.environ.get("SPARE_DAMAGE_SEEDS", "0:20").split(":")))
@@ -53,11 +54,11 @@ def test_a_byte_of_a_row_an_index_a_file_or_the_journal_is_found_despite_the_cac
     assert not damage_in(replica.state.check_disk())
 
 
-@pytest.mark.long
+@pytest.mark.parametrize("seeds", [long(SEEDS[:5], id="first"), release(SEEDS[5:], id="rest")])
 @pytest.mark.timeout(3600)
-def test_any_byte_is_found_or_is_harmless(replica):
+def test_any_byte_is_found_or_is_harmless(replica, seeds):
     content = replica.content()
-    for seed in SEEDS:
+    for seed in seeds:
         replica.settle()
         path, offset, mask = _choose(replica, random.Random(seed))
         print(f"seed {seed}: byte {offset} of {path.relative_to(replica.disk.path)} ^ {mask}:", end=" ")
@@ -94,7 +95,7 @@ def _choose(replica, rng: random.Random) -> tuple[Path, int, int]:
             return path, rng.randrange(start, min(start + 512, len(content))), rng.randrange(1, 256)
 
 
-@pytest.mark.parametrize("writes", [12, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("writes", [12, long(40), release(300)])
 def test_writes_and_loaded_snapshots_between_the_steps_are_no_damage(replica, writes):
     rng = random.Random(SEEDS[0])
     while writes > 0:

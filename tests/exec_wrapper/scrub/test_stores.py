@@ -3,7 +3,6 @@
 import mmap
 import subprocess
 import sys
-import time
 from contextlib import closing
 from itertools import count
 from pathlib import Path
@@ -14,19 +13,15 @@ import pytest
 from exec_wrapper.protocol.wire import SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED, SCRUB_RUNNING
 from exec_wrapper.scrub.innodb_pages import check_innodb_pages
 from exec_wrapper.scrub.postgresql_pages import check_postgresql_pages
-from exec_wrapper.scrub.steps import Query, Scrubber, Uncovered
+from exec_wrapper.scrub.steps import Scrubber, Uncovered
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.redis.recorder import REWRITE_BYTES_MIN
 from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from tests.exec_wrapper.database_servers import database_server
-from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica
+from tests.exec_wrapper.scrub.replicas import damage_in, filled_replica, uncovered_by
 from tests.exec_wrapper.stores.redis.servers import NOW_US
 from tests.exec_wrapper.stores.sql_subjects import MariaDbSubject
-
-
-def uncovered_by(check) -> str:
-    results = (step.run() if isinstance(step, Query) else step for step in check)
-    return "; ".join(result.text for result in results if isinstance(result, Uncovered))
+from tests.waiting import until
 
 
 def test_writes_that_are_not_captured_yet_are_no_damage_and_are_not_lost(tmp_path: Path):
@@ -201,10 +196,7 @@ def test_the_files_that_redis_has_rewritten_after_the_last_request_are_checked(s
         replica.state.stores["redis"].call(NOW_US, b"SET", b"large", Random(0).randbytes(REWRITE_BYTES_MIN))
         replica.state.capture(replica.state.cursor())
         (manifest,) = replica.disk.path.rglob("appendonly.aof.manifest")
-        deadline_s = time.monotonic() + 90
-        while ".1." in manifest.read_text():
-            assert time.monotonic() < deadline_s
-            time.sleep(0.02)
+        until(lambda: ".1." not in manifest.read_text(), "Redis has rewritten its log")
         base, log = sorted(manifest.parent.glob("*.2.*"))
         for path, offset in [(base, 1 << 20), *((manifest, at) for at in (9, 20, 35, 42, 43))]:
             with replica.disk.changed(path, offset):

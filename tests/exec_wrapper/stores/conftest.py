@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, _make, mount_state_disk, unmount_state_disk
+from tests.scratch import scratch_directory
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Path]:
+def disk() -> Iterator[Path]:
     """The mount point of an ext4 file system on a loop device."""
-    directory = tmp_path / "disk"
-    image = Path(f"{directory}{STATE_DISK_SUFFIX}")
-    _make(image, 64)
-    mount_state_disk(image, directory)
-    yield directory
-    unmount_state_disk(directory)
-    image.unlink()
+    with scratch_directory() as root:
+        directory, image = root / "disk", root / f"disk{STATE_DISK_SUFFIX}"
+        _make(image, 64)
+        mount_state_disk(image, directory)
+        yield directory
+        unmount_state_disk(directory)

@@ -18,6 +18,7 @@ from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import Store, StoreError, StrayChange, UnsupportedChange
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, mount_state_disk, unmount_state_disk
+from tests.tiers import long, release
 
 PART_BYTES = 4096
 
@@ -184,7 +185,7 @@ class StoreContract:
         assert state.discard()
         assert parts_of(state) == before
 
-    @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+    @pytest.mark.parametrize("seed", [1, long(2), long(3), *map(release, range(4, 8))])
     def test_random_operations_keep_the_state_of_the_cursor(self, make_subject, start, tmp_path, seed: int) -> None:
         """After any rewind, discard, sync or restart, the state is the one first seen at that cursor."""
         source, subject, directory = random.Random(seed), make_subject(), tmp_path / "state"

@@ -11,7 +11,11 @@ import pymysql
 from exec_wrapper.protocol.description import StoreSpec
 from exec_wrapper.stores.mariadb import store as mariadb
 from exec_wrapper.stores.postgresql import store as postgresql
+from exec_wrapper.stores.store import Change
 from tests.exec_wrapper.database_servers import database_server
+from tests.exec_wrapper.stores.contract import content
+
+SEED = bytes(32)
 
 
 class SqlSubject:
@@ -176,3 +180,22 @@ class Servers:
         else:
             self._first_state = list(subject.store.snapshot_records())
         subject.store.close()
+
+
+def replicate(active: SqlSubject, passive: SqlSubject, *statements: str) -> Change:
+    """Execute a request, apply its update, and check that both have the same state."""
+    active.store.begin_request(SEED)
+    active.run(*statements)
+    change = active.store.capture()
+    passive.store.apply(change.update)
+    assert content(passive) == content(active), statements
+    return change
+
+
+def replicate_and_undo(active: SqlSubject, passive: SqlSubject, *statements: str) -> None:
+    before = content(active)
+    change = replicate(active, passive, *statements)
+    assert change.update
+    active.store.apply(change.undo)
+    assert content(active) == before, statements
+    active.store.apply(change.update)

@@ -3,7 +3,6 @@
 import random
 import shutil
 import subprocess
-import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -22,18 +21,19 @@ from exec_wrapper.protocol.description import Description, StoreSpec, live_direc
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.live_copies import LATEST_MARK_FILE
 from exec_wrapper.stores.resume_point import RESUME_FILE
-from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
 from exec_wrapper.stores.store import StoreError
 from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, _make, mount_state_disk, unmount_state_disk
+from tests.exec_wrapper.database_servers import SERVERS, installed_server
 from tests.exec_wrapper.stores.contract import parts_of
 from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
+from tests.scratch import scratch_directory
+from tests.tiers import release, sample
 
 pytestmark = [pytest.mark.db, pytest.mark.disk]
-SERVERS = {"mariadb": mariadb_server, "postgresql": postgresql_server}
 
 
 def describe(kind: str, disk: Path, run: Path) -> Description:
-    server, store = SERVERS[kind]("site", directory=f"{disk}/db", socket_directory=f"{run}/sockets")
+    server, store = installed_server(kind, disk / "db", run / "sockets")
     return Description(
         kind,
         "unix:/none",
@@ -94,12 +94,11 @@ class Domain:
 @pytest.fixture(scope="module", params=list(SERVERS))
 def shared(request: pytest.FixtureRequest) -> Iterator[tuple[Domain, list[bytes]]]:
     with ExitStack() as stack:
-        disk = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-")), "disk")
+        disk = stack.enter_context(scratch_directory()) / "disk"
         _make(Path(f"{disk}{STATE_DISK_SUFFIX}"), 512)
         mount_state_disk(Path(f"{disk}{STATE_DISK_SUFFIX}"), disk)
         stack.callback(unmount_state_disk, disk)
-        for directory in (disk, disk.parent):
-            directory.chmod(0o755)
+        disk.chmod(0o755)
         domain = Domain(request.param, disk)
         stack.callback(domain.stop)
         domain.request(
@@ -236,7 +235,7 @@ def test_a_rescue_finds_the_acknowledged_writes_that_starts_have_undone(domain: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", sample(range(8), keep=range(3), rest=release))
 def test_a_power_cut_at_any_moment_leaves_a_synced_state(domain: Domain, seed: int) -> None:
     """As under steady load, the latest request is never settled."""
     source, states = random.Random(seed), dict([domain.content])

@@ -2,7 +2,6 @@
 
 import gzip
 import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -14,31 +13,12 @@ from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.stores.store import Change, StoreError, UnsupportedChange
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.contract import StoreContract, content
-from tests.exec_wrapper.stores.sql_subjects import SUBJECTS, Servers, SqlSubject
+from tests.exec_wrapper.stores.sql_subjects import SEED, SUBJECTS, Servers, SqlSubject, replicate, replicate_and_undo
+from tests.scratch import scratch_directory
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
 Opened = Callable[[], SqlSubject]
-SEED = bytes(32)
-
-
-def replicate(active: SqlSubject, passive: SqlSubject, *statements: str) -> Change:
-    """Execute a request, apply its update, and check that both have the same state."""
-    active.store.begin_request(SEED)
-    active.run(*statements)
-    change = active.store.capture()
-    passive.store.apply(change.update)
-    assert content(passive) == content(active), statements
-    return change
-
-
-def replicate_and_undo(active: SqlSubject, passive: SqlSubject, *statements: str) -> None:
-    before = content(active)
-    change = replicate(active, passive, *statements)
-    assert change.update
-    active.store.apply(change.undo)
-    assert content(active) == before, statements
-    active.store.apply(change.update)
 
 
 class SqlContract(StoreContract):
@@ -150,8 +130,7 @@ class SqlContract(StoreContract):
         """With PostgreSQL also on a kept connection."""
         function = {"mariadb": "RAND()", "postgresql": "random()"}[self.KIND]
         with ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            directory.chmod(0o755)
+            directory = stack.enter_context(scratch_directory())
             shim = stack.enter_context(closing(Shim(shim_library, directory)))
             spec = stack.enter_context(database_server(self.KIND, shim.preloaded({}, is_database=True)))
             subject = SUBJECTS[self.KIND](spec)

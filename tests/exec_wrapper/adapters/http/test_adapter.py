@@ -1,9 +1,6 @@
 """The generic adapter over a real gunicorn with a directory of files."""
 
-import getpass
-import shutil
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,85 +17,20 @@ from exec_wrapper.adapters.offline import set_up
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import (
     Barrier,
-    Command,
     Description,
-    Periodic,
     Process,
-    Refusal,
     Request,
     Step,
-    StoreSpec,
     parse_description,
 )
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, PREFIX, OperatorRequest
-from exec_wrapper.service_adapter import Outcome, Rewindable, SequencedUpdate
+from exec_wrapper.service_adapter import Rewindable, SequencedUpdate
+from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get, post
 
 pytestmark = pytest.mark.slow
-USER = getpass.getuser()
-
-
-def get(path: str) -> bytes:
-    return f"GET {path} HTTP/1.1\r\nHost: site\r\n\r\n".encode()
-
-
-def post(path: str, body: bytes = b"text") -> bytes:
-    return f"POST {path} HTTP/1.1\r\nHost: site\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
-
-
-def execute(adapter: GenericAdapter, request: bytes) -> Outcome:
-    return adapter.execute(request, make_context(adapter.cursor()))
 
 
 REQUESTS = [post("/"), get("/"), get("/random"), get("/late"), get("/forbidden"), post("/", b"more"), get("/")]
-
-
-class Sites:
-    """Makes descriptions of the sample site, each in a directory of its own, and adapters for them."""
-
-    def __init__(self, shim_library: str) -> None:
-        self.root = Path(tempfile.mkdtemp(prefix="spare-site-"))
-        self._shim_library = shim_library
-        self._adapters: list[GenericAdapter] = []
-
-    def describe(self, **changes: Any) -> Description:
-        root = Path(tempfile.mkdtemp(dir=self.root))
-        (root / "notes").mkdir()
-        address = f"unix:{root}/http"
-        gunicorn = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--timeout=0", "--bind", address]
-        here = str(Path(__file__).parent)
-        process = Process("app", [*gunicorn, "sample_site:late"], USER, working_directory=here, ready_address=address)
-        script = 'cat >"$NOTES/$1"; date +%s; [ "$1" != fail ] || exit 3; [ "$1" != die ] || kill -9 $$'
-        description = Description(
-            "sample",
-            address,
-            environment={"NOTES": f"{root}/notes"},
-            processes=[replace(process, replace_workers=changes.pop("replace_workers", False))],
-            barrier=Barrier(),
-            stores=[StoreSpec("files", "notes", {"path": f"{root}/notes"})],
-            refusals=[Refusal(target="^/forbidden")],
-            commands=[Command("note", ["sh", "-c", script, "note"], USER)],
-            periodic=[Periodic("visit", 60, Request("/visit")), Periodic("daily", 86400, command=["note", "daily"])],
-            state_directory=f"{root}/state",
-            run_directory=f"{root}/run",
-            shim_path=self._shim_library,
-        )
-        return replace(description, **changes)
-
-    def start(self, description: Description | None = None, **changes: Any) -> GenericAdapter:
-        self._adapters.append(GenericAdapter(description or self.describe(**changes)))
-        return self._adapters[-1]
-
-    def close(self) -> None:
-        for adapter in self._adapters:
-            adapter.close()
-        shutil.rmtree(self.root)
-
-
-@pytest.fixture
-def sites(shim_library: str) -> Iterator[Sites]:
-    sites = Sites(shim_library)
-    yield sites
-    sites.close()
 
 
 @pytest.fixture(scope="module")
@@ -250,6 +182,7 @@ def test_a_service_that_cannot_start_names_the_cause(sites: Sites, changes: dict
         sites.start(**changes)
 
 
+@pytest.mark.needs("busybox")
 def test_the_setup_refuses_a_static_server_before_its_first_step(sites: Sites) -> None:
     description = sites.describe(steps_before_start=[Step("never", "false", USER)])
     server = replace(description.processes[0], command=["busybox", "httpd"])

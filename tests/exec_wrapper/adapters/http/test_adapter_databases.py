@@ -1,10 +1,8 @@
 """The generic adapter with real database servers under the shim.  Management commands play the service."""
 
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +12,8 @@ from exec_wrapper.protocol.description import Command, Description
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.wire import STRAY_CHANGE
 from exec_wrapper.service_adapter import Outcome
-from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
+from tests.exec_wrapper.database_servers import installed_server
+from tests.scratch import scratch_directory
 
 pytestmark = pytest.mark.db
 RANDOM = {"mariadb": "RAND()", "postgresql": "random()"}
@@ -23,10 +22,8 @@ SLEEP = {"mariadb": "SLEEP", "postgresql": "pg_sleep"}
 
 @pytest.fixture(scope="module", params=["mariadb", "postgresql"])
 def adapter(request: pytest.FixtureRequest, shim_library: str) -> Iterator[GenericAdapter]:
-    with tempfile.TemporaryDirectory(prefix="spare-") as root:
-        Path(root).chmod(0o755)
-        make_server = mariadb_server if request.param == "mariadb" else postgresql_server
-        server, store = make_server("site", directory=f"{root}/db", socket_directory=f"{root}/sockets")
+    with scratch_directory() as root:
+        server, store = installed_server(request.param, root / "db", root / "sockets")
         client = {
             "mariadb": [
                 "mariadb",

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.exec_wrapper.adapters.http.test_adapter import Sites, execute, post
-from tests.exec_wrapper.adapters.http.test_adapter import sites as sites
+from tests.exec_wrapper.adapters.http.conftest import Sites, execute, post
 
 pytestmark = pytest.mark.slow
 SITE = """

@@ -1,7 +1,6 @@
 """No behaviour of a service stops its domain: late work, daemons, timers, deadlocks and full disks."""
 
 import subprocess
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -12,20 +11,14 @@ import pytest
 from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.adapter import GenericAdapter
-from exec_wrapper.protocol.description import Description, Request
+from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import SequencedUpdate
-from tests.exec_wrapper.adapters.http.test_adapter import Sites, execute, get, sites
+from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get, unruly
+from tests.needs import need
+from tests.waiting import until
 
-__all__ = ["sites"]
 pytestmark = pytest.mark.slow
-
-
-def unruly(sites: Sites, variables: dict[str, str] | None = None, **changes: Any) -> Description:
-    description = sites.describe(**changes)
-    process = description.processes[0]
-    process = replace(process, command=[*process.command[:-1], "unruly_site:application"])
-    return replace(description, processes=[process], environment=description.environment | (variables or {}))
 
 
 @pytest.fixture(scope="module")
@@ -36,6 +29,7 @@ def adapter(shim_library: str) -> Iterator[GenericAdapter]:
 
 
 def processes_with(word: str) -> list[int]:
+    need("pgrep")
     found = subprocess.run(["pgrep", "--full", word], capture_output=True, check=False).stdout.split()
     return [one for one in map(int, found) if process_table.inspect(one)]
 
@@ -105,6 +99,7 @@ def test_a_sync_during_a_snapshot_does_not_let_a_timer_run(sites: Sites) -> None
     assert execute(ticking, get("/")).reply.startswith(b"HTTP/1.1 200 ")
 
 
+@pytest.mark.needs("node")
 def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None:
     description = sites.describe()
     script = """
@@ -161,9 +156,7 @@ def test_a_late_timer_is_a_stray(sites: Sites) -> None:
     description = unruly(sites)
     adapter, late = sites.start(description), Path(description.environment["NOTES"], "late")
     assert execute(adapter, get("/timer?late")).update == b""
-    deadline_s = time.monotonic() + 60
-    while not (late.exists() and late.read_text()) and time.monotonic() < deadline_s:
-        time.sleep(0.05)
+    until(lambda: late.exists() and late.read_text(), "the timer has written")
     assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
     assert [text.rpartition(": ")[2] for text in notices(adapter, STRAY_CHANGE)] == ["file late"]
 

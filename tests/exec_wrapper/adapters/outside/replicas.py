@@ -25,6 +25,8 @@ from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Barrier, Description, Directory, OutsideRule, Process, StoreSpec
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
 from images.services.outside import authority_of, certificate_for
+from tests.needs import need
+from tests.scratch import scratch_directory
 
 HOST, ADDRESS = "shop-api.test", "198.51.100.7"
 """They exist only in the namespaces of the replicas."""
@@ -184,6 +186,6 @@ class Cell:
 
 @contextmanager
 def empty_cell(shim_library: str) -> Iterator[Cell]:
-    with tempfile.TemporaryDirectory(prefix="spare-") as root, ExitStack() as stack:
-        os.chmod(root, 0o755)
-        yield Cell(Path(root), shim_library, stack)
+    need("busybox")
+    with scratch_directory() as root, ExitStack() as stack:
+        yield Cell(root, shim_library, stack)

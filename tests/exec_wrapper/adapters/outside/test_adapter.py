@@ -26,7 +26,6 @@ from exec_wrapper.protocol.wire import EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, U
 from exec_wrapper.service_adapter import LANES_VARIABLE
 from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.labels import describe_update
-from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
 from tests.exec_wrapper.adapters.outside.replicas import (
     ADDRESS,
     HOOK,
@@ -40,6 +39,7 @@ from tests.exec_wrapper.adapters.outside.replicas import (
     enter_namespace,
     request,
 )
+from tests.exec_wrapper.database_servers import installed_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.netns]
 PAID = m.Answer(200, (), b"paid")
@@ -315,8 +315,7 @@ def test_a_server_that_cannot_replace_its_worker_is_restarted(new_cell: Cell) ->
 def test_the_prefix_has_committed_rows_and_no_open_transaction(new_cell: Cell, kind: str) -> None:
     cell, description = new_cell, new_cell.describe()
     root = Path(description.run_directory).parent
-    make_server = mariadb_server if kind == "mariadb" else postgresql_server
-    server, store = make_server("site", directory=f"{root}/db", socket_directory=f"{root}/sockets")
+    server, store = installed_server(kind, root / "db", root / "sockets")
     client = {
         "mariadb": f"mariadb --no-defaults --skip-ssl --socket={root}/sockets/mysqld.sock -N site",
         "postgresql": f"psql -XqAt --host={root}/sockets site",

@@ -14,9 +14,8 @@ from typing import Any
 import pytest
 
 from exec_wrapper.adapters.shim import Shim
-from tests.exec_wrapper.adapters.shim.test_shim import NOW_S, SEED, Run, run, shim
+from tests.exec_wrapper.adapters.shim.conftest import NOW_S, SEED, Run
 
-__all__ = ["run", "shim"]
 pytestmark = pytest.mark.slow
 
 PYTHON_SERVER = """
@@ -136,6 +135,7 @@ def observe():
     assert not set(answer) & set(other)
 
 
+@pytest.mark.needs("node")
 def test_node(shim: Shim, tmp_path: Path) -> None:
     code = """
 const crypto = require("crypto"), fs = require("fs");
@@ -153,6 +153,7 @@ async () => {
     assert (now_ms, set(random) & set(other)) == (1000 * NOW_S, set())
 
 
+@pytest.mark.needs("ruby")
 def test_ruby(shim: Shim, tmp_path: Path) -> None:
     code = """
 require "securerandom"

@@ -6,7 +6,6 @@ of the two stores. The content is read with plain queries, so the comparison doe
 
 import importlib
 import random
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -24,6 +23,7 @@ from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import CannotResume, MigratingStore, StoreError, UnsupportedChange
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.sql_subjects import SUBJECTS, SqlSubject
+from tests.scratch import scratch_directory
 
 REQUESTS_PER_SEED = 150
 _PART_BYTES = 1 << 20
@@ -136,7 +136,7 @@ class Comparison:
         self._alone.disconnect()
         self._workload.clear(self._alone)
         with ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-differential-")))
+            directory = stack.enter_context(scratch_directory())
             replicas = []
             for number, subject in enumerate(self.replicated):
                 replicas.append(_Replica(subject, directory / str(number), self._empty))

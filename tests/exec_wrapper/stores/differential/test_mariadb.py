@@ -5,6 +5,7 @@ import pytest
 from exec_wrapper.stores.store import Change
 from tests.exec_wrapper.stores.differential.comparison import Difference, comparison
 from tests.exec_wrapper.stores.differential.mariadb import LowerCaseWorkload, MariaDbWorkload
+from tests.tiers import long, release
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
@@ -19,9 +20,9 @@ def test_generated_requests_show_no_difference_and_a_lost_update_does() -> None:
             servers.run(1, request_count=3)
 
 
-@pytest.mark.long
+@pytest.mark.parametrize("seeds", [long(range(1, 3)), release(range(3, 7))], ids=str)
 @pytest.mark.parametrize("workload", [MariaDbWorkload, LowerCaseWorkload])
-def test_many_generated_requests_show_no_difference(workload: type[MariaDbWorkload]) -> None:
+def test_many_generated_requests_show_no_difference(workload: type[MariaDbWorkload], seeds: range) -> None:
     with comparison("mariadb", workload) as servers:
-        for seed in range(1, 7):
+        for seed in seeds:
             servers.run(seed)

@@ -97,6 +97,7 @@ def test_an_update_does_not_depend_on_how_the_file_was_written(pair) -> None:
     assert first.store.capture() == second.store.capture()
 
 
+@pytest.mark.needs("root")
 def test_owner_mode_and_whole_seconds_are_state(pair) -> None:
     path = pair[0].root / "file"
     path.write_text("text")
@@ -380,6 +381,7 @@ def test_an_uploaded_log_is_refused_and_not_merged(pair, tmp_path: Path) -> None
     assert content(pair[0]) == content(pair[1])
 
 
+@pytest.mark.needs("root")
 def test_loading_merges_sqlite_logs_copies_hard_links_and_uses_local_owners(pair, tmp_path: Path) -> None:
     outside, subject = FileSubject(tmp_path / "outside"), pair[0]
     os.chown(subject.root, 33, 33)
@@ -471,6 +473,7 @@ def test_a_write_through_a_hard_link_that_is_removed_again_is_captured(linked, p
 
 
 @pytest.mark.parametrize("name", ["directory/file", "symbolic"])
+@pytest.mark.needs("root")
 def test_a_hard_link_to_the_outside_is_undone_and_cut(linked, tmp_path: Path, name: str) -> None:
     for outside in (tmp_path / "first", tmp_path / "second"):
         os.link(linked[0].root / name, outside, follow_symlinks=False)

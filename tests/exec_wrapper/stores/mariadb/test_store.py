@@ -10,8 +10,7 @@ from exec_wrapper.stores.sql_servers import OWN_RELEASE
 from exec_wrapper.stores.store import Change, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.contract import content
-from tests.exec_wrapper.stores.sql_subjects import MariaDbSubject
-from tests.exec_wrapper.stores.test_sql_stores import replicate, replicate_and_undo
+from tests.exec_wrapper.stores.sql_subjects import MariaDbSubject, replicate, replicate_and_undo
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 

@@ -4,19 +4,21 @@ import os
 import secrets
 import socket
 import subprocess
-import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.protocol.description import Description, Process, StoreSpec, live_directories
 from exec_wrapper.stores.redis import make_store
 from exec_wrapper.stores.redis.protocol import Command, Connection
 from exec_wrapper.stores.redis.server import PORT, redis_server
 from images.overlay import PROJECT_ROOT
+from tests.needs import need
+from tests.scratch import scratch_directory
+from tests.waiting import until
 
 PROGRAM = os.environ.get("SPARE_TEST_REDIS", "/usr/bin/redis-server")
 NOW_US = 1_700_000_000 * 10**6
@@ -24,6 +26,7 @@ NOW_US = 1_700_000_000 * 10**6
 
 def native_redis(root: Path | str, run_directory: Path | str) -> tuple[str, list[Process], StoreSpec]:
     """Return the host, the processes and the store.  The port is fixed, so each instance has its own address."""
+    need(PROGRAM, "root")
     host = f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}.{1 + secrets.randbelow(254)}"
     directories = (f"{root}/redis", f"{root}/redis-sockets", str(run_directory), str(PROJECT_ROOT))
     return host, *redis_server(PROGRAM, "root", *directories, host)
@@ -95,8 +98,8 @@ class Instance:
 
 @contextmanager
 def running_instance(shim_library: str) -> Iterator[Instance]:
-    with tempfile.TemporaryDirectory(prefix="spare-") as root:
-        instance = Instance(Path(root), shim_library)
+    with scratch_directory() as root:
+        instance = Instance(root, shim_library)
         with closing(instance.service), closing(instance.store):
             instance.service.start_databases()
             yield instance
@@ -104,13 +107,11 @@ def running_instance(shim_library: str) -> Iterator[Instance]:
 
 def plain_dump(directory: Path, *lines: str) -> Path:
     """Return the file that an ordinary server writes."""
+    need(PROGRAM)
     path = directory / "plain.sock"
     with subprocess.Popen([PROGRAM, "--port", "0", "--unixsocket", path, "--dir", directory]) as server:
         try:
-            while not path.exists():
-                assert server.poll() is None
-                time.sleep(0.01)
-            time.sleep(0.05)
+            until(lambda: server.poll() is not None or accepts_connections(f"unix:{path}"), "Redis listens")
             with closing(Connection(str(path))) as connection:
                 connection.call_all([*map(words, lines), [b"SAVE"]])
         finally:

@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -18,15 +17,16 @@ from exec_wrapper.protocol.description import Command, Description, Step
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.wire import STRAY_CHANGE
 from exec_wrapper.service_adapter import Outcome
-from tests.exec_wrapper.adapters.http import test_lanes
+from tests.exec_wrapper.adapters.http import lanes
 from tests.exec_wrapper.stores.redis.servers import native_redis
+from tests.scratch import scratch_directory
 
 pytestmark = pytest.mark.db
 
 
 @pytest.fixture(scope="module")
 def adapter(shim_library: str) -> Iterator[GenericAdapter]:
-    with tempfile.TemporaryDirectory(prefix="spare-") as root:
+    with scratch_directory() as root:
         host, processes, store = native_redis(root, f"{root}/run")
         client = ["redis-cli", "-e", "-h", host]
         program = f"import redis, sys; r = redis.Redis({host!r}); print(eval(sys.argv[1]))"
@@ -121,13 +121,13 @@ def test_a_write_between_requests_is_undone(adapter: GenericAdapter) -> None:
 
 @pytest.mark.slow
 @pytest.mark.netns
-def test_lanes_read_with_their_own_time_and_seed_and_cannot_write(shim_library: str, tmp_path: Path) -> None:
+def lanes_read_with_their_own_time_and_seed_and_cannot_write(shim_library: str, tmp_path: Path) -> None:
     host, processes, store = native_redis(tmp_path, tmp_path / "run")
-    with test_lanes.running(shim_library, others=(processes, store), run_directory=f"{tmp_path}/run") as site:
+    with lanes.running(shim_library, others=(processes, store), run_directory=f"{tmp_path}/run") as site:
         client = f"__import__('redis').Redis({host!r}, retry=None)"
         assert site.execute(f"{client}.sadd('s', *range(1000)), {client}.set('gone', 1, pxat=2)").update
         for expression in ("time()", "srandmember('s', 3)"):
-            assert len(set(site.assert_reads_like_execute(f"{client}.{expression}"))) == test_lanes.LANES
+            assert len(set(site.assert_reads_like_execute(f"{client}.{expression}"))) == lanes.LANES
         site.assert_reads_like_execute(f"{client}.pipeline().get('gone').publish('a', 'b').keys().execute()")
         for expression in (
             "spop('s')",

@@ -20,6 +20,7 @@ from exec_wrapper.stores.redis.protocol import Command, Connection
 from exec_wrapper.stores.redis.server import CLOCK_FILE, EARLIEST_US, SERVER_SOCKET
 from exec_wrapper.stores.store import Change
 from tests.exec_wrapper.stores.redis.servers import NOW_US, Instance
+from tests.tiers import long, release
 
 pytestmark = [pytest.mark.db, pytest.mark.timeout(900)]
 
@@ -155,9 +156,7 @@ def comparable(kind: str, reply: bytes) -> list[bytes]:
     return {"exact": lines, "unordered": sorted(lines), "none": []}[kind]
 
 
-@pytest.mark.parametrize(
-    ("seed", "count"), [(1, 60), *(pytest.param(seed, 500, marks=pytest.mark.long) for seed in (2, 3))]
-)
+@pytest.mark.parametrize(("seed", "count"), [(1, 60), long(2, 500), release(3, 500)])
 def test_replicas_agree_with_each_other_and_with_a_plain_server(
     pair: tuple[Instance, Instance], plain: Plain, seed: int, count: int
 ) -> None:
