@@ -19,6 +19,7 @@ ERROR_HEADER = b"X-Spare-Error"
 
 _REQUEST_LINE = re.compile(rb"([A-Z_-]{1,32}) ([\x21-\x7e]+) HTTP/1\.[01]")
 _HEADER_LINE = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+:[^\r\n\0]*")
+_CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 _DROPPED_FROM_REQUESTS = frozenset([b"connection", b"keep-alive", b"expect"])
 _DROPPED_FROM_REPLIES = frozenset(
     [b"connection", b"keep-alive", b"transfer-encoding", b"trailer", b"content-length", b"date", b"server"]
@@ -85,6 +86,12 @@ def header_name(line: bytes) -> bytes:
 def header_value(lines: Sequence[bytes], name: bytes) -> Optional[bytes]:
     """Return the value of the first header line with the lower-case `name`."""
     return next((line.partition(b":")[2].strip() for line in lines if header_name(line) == name), None)
+
+
+def chunk_size(line: bytes) -> Optional[int]:
+    """Return the size in the first line of a chunk, or None if it is malformed. Source: RFC 9112, section 7.1."""
+    match = _CHUNK_LINE.fullmatch(line)
+    return int(match[1], 16) if match else None
 
 
 def parse_request(payload: bytes) -> Optional[HttpRequest]:

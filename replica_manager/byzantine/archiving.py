@@ -44,6 +44,7 @@ class Archiving:
             self._sink.advance(sequence - 1)
             self._sink.skip_to(sequence)
             return
-        accepted = next(one for one in reversed(delivered.requests) if one.sequence <= sequence)
-        time_us = accepted.time_us + sequence - accepted.sequence + self._context.clock_offset_us
+        # Each operation of a request has the next sequence number, and a time that is one microsecond later.
+        accepted = next(request for request in reversed(delivered.requests) if request.sequence <= sequence)
+        time_us = accepted.time_us + (sequence - accepted.sequence) + self._context.clock_offset_us
         self._sink.add_update(sequence, time_us, update)

@@ -3,7 +3,7 @@
 import pytest
 
 from exec_wrapper.stores.fields import pack_fields
-from exec_wrapper.stores.postgresql.store import _row_records
+from exec_wrapper.stores.postgresql.rows import row_records
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_loadable import use_copies
 
@@ -116,7 +116,7 @@ def test_copies_of_a_materialized_view_have_its_order(replicas, db):
     use_copies(replicas)
     for query, wanted in zip(queries, filled, strict=True):
         assert rows(db, query) == wanted, query
-    replicas.do(replicas.adapters[0]._store.reorder, b"m0")
+    replicas.do(replicas.adapters[0]._store.schema.reorder, b"m0")
     replicas.do(replicas.restart)
     assert value(db, "TABLE m0 LIMIT 1") == 120
     db.execute("DELETE FROM t WHERE n = 7; REFRESH MATERIALIZED VIEW CONCURRENTLY m0; SET enable_seqscan = off")
@@ -193,7 +193,7 @@ def test_concurrent_refreshes_of_release_0_3_0_give_one_order_however_they_are_b
 
     def replay(store, is_batched):
         for kind, row in ((b"rows", b"(d)"), (b"delete", b"(b)"), (b"rows", b"(a)")):
-            (store.defer if is_batched else store.apply)(pack_fields(list(_row_records(kind, "public.m", [row]))))
+            (store.defer if is_batched else store.apply)(pack_fields(list(row_records(kind, "public.m", [row]))))
         store.apply(b"")
 
     for at, one in enumerate(replicas.adapters):

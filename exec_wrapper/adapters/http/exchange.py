@@ -9,14 +9,20 @@ from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
 from exec_wrapper.links import connect_unix
-from exec_wrapper.protocol.http_messages import HEAD_BYTES_MAX, HttpReply, HttpRequest, has_body, header_value
+from exec_wrapper.protocol.http_messages import (
+    HEAD_BYTES_MAX,
+    HttpReply,
+    HttpRequest,
+    chunk_size,
+    has_body,
+    header_value,
+)
 
 OnWait = Callable[[], None]
 """Called every `WAIT_STEP_S` while the service is silent. It may raise `RequestFailed`."""
 WAIT_STEP_S = 0.1
 _READ_BYTES = 128 * 1024
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-9][0-9]{2}) ?([^\r\n]*)")
-_CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 
 
 def exchange(
@@ -185,10 +191,9 @@ def _read_body(connection: _Connection, lines: List[bytes]) -> Iterator[bytes]:
 
 def _read_chunks(connection: _Connection) -> Iterator[bytes]:
     while True:
-        match = _CHUNK_LINE.fullmatch(connection.read_until(b"\r\n"))
-        if match is None:
+        size = chunk_size(connection.read_until(b"\r\n"))
+        if size is None:
             raise RequestFailed("the reply has a malformed chunk")
-        size = int(match[1], 16)
         if size == 0:
             return
         yield from connection.read_exactly(size)

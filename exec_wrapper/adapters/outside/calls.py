@@ -18,7 +18,6 @@ _MALFORMED = error_answer(400, "bad-call", "The call is not a valid HTTP/1.1 req
 _FRAMING = frozenset([b"content-length", b"transfer-encoding"])
 _OF_CONNECTION = _FRAMING | {b"host", b"connection", b"keep-alive", b"expect", b"te", b"trailer", b"upgrade"}
 _HOST = re.compile(rb"([A-Za-z0-9._-]{1,253})(?::[0-9]*)?")
-_CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(;.*)?")
 _REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -66,10 +65,9 @@ def _read_body(stream: Stream, lines: List[bytes], bytes_max: int) -> Generator[
         return (yield from stream.read_exactly(int(length), bytes_max))
     body, size = bytearray(), 0
     while True:
-        line = _CHUNK_LINE.fullmatch((yield from stream.read_until(b"\r\n", http.HEAD_BYTES_MAX)) or b"")
-        if line is None or encoding.lower() != b"chunked":
+        length_bytes = http.chunk_size((yield from stream.read_until(b"\r\n", http.HEAD_BYTES_MAX)) or b"")
+        if length_bytes is None or encoding.lower() != b"chunked":
             raise ValueError(encoding)
-        length_bytes = int(line[1], 16)
         body += (yield from stream.read_exactly(length_bytes, bytes_max - size)) or b""
         size += length_bytes
         while (yield from stream.read_until(b"\r\n", http.HEAD_BYTES_MAX)):  # Only the last chunk has trailers.

@@ -11,6 +11,7 @@ from exec_wrapper.adapters.sql.authentication import request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.results import Repeat
 from exec_wrapper.adapters.sql.roles import Roles
+from exec_wrapper.adapters.sql.server import read_secret
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
@@ -42,7 +43,9 @@ class SqlAdapter(GenericAdapter):
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
         self.lanes = min(self.lanes, LANES_MAX - 2)
         self._store = cast("SqlStore", self._state.stores["postgresql"])
-        self._decode, self._schema_version = request_decoder(self._store.secret(PUBLIC_KEY)), self._store.schema_version
+        options = next(spec.options for spec in description.stores if spec.name == self._store.name)
+        self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
+        self._schema_version = self._store.schema.version
         self._roles = Roles(self._store)
         self._engine = Engine(description, self._store, self._roles)
 
@@ -56,7 +59,7 @@ class SqlAdapter(GenericAdapter):
         """See `ServiceAdapter`."""
         if request.startswith(PREFIX + SCHEDULE.encode()):
             return super().execute(request, context)
-        if request.startswith(PREFIX) and not self._store.hold:
+        if request.startswith(PREFIX) and not self._store.staging.hold:
             self._settle()
             return super().execute(request, context)
         decoded = self._decode(request)
@@ -98,12 +101,13 @@ class SqlAdapter(GenericAdapter):
         self._roles.refresh()
         if action == requests.VERIFIER:
             return self._roles.look_up(request.tail, context.timestamp_us)
+        assert is_alone or action not in (requests.STAGE, requests.UNSTAGE), "T11: only ordered requests stage"
         if action == requests.STAGE:
             store.stage(request.key, request.staged_bytes, request.tail, context.timestamp_us)
         elif action == requests.UNSTAGE:
             return Reply(facts={"has_more": store.unstage(request.key, context.timestamp_us)})
-        elif store.hold and not store.hold.startswith(request.attempt.hex().encode()):
-            return Reply(requests.BUSY, facts={"progress": self._progress()})
+        elif store.staging.hold and not store.staging.hold.startswith(request.attempt.hex().encode()):
+            return Reply(requests.BUSY, facts={"progress": store.staging.progress()})
         else:
             if store.ahead is not None and not self._engine.has_result(request):
                 self._settle()
@@ -114,23 +118,16 @@ class SqlAdapter(GenericAdapter):
             return self._commit_in_parts(request, reply, context) if store.ahead or request.part else reply
         return Reply()
 
-    def _progress(self) -> str:
-        with self._store.own_session() as session:
-            count = session.query("SELECT count(*) FROM spare_capture.staged WHERE key = %s", [HOLD.hex()])[0][0]
-        return "%s %d" % (self._store.hold.decode(), count)
-
     def _commit_in_parts(self, request: Request, reply: Reply, context: RequestContext) -> Reply:
         """Take the hold, stage one part of the update, or apply it."""
         store, update = self._store, self._store.ahead
         if update is None:
             raise CONFLICT()
-        hold, count = (
-            (request.attempt + update.hash.digest() + reply.digest).hex().encode(),
-            -(-update.size // PART_BYTES),
-        )
+        hold = (request.attempt + update.hash.digest() + reply.digest).hex().encode()
+        count = -(-update.size // PART_BYTES)
         if not request.part and not request.page:
             store.stage(HOLD, 0, hold, context.timestamp_us)
-        if store.hold != hold or (request.part > count and not store.apply_staged(count)):
+        if store.staging.hold != hold or (request.part > count and not store.apply_staged(count)):
             raise CONFLICT()
         if 0 < request.part <= count:
             part = update.read((request.part - 1) * PART_BYTES, PART_BYTES)
@@ -206,8 +203,8 @@ class SqlAdapter(GenericAdapter):
         self._engine.disconnect()
 
     def _drop_outdated_connections(self) -> None:
-        if self._schema_version != self._store.schema_version:
-            self._schema_version = self._store.schema_version
+        if self._schema_version != self._store.schema.version:
+            self._schema_version = self._store.schema.version
             self._engine.disconnect()
 
 

@@ -16,6 +16,7 @@ from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedT
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
 from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
 WAIT_S = 0.05
@@ -25,7 +26,32 @@ _UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _SETS_ROLE = "SELECT pg_catalog.set_config('role', "
-_LAST_REPLIES = {b"P": b"1", b"B": b"2", b"C": b"3", b"D": b"Tn", b"E": b"CIs", b"S": b"Z", b"Q": b"Z"}
+_LAST_REPLIES = {
+    ToServer.PARSE: (ToClient.PARSE_COMPLETE,),
+    ToServer.BIND: (ToClient.BIND_COMPLETE,),
+    ToServer.CLOSE: (ToClient.CLOSE_COMPLETE,),
+    ToServer.DESCRIBE: (ToClient.ROW_DESCRIPTION, ToClient.NO_DATA),
+    ToServer.EXECUTE: (ToClient.COMMAND_COMPLETE, ToClient.EMPTY_QUERY, ToClient.PORTAL_SUSPENDED),
+    ToServer.SYNC: (ToClient.READY_FOR_QUERY,),
+    ToServer.QUERY: (ToClient.READY_FOR_QUERY,),
+}
+"""For each kind of message that has a reply, the kinds that can end this reply."""
+_ROWS = (ToClient.DATA_ROW, ToClient.COPY_DATA)
+_UNREQUESTED = (
+    ToClient.ERROR,
+    ToClient.NOTICE,
+    ToClient.PARAMETER_STATUS,
+    ToClient.BACKEND_KEY_DATA,
+    ToClient.NOTIFICATION,
+    ToClient.CUSTOM_SETTING,
+)
+_COMPLETIONS = (
+    ToClient.PARSE_COMPLETE,
+    ToClient.CLOSE_COMPLETE,
+    ToClient.COMMAND_COMPLETE,
+    ToClient.EMPTY_QUERY,
+    ToClient.PORTAL_SUSPENDED,
+)
 
 
 class Lane(NamedTuple):
@@ -79,7 +105,7 @@ class Backend:
         self._socket.connect(self._directory + "/.s.PGSQL.5432")
         pairs = "".join("%s\0%s\0" % pair for pair in parameters.items()).encode(errors="surrogateescape")
         self._unsent += struct.pack(">IHH", len(pairs) + 9, 3, 0) + pairs + b"\0"
-        self._awaited.append((b"S", False, b""))
+        self._awaited.append((ToServer.SYNC, False, b""))
         self._exchange()
         self._context_file = os.open(self._context_path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         if setup:
@@ -119,7 +145,7 @@ class Backend:
             if self._awaited and self.process_id:
                 os.kill(self.process_id, signal.SIGTERM)
             else:
-                self._socket.sendall(message(b"X"))
+                self._socket.sendall(message(ToServer.TERMINATE))
             while self._socket.recv(_BUFFER_BYTES):
                 pass
         if self._context_file >= 0:
@@ -135,16 +161,16 @@ class Backend:
 
     def query(self, statement: bytes) -> bytes:
         """Execute a statement of the adapter, and return its one value, if it has any."""
-        result = self.run([(b"Q", statement + b"\0")], Result(frozenset(), frozenset(), True))
+        result = self.run([(ToServer.QUERY, statement + b"\0")], Result(frozenset(), frozenset(), True))
         replies = dict(wire.read_messages(result.output.pages()))
-        if b"E" in replies:
-            raise wire.decode_error(replies[b"E"])
-        return replies.get(b"D", b"")[6:]
+        if ToClient.ERROR in replies:
+            raise wire.decode_error(replies[ToClient.ERROR])
+        return replies.get(ToClient.DATA_ROW, b"")[6:]
 
     def fetch_all(self, cursor: str, declaration: bytes, result: Result) -> None:
         """Add the remaining rows of a cursor to a result."""
         self._result = result
-        self._send(b"Q", b'FETCH ALL "%s"\0' % cursor.replace('"', '""').encode(), text=declaration)
+        self._send(ToServer.QUERY, b'FETCH ALL "%s"\0' % cursor.replace('"', '""').encode(), text=declaration)
         self._exchange()
 
     def run(self, step: Iterable[Tuple[bytes, bytes]], result: Result) -> Result:
@@ -174,12 +200,12 @@ class Backend:
     # ── sending ──
 
     def _forward(self, kind: bytes, body: bytes) -> None:
-        if kind == b"Q":
+        if kind == ToServer.QUERY:
             self._send(kind, body, text=body[:-1])
-        elif kind == b"E":
+        elif kind == ToServer.EXECUTE:
             portal = body.partition(b"\0")[0]
-            if not self._unsent.endswith(message(b"D", b"P%s\0" % portal)):
-                self._send(b"D", b"P%s\0" % portal, is_visible=False)
+            if not self._unsent.endswith(message(ToServer.DESCRIBE, Target.PORTAL + b"%s\0" % portal)):
+                self._send(ToServer.DESCRIBE, Target.PORTAL + b"%s\0" % portal, is_visible=False)
             self._send(kind, body, text=self._portals.get(portal, b""))
         elif kind == requests.INSPECT:
             if signature := self._inspect():
@@ -187,12 +213,16 @@ class Backend:
         elif kind == requests.REPARSE:
             expected, _, parse = body.partition(b"\0")
             if parse[0]:  # A DEALLOCATE that has failed has left the name in use.
-                self._send(b"C", b"S%s\0" % parse.partition(b"\0")[0], is_visible=False)
-            self._send(b"P", parse, is_visible=False)
+                self._send(ToServer.CLOSE, Target.STATEMENT + b"%s\0" % parse.partition(b"\0")[0], is_visible=False)
+            self._send(ToServer.PARSE, parse, is_visible=False)
             if expected and (self._may_have_redefined or hash(body) not in self._unchanged):
                 self._check_signature(expected.decode(), hash(body))
         elif kind == requests.RAISE:
-            for hidden in ((b"P", b"\0%s\0\0\0" % body), (b"B", bytes(8)), (b"E", bytes(5))):
+            for hidden in (
+                (ToServer.PARSE, b"\0%s\0\0\0" % body),
+                (ToServer.BIND, bytes(8)),
+                (ToServer.EXECUTE, bytes(5)),
+            ):
                 self._send(*hidden, is_visible=False)
         else:
             self._send(kind, body)
@@ -206,21 +236,21 @@ class Backend:
 
     def _inspect(self) -> str:
         """Return a digest of the unnamed statement's result type; nothing after an error."""
-        self._send(b"D", b"S\0", is_visible=False)
-        self._send(b"H", b"")
+        self._send(ToServer.DESCRIBE, Target.STATEMENT + b"\0", is_visible=False)
+        self._send(ToServer.FLUSH, b"")
         self._exchange()
         types = [(column.name, column.type, column.modifier) for column in wire.columns(self._description)]
         return "" if self._is_skipping else hashlib.sha256(repr(types).encode()).hexdigest()[:12]
 
     def _send(self, kind: bytes, body: bytes, is_visible: bool = True, text: bytes = b"") -> None:
-        if self._is_skipping and kind != b"S":
+        if self._is_skipping and kind != ToServer.SYNC:
             return
         self._is_skipping = False
-        if kind == b"P":
+        if kind == ToServer.PARSE:
             name, self._parsed, _ = body.split(b"\0", 2)
             if name:  # for DEALLOCATE, which may fail
                 self.lane.sql.effects |= SqlFields.CHANGED_SESSION
-        elif kind == b"B":
+        elif kind == ToServer.BIND:
             portal, statement, _ = body.split(b"\0", 2)
             self._portals[portal] = b"" if statement else self._parsed
         elif text and _REDEFINES.search(text.lower()):
@@ -258,14 +288,14 @@ class Backend:
                 raise ConnectionResetError("PostgreSQL has closed the connection")
             unread += data
         # What follows a CopyInResponse belongs to the next step, however early it arrives.
-        while start + HEAD.size <= len(unread) and kind != b"G":
+        while start + HEAD.size <= len(unread) and kind != ToClient.COPY_IN_RESPONSE:
             kind, length = HEAD.unpack_from(unread, start)
             if start + length >= len(unread):
                 break
             whole, start = bytes(unread[start : start + 1 + length]), start + 1 + length
-            if kind in b"Dd":
+            if kind in _ROWS:
                 self._result.add_row(whole)
-            elif kind in b"ENSKA=":
+            elif kind in _UNREQUESTED:
                 self._on_unrequested(kind, whole)
             else:
                 self._on_reply(kind, whole)
@@ -275,20 +305,20 @@ class Backend:
 
     def _on_unrequested(self, kind: bytes, whole: bytes) -> None:
         body = whole[HEAD.size :]
-        if kind == b"S":
+        if kind == ToClient.PARAMETER_STATUS:
             self._parameters[body.partition(b"\0")[0]] = whole
             self._result.output.write(whole)
-        elif kind == b"=":
+        elif kind == ToClient.CUSTOM_SETTING:
             self.custom_settings.add(body.decode())
-        elif kind == b"K":
+        elif kind == ToClient.BACKEND_KEY_DATA:
             self.process_id = int.from_bytes(body[:4], "big")
-        elif kind == b"E" and wire.report_fields(body).get(b"V") != b"ERROR":
+        elif kind == ToClient.ERROR and wire.report_fields(body).get(Field.SEVERITY) != b"ERROR":
             error: SqlError = wire.decode_error(body)
             raise ConnectionResetError(error.text) if error.code.startswith(("57", "25")) else error
-        elif kind != b"A":
+        elif kind != ToClient.NOTIFICATION:
             self._result.add_report(kind, body)
-            if kind == b"E" and self._awaited and self._awaited[0][0] != b"Q":
-                while self._awaited and self._awaited[0][0] != b"S":
+            if kind == ToClient.ERROR and self._awaited and self._awaited[0][0] != ToServer.QUERY:
+                while self._awaited and self._awaited[0][0] != ToServer.SYNC:
                     self._awaited.popleft()
                 self._is_skipping = not self._awaited
 
@@ -297,21 +327,21 @@ class Backend:
         result = self._result
         if kind in _LAST_REPLIES[sent]:
             self._awaited.popleft()
-        if kind == b"Z":
+        if kind == ToClient.READY_FOR_QUERY:
             result.status, self._statement_index = whole[HEAD.size :], 0
             result.ends.append(result.output.size)
             if result.status == requests.IDLE:
                 self._portals, self._may_have_redefined = {}, False
             return
-        if kind in b"Ccs":
+        if kind in (ToClient.COMMAND_COMPLETE, ToClient.COPY_DONE, ToClient.PORTAL_SUSPENDED):
             result.end_rows(text, self._statement_index, self._description)
-            self._statement_index += sent == b"Q" and kind == b"C"
-        elif kind in b"Tn":
+            self._statement_index += sent == ToServer.QUERY and kind == ToClient.COMMAND_COMPLETE
+        elif kind in (ToClient.ROW_DESCRIPTION, ToClient.NO_DATA):
             self._description = whole[HEAD.size :]
-        elif kind == b"t":
+        elif kind == ToClient.PARAMETER_DESCRIPTION:
             self._parameter_types = whole[HEAD.size :]
-        elif kind == b"G":
+        elif kind == ToClient.COPY_IN_RESPONSE:
             result.status = requests.COPYING
         if is_visible:
             result.output.write(whole)
-            result.done_count += kind in b"13CIs"
+            result.done_count += kind in _COMPLETIONS

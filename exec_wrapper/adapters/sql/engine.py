@@ -106,7 +106,7 @@ class Engine:
         if (
             self._open is not None
             and (is_alone or request.action != PROBE)
-            and self._store.may_read_sequence(request.tail)
+            and self._store.schema.may_read_sequence(request.tail)
         ):
             self._make_way(is_alone)  # The open transaction may have advanced it.
         transaction = _Transaction(backend := self._take(request, is_alone), request)
@@ -130,13 +130,14 @@ class Engine:
         return result
 
     def _continue(self, request: Request, is_alone: bool) -> Result:
+        assert self._turn_lock.locked(), "T2: one request at a time continues or replaces the open transaction"
         known, end = self._open, request.staged_bytes + len(request.tail)
         if known is None or known.attempt != request.attempt or known.offset >= end:
             self.roll_back()
             if request.reorders:
                 self.disconnect()  # The cause may also be something that a connection has kept.
                 prepared = (one[1].encode() for one in json.loads(request.session)[1] if isinstance(one, list))
-                self._store.reorder(b" ".join([request.tail, *prepared]))
+                self._store.schema.reorder(b" ".join([request.tail, *prepared]))
             known = self._open = _Transaction(self._take(request, is_alone), request)
         backend, result = known.backend, self._replay(known, request, is_alone)
         if result.status != IDLE:
@@ -154,10 +155,11 @@ class Engine:
         return result
 
     def _prepare_commit(self, backend: Backend, options: requests.Options, result: Result) -> None:
+        assert result.status == IDLE, "T11: a change is captured only after its transaction has ended"
         store, effects = self._store, backend.lane.sql.effects
         backend.lane.sql.effects |= SqlFields.COMMITTED
         # In these cases, the connection can have a `currval` of a sequence that is where it was.
-        is_hidden = effects & SqlFields.SET_VALUE or options.reservations or store.has_changed_catalog
+        is_hidden = effects & SqlFields.SET_VALUE or options.reservations or store.schema.has_changed_catalog
 
         def take(moved: List[int]) -> Dict[str, int]:
             oids = sorted(sequences.of_clients(store)) if is_hidden or not moved else moved
@@ -178,7 +180,11 @@ class Engine:
         """Execute the steps that the connection has not seen, and return the result of the last."""
         backend, start, store = transaction.backend, transaction.offset, self._store
         lane, end = backend.lane, request.staged_bytes + len(request.tail)
-        staged = store.read_staged(request.key, start, request.staged_bytes) if start < request.staged_bytes else ()
+        staged = (
+            store.staging.read_transcript(request.key, start, request.staged_bytes)
+            if start < request.staged_bytes
+            else ()
+        )
         messages = wire.read_messages(chain(staged, [request.tail[max(start - request.staged_bytes, 0) :]]))
         watch, digests = self._watch(backend, request, is_alone), [b""]
         reserves, transaction.timed_since_s = options_of(request.session).reserves, 0
@@ -225,7 +231,7 @@ class Engine:
         fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
         fields.is_probe = is_probe and transaction.offset >= _start_of_last_step(request)
         try:
-            result = backend.run(step, Result(frozenset(), store.local_columns, request.has_turn or is_probe))
+            result = backend.run(step, Result(frozenset(), store.schema.local_columns, request.has_turn or is_probe))
             if backend.lane.shim.take_refusal():
                 raise Repeat(requests.WRITES)
         except Repeat as repeat:
@@ -274,7 +280,7 @@ class Engine:
     def _save_session(self, transaction: _Transaction, result: Result) -> None:
         """Tell the proxy what a transaction has left in its session, and remove all else from the connection."""
         backend = transaction.backend
-        may_have_defined = transaction.writes and self._store.has_changed_catalog
+        may_have_defined = transaction.writes and self._store.schema.has_changed_catalog
         if not backend.lane.sql.effects & SqlFields.CHANGED_SESSION and not may_have_defined:
             return
         found = backend.call("describe_session", sorted(backend.custom_settings))
@@ -305,7 +311,7 @@ class Engine:
             # Restoring a PREPARE may wait for a lock of the open transaction.
             backend.on_wait = self._watch(backend, request, is_alone)
             user = self._roles.name_of(role) if (role := options_of(request.session).role) else ""
-            backend.connect(request.session, self._store.database, self._store.temporary_schemas, user)
+            backend.connect(request.session, self._store.database, self._store.schema.temporary_schemas, user)
         except BaseException:
             self._close(backend)
             raise
@@ -314,6 +320,8 @@ class Engine:
         return backend
 
     def _release(self, backend: Backend) -> None:
+        transaction = self._open
+        assert transaction is None or transaction.backend is not backend, "T1: an open transaction is never shared"
         if not backend.is_reusable:
             self._close(backend)
             return

@@ -13,7 +13,7 @@ from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Cata
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.stores.postgresql.catalog import CONTAINING_TYPES, read_catalog
-from exec_wrapper.stores.postgresql.session import COPY_FUNCTIONS, Session, _is_operating_error, read_scripts
+from exec_wrapper.stores.postgresql.session import COPY_FUNCTIONS, Session, is_operating_error, read_scripts
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
@@ -181,7 +181,7 @@ class SqlSession(Session):
         return words
 
     def local_columns(self) -> FrozenSet[int]:
-        """See `SqlStore.local_columns`."""
+        """See `Schema.local_columns`."""
         names = [name for columns in LOCAL_COLUMNS.values() for name in columns]
         return frozenset(number for (number,) in self.query(_LOCAL_COLUMNS, [names]))
 
@@ -311,7 +311,7 @@ class SqlSession(Session):
         try:
             yield
         except (psycopg2.Error, StoreError) as error:
-            if isinstance(error, psycopg2.Error) and _is_operating_error(error):
+            if isinstance(error, psycopg2.Error) and is_operating_error(error):
                 raise
             # Other messages may quote a value.
             reason = str(error).split("\n")[0] if isinstance(error, StoreError) else type(error).__name__

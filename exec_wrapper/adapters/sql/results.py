@@ -8,6 +8,7 @@ from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.sql import row_order
 from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.kinds import Field, ToClient
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES, Reply
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SESSION_TOO_LARGE, SqlError
@@ -27,7 +28,7 @@ class Result:
     """The result of one step."""
 
     def __init__(self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool) -> None:
-        """See `SqlStore` for `local_columns`. `ordered_views` has no effect."""
+        """See `Schema` for `local_columns`. `ordered_views` has no effect."""
         self.status = requests.UNSYNCED
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
@@ -74,7 +75,7 @@ class Result:
         report, self._order.current = self._order.current, b""
         if not count:
             return
-        description = description if kind == b"D" else b""
+        description = description if kind == ToClient.DATA_ROW else b""
         masks = _masks(description, self._local_columns)
         if count == 1 and not masks:
             self.output.write(self._first_row)
@@ -94,27 +95,35 @@ class Result:
             self._order.add(body)
             return
         fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
-        if fields[b"C"] in (_LOCK_CALL, _LOCK_CONFLICT):
+        if fields[Field.CODE] in (_LOCK_CALL, _LOCK_CONFLICT):
             self._require_turn()
-            if fields[b"C"] == _LOCK_CONFLICT:
+            if fields[Field.CODE] == _LOCK_CONFLICT:
                 raise Repeat(requests.LOCKED)
-            if (call := fields[b"M"].decode(errors="replace")) not in self._lock_calls or "xact" not in call:
+            if (call := fields[Field.MESSAGE].decode(errors="replace")) not in self._lock_calls or "xact" not in call:
                 self._lock_calls.add(call)
                 self.facts.setdefault("locks", []).append(call)
-        elif fields[b"V"] not in (b"DEBUG", b"LOG"):
+        elif fields[Field.SEVERITY] not in (b"DEBUG", b"LOG"):
             self.may_depend_on_order = True
-            if kind == b"E":  # Which rows precede an error depends on their order.
+            if kind == ToClient.ERROR:  # Which rows precede an error depends on their order.
                 self._row_count, self.facts["failed_at"] = 0, self.done_count
                 self._order.current = b""
-            fields.update({b"F": b"", b"L": b"", b"W": _OWN_CONTEXT.sub(b"", fields.get(b"W", b"")).strip()})
-            if fields[b"M"] == CHANGED_RESULT.text.encode():
-                fields[b"R"] = b"RevalidateCachedQuery"  # By this, drivers know to prepare the statement again.
-            if fields[b"M"].endswith(b'"spare_capture" is a system trigger'):
-                fields.update({b"C": b"0A000", b"M": b"TRIGGER ALL is not supported; use TRIGGER USER"})
-            if fields[b"C"] == b"42501" and _CREATES_LARGE_OBJECT.fullmatch(fields[b"M"]):
-                fields.update({b"C": b"0A000", b"M": b"large objects are not supported; use bytea"})
-            kept = b"".join(name + value + b"\0" for name, value in fields.items() if value or name == b"M")
-            if fields.get(b"R", b"").startswith(b"vacuum_is_"):
+            fields.update(
+                {
+                    Field.FILE: b"",
+                    Field.LINE: b"",
+                    Field.WHERE: _OWN_CONTEXT.sub(b"", fields.get(Field.WHERE, b"")).strip(),
+                }
+            )
+            if fields[Field.MESSAGE] == CHANGED_RESULT.text.encode():
+                fields[Field.ROUTINE] = (
+                    b"RevalidateCachedQuery"  # By this, drivers know to prepare the statement again.
+                )
+            if fields[Field.MESSAGE].endswith(b'"spare_capture" is a system trigger'):
+                fields.update({Field.CODE: b"0A000", Field.MESSAGE: b"TRIGGER ALL is not supported; use TRIGGER USER"})
+            if fields[Field.CODE] == b"42501" and _CREATES_LARGE_OBJECT.fullmatch(fields[Field.MESSAGE]):
+                fields.update({Field.CODE: b"0A000", Field.MESSAGE: b"large objects are not supported; use bytea"})
+            kept = b"".join(name + value + b"\0" for name, value in fields.items() if value or name == Field.MESSAGE)
+            if fields.get(Field.ROUTINE, b"").startswith(b"vacuum_is_"):
                 self._skip_warnings.append(wire.message(kind, kept + b"\0"))
             else:
                 self._write_skip_warnings()

@@ -45,13 +45,13 @@ def prepare_step(store: "SqlStore", reservations: Sequence[Reservation], offset:
 def _switch(store: "SqlStore", drawn: List[Drawn], is_start: bool, is_first_step: bool) -> None:
     names = of_clients(store)
     with store.own_session() as session:
-        current = {} if is_first_step or store.has_changed_catalog else session.sequences()
+        current = {} if is_first_step or store.schema.has_changed_catalog else session.sequences()
         for oid, before, after in drawn:
             if not (found := session.query(_IS_CACHED, [oid, before.partition(",")[0]])):
                 raise CONFLICT()
             name, captured = names[oid], store.captured_sequences[names[oid]]
             # The transaction's connection may have values in its cache, or a lock for which the store would wait.
-            if not is_first_step and (found[0][0] or store.has_changed_catalog):
+            if not is_first_step and (found[0][0] or store.schema.has_changed_catalog):
                 if is_start or captured != after:
                     raise CONFLICT()
             # On other rows, an earlier step may have drawn more than it did at first. Setting back would forget that.

@@ -1,6 +1,7 @@
-"""How a PostgreSQL that serves SQL clients is started."""
+"""How a PostgreSQL that serves SQL clients is started, and where its secrets are."""
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Mapping, Optional, Tuple
 
 from exec_wrapper.errors import UsageError
@@ -51,3 +52,8 @@ def sql_server(
     process, store = postgresql_server(database, database, merged, authentication="trust", **places)
     options = {**store.options, "secrets_directory": secrets_directory, "run_directory": run_directory}
     return replace(process, environment={"SPARE_SHIM_SQL": "1"}), StoreSpec("sql", store.name, options)
+
+
+def read_secret(options: Mapping[str, Any], name: str) -> bytes:
+    """Return a secret of the site. `options` are those of the store that `sql_server` describes."""
+    return Path(options["secrets_directory"], name).read_bytes().strip()

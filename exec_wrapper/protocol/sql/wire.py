@@ -4,6 +4,8 @@ import struct
 from functools import partial
 from typing import Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
 
+from exec_wrapper.protocol.sql.kinds import Field, ToClient
+
 HEAD = struct.Struct(">cI")
 """A message's kind, and its length without the kind."""
 _COLUMN = struct.Struct(">IhIhih")
@@ -21,7 +23,7 @@ class SqlError(Exception):
     def encode(self, severity: str = "ERROR") -> bytes:
         """Return the message."""
         fields = "S{0}\0V{0}\0C{1}\0M{2}\0\0".format(severity, self.code, self.text.replace("\0", ""))
-        return message(b"N" if severity == "WARNING" else b"E", fields.encode(errors="replace"))
+        return message(ToClient.NOTICE if severity == "WARNING" else ToClient.ERROR, fields.encode(errors="replace"))
 
     def statement(self) -> bytes:
         """Return a statement that raises this error, so that the server aborts the transaction as for any other."""
@@ -104,4 +106,4 @@ def report_fields(body: bytes) -> Dict[bytes, bytes]:
 def decode_error(body: bytes) -> SqlError:
     """Return the error in the body of an ErrorResponse."""
     fields = report_fields(body)
-    return SqlError(fields[b"C"].decode(), fields[b"M"].decode(errors="replace"))
+    return SqlError(fields[Field.CODE].decode(), fields[Field.MESSAGE].decode(errors="replace"))

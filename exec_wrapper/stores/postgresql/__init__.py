@@ -1,4 +1,4 @@
-"""The PostgreSQL database of a service as a store. `adapters.sql` extends it for a cell that serves SQL clients.
+"""The PostgreSQL database of a service as a store. `adapters.sql` builds another store on `base` and `rows`.
 
 In:     the rows that triggers log (`capture.sql`); the records of other replicas; SQL dumps (`dump`).
 Out:    updates, undo data and snapshots, as records of rows, sequences and definitions (`schema`, `migration`).

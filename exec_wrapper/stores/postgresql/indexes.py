@@ -15,7 +15,7 @@ from typing import Collection, List, Optional
 import psycopg2
 
 from exec_wrapper.stores.postgresql.catalog import CONVERTED_TYPES
-from exec_wrapper.stores.postgresql.session import CONFINE, Session, _is_operating_error
+from exec_wrapper.stores.postgresql.session import CONFINE, Session, is_operating_error
 from exec_wrapper.stores.sql_records import batches
 from exec_wrapper.stores.store import UnsupportedChange
 
@@ -57,7 +57,7 @@ def require_indexable(session: Session, name: str, rows: List[bytes], only: Opti
             try:
                 is_equal = all(_has_keys(session, name, batch, alias, predicate, keys) for batch in batches(rows))
             except psycopg2.Error as error:
-                if _is_operating_error(error):
+                if is_operating_error(error):
                     raise
                 cause = type(error).__name__  # The message may quote a value.
                 raise UnsupportedChange("index %s fails on other replicas (%s); %s" % (index, cause, _REMEDY)) from None

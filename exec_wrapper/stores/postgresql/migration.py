@@ -80,12 +80,25 @@ def guess_plan(old: Mapping[str, Table], new: Mapping[str, Table], content: Reco
         unusual = {column: before.unusual_types[was] for column, was in kept.items() if was in before.unusual_types}
         if not kept or not unusual.items() <= table.unusual_types.items():  # See `Migration._corrections`.
             continue
-        origins = [kept.get(column) for column in table.restored_columns]
-        constants = _common_values(content, name.encode(), [at for at, was in enumerate(origins) if was is None])
-        columns = [b"%d" % before.columns.index(was) if was else b"=" + constants[at] for at, was in enumerate(origins)]
-        mask = [b"%d" % at if one in unusual else b"=" for at, one in enumerate(table.restored_columns) if unusual]
-        plan[source.encode()] = Derivation(name.encode(), [] if origins == before.columns else columns, mask)
+        plan[source.encode()] = _derivation(name.encode(), before, table, kept, content)
     return plan
+
+
+def _derivation(name: bytes, old: Table, new: Table, kept: Dict[str, str], content: Records) -> Derivation:
+    """Describe how a row of `old` becomes one of `new`. `kept` has the former name of each column that stays.
+
+    A column that stays is copied from its old position. An added column is guessed to have its most common value.
+    """
+    origins = [kept.get(column) for column in new.restored_columns]
+    added = [position for position, origin in enumerate(origins) if origin is None]
+    constants = _common_values(content, name, added)
+    columns = [
+        b"%d" % old.columns.index(origin) if origin else b"=" + constants[position]
+        for position, origin in enumerate(origins)
+    ]
+    unusual = {column for column, origin in kept.items() if origin in old.unusual_types}
+    mask = [b"%d" % position if column in unusual else b"=" for position, column in enumerate(new.restored_columns)]
+    return Derivation(name, [] if origins == old.columns else columns, mask if unusual else [])
 
 
 class _Comparison(NamedTuple):
@@ -189,6 +202,7 @@ def migrate(snapshot: Iterable[bytes], update: Sequence[bytes]) -> Iterator[byte
     """
     yield pack_fields([b"schema", unpack_fields(update[0])[1]])
     (plan,) = _plans(update)
+    # A table's digest is the sum of those of its rows. Each row is subtracted from it, so nothing may remain.
     rest = {fields[1]: int(fields[3], 16) for fields in map(unpack_fields, update) if fields[0] == b"derive"}
     gone = Counter((name, row) for kind, name, rows in _batches(update) if kind == b"delete" for row in rows)
 
@@ -205,8 +219,9 @@ def migrate(snapshot: Iterable[bytes], update: Sequence[bytes]) -> Iterator[byte
                 rest[name] -= sum(int.from_bytes(sha256(row).digest(), "big") for row in kept)
             yield pack_fields([kind, name, *kept])
     yield from (record for record in update if _subject(record)[0] == b"sequence")
-    for name in filter(rest.get, rest):
-        raise StoreError("table %s has other rows than on the replicas that changed the schema" % name.decode())
+    for name, remainder in rest.items():
+        if remainder:
+            raise StoreError("table %s has other rows than on the replicas that changed the schema" % name.decode())
 
 
 def _plans(records: Iterable[bytes]) -> List[Plan]:

@@ -358,7 +358,7 @@ class Session:
                 select = "SELECT %s FROM " % (_DIGEST % table.image(table.columns))
                 read = [row[0] for batch in batches(rows) for row in self.query(select + self.given(name, batch, "t"))]
         except psycopg2.Error as error:
-            if _is_operating_error(error):
+            if is_operating_error(error):
                 raise
             return False
         return read == list(map(_digest, rows))
@@ -505,7 +505,7 @@ class Session:
         try:
             self.query("SAVEPOINT attempt; %s; RELEASE attempt" % statement)
         except psycopg2.Error as error:
-            if _is_operating_error(error):
+            if is_operating_error(error):
                 raise
             self.query("ROLLBACK TO attempt; RELEASE attempt")
             return str(error.pgcode)
@@ -647,8 +647,9 @@ def _digest(row: bytes) -> str:
     return hashlib.sha256(row).hexdigest()
 
 
-def _is_operating_error(error: psycopg2.Error) -> bool:
-    """The service's own functions can raise any code, and 55000 is that of `currval` in another session."""
+def is_operating_error(error: psycopg2.Error) -> bool:
+    """Return whether the server or the connection has failed, rather than the statement."""
+    # The service's own functions can raise any code, and 55000 is that of `currval` in another session.
     if error.diag.source_function == "exec_stmt_raise" or error.pgcode == "55000":
         return False
     return error.pgcode is None or error.pgcode.startswith(_OPERATING_ERRORS)

@@ -8,6 +8,7 @@ from contextlib import closing
 from contextvars import ContextVar
 
 from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.wire import SqlError, message
 from replica_manager.intake.port import IntakePort
@@ -68,7 +69,9 @@ class Database:
         try:
             greeting = await session.greet()
             self._clean_up(parameters["database"])
-            await _Connection(reader, writer, session).serve(greeting + message(b"K", key), self._stopping)
+            await _Connection(reader, writer, session).serve(
+                greeting + message(ToClient.BACKEND_KEY_DATA, key), self._stopping
+            )
         finally:
             self._sessions.pop(key).close()
             if session.temporary_schema:
@@ -90,7 +93,9 @@ class Database:
         with closing(session):
             await self._turn.take(session)  # By then, a session that was committing knows its schema.
             if not self._is_in_use(schema):
-                await session.run(next(Steps().feed(b"Q", b"CALL spare_capture.drop_temporary('%d')\0" % schema)))
+                await session.run(
+                    next(Steps().feed(ToServer.QUERY, b"CALL spare_capture.drop_temporary('%d')\0" % schema))
+                )
 
 
 class _Connection:
@@ -109,7 +114,7 @@ class _Connection:
 
     async def _serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
         await self._write([greeting], is_ready=True)
-        while (received := await self._read())[0] != b"X":
+        while (received := await self._read())[0] != ToServer.TERMINATE:
             self._session.timers.end_idle()
             for step in self._steps.feed(*received):
                 if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
@@ -127,16 +132,17 @@ class _Connection:
         """Read the data of COPY FROM STDIN. In the extended protocol, the Sync after it is a step of its own."""
         data = bytearray()
         step.undo, step.inspected = [], []
-        while (received := await self._read())[0] in b"dHS":
+        # Like PostgreSQL, ignore a Flush or a Sync among the data. Neither has a body.
+        while (received := await self._read())[0] in (ToServer.COPY_DATA, ToServer.FLUSH, ToServer.SYNC):
             data += received[1]
             if len(data) > _BUFFER_BYTES or not self._unread:
-                await self._session.copy(message(b"d", bytes(data)))
+                await self._session.copy(message(ToServer.COPY_DATA, bytes(data)))
                 data.clear()
-        if received[0] not in b"cf":
+        if received[0] not in (ToServer.COPY_DONE, ToServer.COPY_FAIL):
             raise SqlError("08P01", f"unexpected message type {received[0][0]} during COPY from stdin")
-        await self._session.copy(message(b"d", bytes(data)) + message(*received))
-        if step.last_kind != b"Q":
-            await self._session.copy(message(b"H"))
+        await self._session.copy(message(ToServer.COPY_DATA, bytes(data)) + message(*received))
+        if step.last_kind != ToServer.QUERY:
+            await self._session.copy(message(ToServer.FLUSH))
 
     async def _read(self) -> tuple[bytes, bytes]:
         while (received := take_message(self._unread)) is None:
@@ -147,7 +153,9 @@ class _Connection:
 
     async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
         pending, self._is_writing = bytearray(), True
-        for data in itertools.chain(output, [message(b"Z", self._session.status) if is_ready else b"", None]):
+        for data in itertools.chain(
+            output, [message(ToClient.READY_FOR_QUERY, self._session.status) if is_ready else b"", None]
+        ):
             pending += data or b""
             if len(pending) > (0 if data is None else _BUFFER_BYTES):
                 if self._writer.is_closing():

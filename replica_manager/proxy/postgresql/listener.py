@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from exec_wrapper.protocol.sql.kinds import Encryption, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import SqlError, message
 from replica_manager.intake.front_door import peer_of
 from replica_manager.intake.site_certificate import SiteCertificate
@@ -156,13 +157,13 @@ class PostgresListener:
                 return code, packet[4:], certificate_hash
             unasked.remove(code)
             if code == GSSENC_REQUEST or self._certificate is None:
-                _send(writer, b"N")
+                _send(writer, Encryption.REFUSED)
                 continue
             # Bytes that are already buffered would later pass for encrypted ones (CVE-2021-23214). No more can arrive,
             # because `start_tls` takes the transport over before it first yields.
             if reader.has_unread_bytes:
                 raise SqlError("08P01", "unencrypted data has followed the SSLRequest")
-            _send(writer, b"S")
+            _send(writer, Encryption.ACCEPTED)
             certificate_hash = self._certificate.end_point_hash
             await writer.start_tls(self._certificate.context)
             unasked.clear()
@@ -172,7 +173,7 @@ class PostgresListener:
     ) -> None:
         async def ask(code: int, data: bytes) -> bytes:
             _send(writer, _authentication(code, data))
-            if await reader.readexactly(1) != b"p":
+            if await reader.readexactly(1) != ToServer.SASL_RESPONSE:
                 raise SqlError("08P01", "expected a SASL response; the client must support SCRAM-SHA-256")
             return await reader.read_packet()
 
@@ -217,7 +218,7 @@ def parse_startup(version: int, body: bytes) -> tuple[dict[str, str], bytes]:
         return parameters, b""
     known = {name: value for name, value in parameters.items() if name not in extensions}
     names = "".join(f"{name}\0" for name in extensions).encode()
-    return known, message(b"v", struct.pack("!II", VERSION, len(extensions)) + names)
+    return known, message(ToClient.NEGOTIATE_VERSION, struct.pack("!II", VERSION, len(extensions)) + names)
 
 
 class _Reader(asyncio.StreamReader):
@@ -241,7 +242,7 @@ class _Reader(asyncio.StreamReader):
 
 
 def _authentication(code: int, data: bytes) -> bytes:
-    return message(b"R", code.to_bytes(4) + data)
+    return message(ToClient.AUTHENTICATION, code.to_bytes(4) + data)
 
 
 def _send_fatal(writer: asyncio.StreamWriter, error: SqlError) -> None:

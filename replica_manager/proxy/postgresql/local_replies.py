@@ -4,34 +4,45 @@ import re
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from exec_wrapper.protocol.sql.kinds import Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.statements import name_of
 from exec_wrapper.protocol.sql.wire import SqlError, decode_error, message, read_messages
 from replica_manager.proxy.postgresql.steps import Step
 
 CURSORS_MAX = 64
-_ACKNOWLEDGEMENTS = {b"P": message(b"1"), b"B": message(b"2"), b"C": message(b"3")}
+_ACKNOWLEDGEMENTS = {
+    ToServer.PARSE: message(ToClient.PARSE_COMPLETE),
+    ToServer.BIND: message(ToClient.BIND_COMPLETE),
+    ToServer.CLOSE: message(ToClient.CLOSE_COMPLETE),
+}
 _FORWARD = re.compile(rb"(?:next |(?:forward )?(all |[1-9]\d{0,17} )?)(?:from |in )?")
 
 
 def sole_statement(step: Step) -> list[bytes]:
     """Return the first tokens of the only statement that a step parses and executes, if there is just one."""
-    is_sole = len(step.executed) == 1 and step.parse_count == (step.last_kind == b"S") and step.last_kind != b"H"
+    is_sole = (
+        len(step.executed) == 1
+        and step.parse_count == (step.last_kind == ToServer.SYNC)
+        and step.last_kind != ToServer.FLUSH
+    )
     return step.executed[0].head if is_sole else [b""]
 
 
 def answer(step: Step, tag: bytes, description: bytes = b"", rows: Iterable[bytes] = ()) -> Iterator[bytes]:
     """Yield the replies to a step with a sole statement. A `%d` in the tag becomes the number of rows."""
     for kind, body in read_messages([bytes(step.data)]):
-        if kind == b"D":
-            yield (message(b"t", bytes(2)) if body.startswith(b"S") else b"") + (description or message(b"n"))
-        elif kind in b"QE":
-            yield description if kind == b"Q" else b""
+        if kind == ToServer.DESCRIBE:
+            yield (message(ToClient.PARAMETER_DESCRIPTION, bytes(2)) if body.startswith(Target.STATEMENT) else b"") + (
+                description or message(ToClient.NO_DATA)
+            )
+        elif kind in (ToServer.QUERY, ToServer.EXECUTE):
+            yield description if kind == ToServer.QUERY else b""
             count = 0
             for row in rows:
                 count += 1
                 yield row
-            yield message(b"C", tag.replace(b"%d", b"%d" % count) + b"\0")
+            yield message(ToClient.COMMAND_COMPLETE, tag.replace(b"%d", b"%d" % count) + b"\0")
         else:
             yield _ACKNOWLEDGEMENTS.get(kind, b"")
 
@@ -46,7 +57,11 @@ class HeldCursors:
     def add(self, cursors: list[tuple[str, int]], output: Spool, *, may_have_failed: bool = True) -> None:
         """Keep the cursors that a reply lists."""
         for (name, start), (_, end) in zip(cursors, [*cursors[1:], ("", output.size)], strict=True):
-            messages = (message(*one) for one in read_messages(output.pages(start, end)) if one[0] in b"TD")
+            messages = (
+                message(*one)
+                for one in read_messages(output.pages(start, end))
+                if one[0] in (ToClient.ROW_DESCRIPTION, ToClient.DATA_ROW)
+            )
             error = error_in(output.pages(start, end)) if may_have_failed else None
             self.by_name[name.encode()] = error.text if error else (next(messages, b""), messages)
 
@@ -63,7 +78,7 @@ class HeldCursors:
     def answer(self, step: Step) -> Iterator[bytes] | None:
         """Return the replies to a step that concerns such a cursor. Raises `SqlError` for an unsupported use."""
         for name in self.by_name:
-            if step.data == message(b"D", b"P%s\0" % name) + message(b"S"):
+            if step.data == message(ToServer.DESCRIBE, Target.PORTAL + b"%s\0" % name) + message(ToServer.SYNC):
                 return iter([self._readable(name)[0]])
         command, *words = sole_statement(step)
         if (
@@ -76,7 +91,7 @@ class HeldCursors:
             del self.by_name[name]
             return answer(step, b"CLOSE CURSOR")
         direction = _FORWARD.fullmatch(b"".join(word + b" " for word in words))
-        binds = [body for kind, body in read_messages([bytes(step.data)]) if kind == b"B"]
+        binds = [body for kind, body in read_messages([bytes(step.data)]) if kind == ToServer.BIND]
         if direction is None or step.keeps_portals or any(body.endswith(b"\1") for body in binds):
             raise SqlError("0A000", "after its transaction, a cursor WITH HOLD supports only FETCH FORWARD, as text")
         description, rows = self._readable(name)
@@ -95,4 +110,4 @@ class HeldCursors:
 
 def error_in(output: Iterable[bytes]) -> SqlError | None:
     """Return the error among the server's messages, if there is one."""
-    return next((decode_error(body) for kind, body in read_messages(output) if kind == b"E"), None)
+    return next((decode_error(body) for kind, body in read_messages(output) if kind == ToClient.ERROR), None)

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
 from exec_wrapper.protocol.sql.statements import shape, split
@@ -60,7 +61,9 @@ def _last_texts(transcript: bytes) -> list[bytes]:
     for kind, body in wire.read_messages([transcript]):
         if kind == requests.STEP:
             texts = []
-        elif (index := (b"QP" + requests.REPARSE).find(kind)) >= 0:  # That many strings precede the text.
+        elif (
+            index := (ToServer.QUERY + ToServer.PARSE + requests.REPARSE).find(kind)
+        ) >= 0:  # That many strings precede the text.
             texts += body.split(b"\0", index + 1)[index : index + 1]
     return texts
 

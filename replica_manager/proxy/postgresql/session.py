@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import (
     ABORTED,
     COMMIT,
@@ -54,7 +55,7 @@ _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
 """Only a hint, with which a step is probed sooner."""
 Answer = tuple[Reply, Iterable[bytes]]
 """A reply, and the messages for the client."""
-_SYNC = message(b"S")
+_SYNC = message(ToServer.SYNC)
 _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b"abort": b"ROLLBACK"}
 
 
@@ -224,7 +225,7 @@ class Session:
                 return Reply(self.status), output
             if not (step.executed or step.uses_portals or self._transcript.has_begun or self.status == ABORTED):
                 # Drivers block while they prepare a statement, so that must not wait for the turn.
-                reply = await self._run_apart(bytes(step.data) + (_SYNC if step.last_kind == b"H" else b""))
+                reply = await self._run_apart(bytes(step.data) + (_SYNC if step.last_kind == ToServer.FLUSH else b""))
                 if "failed_at" in reply.facts and self._transaction.is_in_block:
                     self._fail(step, CANCELED())
                 else:
@@ -233,7 +234,7 @@ class Session:
         return self._record(step, *await self._execute(step))
 
     def _join_batch(self, step: Step) -> asyncio.Future[bytes | None] | None:
-        if self.status != IDLE or len(step.executed) != 1 or step.last_kind == b"H" or step.inspected:
+        if self.status != IDLE or len(step.executed) != 1 or step.last_kind == ToServer.FLUSH or step.inspected:
             return None
         query = step.executed[0]
         if query.may_write or self._turn.locked:
@@ -283,7 +284,7 @@ class Session:
         stays_in_block = (self._transaction.is_in_block or any(one.begins for one in statements)) and not (
             statements and statements[-1].ends
         )
-        may_end = step.last_kind != b"H" and not stays_in_block
+        may_end = step.last_kind != ToServer.FLUSH and not stays_in_block
         writes = transcript.writes or any(one.may_write for one in statements)
         needs_turn, reorders = writes or not may_end or self.status != IDLE, False
         if self._turn.locked and not needs_turn:
@@ -373,7 +374,9 @@ class Session:
         if len(step.data) > STEP_BYTES or not self._renew_step(step):
             return None
         if self._transcript.writes and self._transcript.has_begun:  # Its earlier steps need the turn.
-            wait.record(await self._run_apart(message(b"Q", b"BEGIN\0") + step.data, PROBE), is_complete=False)
+            wait.record(
+                await self._run_apart(message(ToServer.QUERY, b"BEGIN\0") + step.data, PROBE), is_complete=False
+            )
             return None
         reply, _ = await self._send(step, PROBE, has_turn=False, reorders=False)
         if reply.status not in (IDLE, IN_BLOCK):
@@ -551,7 +554,7 @@ class Session:
             is_lost |= not transaction.has_savepoints or self.status not in (IN_BLOCK, ABORTED)
             if is_lost or not self._transcript.drop_step():
                 self._end_transaction()
-            self._begin_step(message(b"Q", b"BEGIN; %s\0" % error.statement()))
+            self._begin_step(message(ToServer.QUERY, b"BEGIN; %s\0" % error.statement()))
             self._transcript.end_step()
             self.status, self._transaction.is_in_block = ABORTED, True
         return Reply(self.status, facts={"failed_at": 0}), [error.encode()]

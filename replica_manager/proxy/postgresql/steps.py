@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.kinds import Target, ToServer
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.statements import name_of, split
 from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
@@ -71,19 +72,21 @@ class Steps:
         """
         if kind not in b"QPBDECSHFdcf":
             raise SqlError("08P01", f"invalid frontend message type {kind[0]}")
-        if kind == b"S":
+        if kind == ToServer.SYNC:
             self.is_skipping = False
             yield self._cut(kind)
-        elif kind in b"dcf" or self.is_skipping:  # Data may follow a COPY that has failed.
+        elif (
+            kind in (ToServer.COPY_DATA, ToServer.COPY_DONE, ToServer.COPY_FAIL) or self.is_skipping
+        ):  # Data may follow a COPY that has failed.
             return
-        elif kind == b"F":
+        elif kind == ToServer.FUNCTION_CALL:
             yield from self._query(SqlError("0A000", "large objects and fast-path calls are not supported").statement())
-        elif kind == b"Q":
+        elif kind == ToServer.QUERY:
             yield from self._query(_strings(body, 1)[0])
-        elif kind != b"H" and (last_kind := self._add(kind, body)):
+        elif kind != ToServer.FLUSH and (last_kind := self._add(kind, body)):
             yield self._cut(last_kind, is_final=False)
-        elif len(self._step.data) > (0 if kind == b"H" else STEP_BYTES):
-            yield self._cut(b"H", is_final=False)
+        elif len(self._step.data) > (0 if kind == ToServer.FLUSH else STEP_BYTES):
+            yield self._cut(ToServer.FLUSH, is_final=False)
 
     def finish(self, step: Step, reply: Reply) -> None:
         """Take note of a step's result."""
@@ -113,21 +116,23 @@ class Steps:
                 break
             self._execute(traits)
             if traits.ends and not is_last:
-                yield self._cut(b"Q", is_final=False, body=text[start : one.end] + b"\0")
+                yield self._cut(ToServer.QUERY, is_final=False, body=text[start : one.end] + b"\0")
                 if self.is_skipping:
-                    yield from self.feed(b"S", b"")
+                    yield from self.feed(ToServer.SYNC, b"")
                     return
                 start = one.end
-        yield self._cut(b"Q", body=text[start:] + b"\0")
+        yield self._cut(ToServer.QUERY, body=text[start:] + b"\0")
 
     def _add(self, kind: bytes, body: bytes) -> bytes | None:
         """Add a message of the extended protocol. If the step must end here, return the kind of its last message."""
         step = self._step
-        step.uses_portals |= kind in b"BE" or (kind in b"DC" and body.startswith(b"P"))
-        if kind == b"P":
+        step.uses_portals |= kind in (ToServer.BIND, ToServer.EXECUTE) or (
+            kind in (ToServer.DESCRIBE, ToServer.CLOSE) and body.startswith(Target.PORTAL)
+        )
+        if kind == ToServer.PARSE:
             self._parse(*_strings(body, 2))
             return None
-        if kind == b"E":
+        if kind == ToServer.EXECUTE:
             portal, row_limit = _strings(body, 1)
             traits = self._portals.get(portal, NO_STATEMENT)
             step.keeps_portals |= row_limit != bytes(4)
@@ -136,23 +141,25 @@ class Steps:
             self._execute(traits)
             step.data += message(kind, body)
             if traits.ends or (traits.is_valid_begin and len(step.executed) == 1):
-                return b"S"
-            return b"H" if traits.awaits_data else None  # A COPY that fails early would answer a Sync before its data.
-        if kind == b"B":
+                return ToServer.SYNC
+            return (
+                ToServer.FLUSH if traits.awaits_data else None
+            )  # A COPY that fails early would answer a Sync before its data.
+        if kind == ToServer.BIND:
             portal, name, rest = _strings(body, 2)
             body = b"%s\0%s\0%s" % (portal, self._load(name), rest)
             if len(self._portals) >= PREPARED_MAX or len(portal) > 4 * _NAME_BYTES_MAX:
                 raise SqlError("54000", "the transaction has too many portals, or one with too long a name")
             self._portals[portal] = self._loaded.traits if self._loaded else NO_STATEMENT
             step.keeps_portals |= bool(portal)
-        elif body.startswith(b"S") and kind == b"D":
-            body = b"S%s\0" % self._load(_strings(body[1:], 1)[0])
-        elif body.startswith(b"S"):
+        elif body.startswith(Target.STATEMENT) and kind == ToServer.DESCRIBE:
+            body = Target.STATEMENT + b"%s\0" % self._load(_strings(body[1:], 1)[0])
+        elif body.startswith(Target.STATEMENT):
             self._change(_strings(body[1:], 1)[0][:_NAME_BYTES_MAX], None)
-            body, self._loaded = b"S\0", None
-        elif kind == b"C":
+            body, self._loaded = Target.STATEMENT + b"\0", None
+        elif kind == ToServer.CLOSE:
             self._portals.pop(body[1:-1], None)
-        step.done_count += kind == b"C"
+        step.done_count += kind == ToServer.CLOSE
         step.data += message(kind, body)
         return None
 
@@ -165,7 +172,7 @@ class Steps:
         if len(self._prepared) > PREPARED_MAX or self._prepared_bytes > PREPARED_BYTES_MAX:
             limits = f"{PREPARED_MAX} prepared statements of {PREPARED_BYTES_MAX >> 20} MiB in all"
             raise SqlError("54000", f"a session may have {limits}; close those that it no longer needs")
-        step.data += message(b"P", b"\0%s\0%s" % (text, parameter_types))
+        step.data += message(ToServer.PARSE, b"\0%s\0%s" % (text, parameter_types))
         step.done_count += 1
         step.parse_count += max(len(statements), 1)
         self._loaded = prepared

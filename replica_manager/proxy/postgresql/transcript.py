@@ -5,6 +5,7 @@ import os
 import time
 
 from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import PART_BYTES, Request, Reservation
 from exec_wrapper.protocol.sql.wire import message
 from replica_manager.proxy.postgresql.cell import Cell
@@ -12,8 +13,8 @@ from replica_manager.proxy.postgresql.cell import Cell
 TAIL_BYTES = 6 * 1024
 """Earlier steps are staged once they exceed this, so that a request stays small enough for an unordered read."""
 _ESSENTIAL_BYTES_MAX = 256 * 1024
-_ROLLBACK = message(b"Q", b"ROLLBACK\0")
-_ROLLBACK_IN_ANY_STATE = message(b"f", b"\0") + _ROLLBACK + message(b"S") + _ROLLBACK
+_ROLLBACK = message(ToServer.QUERY, b"ROLLBACK\0")
+_ROLLBACK_IN_ANY_STATE = message(ToServer.COPY_FAIL, b"\0") + _ROLLBACK + message(ToServer.SYNC) + _ROLLBACK
 """The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
 
 
@@ -110,6 +111,7 @@ class Transcript:
             self._cell.in_background(unstage())
 
     async def _stage(self, size: int) -> None:
+        assert 0 < size <= min(len(self._tail), PART_BYTES), "T11: the parts of a transcript leave no gap"
         # If this is interrupted, the part may be staged or not, so the transcript can only be closed.
         part, step_start, self._step_start = requests.pack_part(bytes(self._tail[:size])), self._step_start, -1
         self._staged_bytes += size

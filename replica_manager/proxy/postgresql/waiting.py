@@ -94,6 +94,7 @@ class Turn:
         """Return a future that is done when the session has the turn. `release` must follow, even if it is canceled."""
         given = self._loop.create_future()
         if self.holder is None:
+            assert not self._waiting, "T2: the turn is free only if no session waits for it"
             self.holder, self._given_s = session, time.monotonic()
         if self.holder is session:
             given.set_result(None)

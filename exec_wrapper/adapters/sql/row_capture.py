@@ -1,0 +1,64 @@
+"""Captures what the transactions of SQL clients do to rows and sequences."""
+
+from typing import Callable, Dict, Iterable, List, Tuple
+
+from exec_wrapper.adapters.sql.postgresql_session import Log, SqlSession
+from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
+from exec_wrapper.stores.sql_records import net_effect
+from exec_wrapper.stores.store import Change
+
+
+class SqlRowCapture(RowCapture[SqlSession]):
+    """Also limits the size of a row, and counts the changes that make a vacuum due."""
+
+    def logged_change(self, log: Log, before: Dict[str, str], moved: List[str]) -> Change:
+        """Check and return the change of the logged rows, and of the sequences that have `moved` since `before`."""
+        effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
+        self.accept(effects, before)
+        forward, backward = self.change_records(effects)
+        forward += sequence_records({name: self.sequences[name] for name in moved})
+        backward += sequence_records({name: before[name] for name in moved})
+        return Change(pack_fields(forward), pack_fields(backward))
+
+    def change_records(self, effects: Iterable[Effect]) -> Tuple[List[bytes], List[bytes]]:
+        """See `RowCapture`."""
+        listed = list(effects)
+        for name, gone, new in listed:
+            self._session.count_changes(name, len(gone) + len(new))
+        return super().change_records(listed)
+
+    def require_copyable(self, name: str, rows: List[bytes]) -> None:
+        """See `RowCapture`."""
+        self._session.require_small(max(map(len, rows), default=0))
+        super().require_copyable(name, rows)
+
+    def return_cached_values(self, take: Callable[[List[int]], Dict[str, int]]) -> Dict[str, int]:
+        """See `SqlStore`."""
+        session = self._session
+        with self._connection.errors():
+            moved = sorted(session.sequences().items() - self.sequences.items())
+            used = take([session.catalog.sequences[name].oid for name, _ in moved]) if moved else {}
+            for name, value in moved:
+                if value.endswith(",true") and (last := used.get(str(session.catalog.sequences[name].oid))) is not None:
+                    session.set_sequence(name, "%d,true" % last)
+        return used
+
+    def revert_sequences(self) -> None:
+        """Set the sequences back to their values in the replicated state."""
+        for name, value in self._session.sequences().items():
+            if value != self.sequences[name]:
+                self._session.set_sequence(name, self.sequences[name])
+
+
+def merge_updates(records: List[List[bytes]]) -> bytes:
+    """Return the net effect of consecutive updates of rows and sequences."""
+    tables: Dict[bytes, Tuple[List[bytes], List[bytes]]] = {}
+    for kind, name, *rows in records:
+        if kind != b"sequence":
+            tables.setdefault(name, ([], []))[kind == b"rows"].extend(rows)
+    merged = [*{record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}.values()]
+    for name, changes in tables.items():
+        gone, new = net_effect(*changes)
+        merged += [*row_records(b"delete", name.decode(), gone), *row_records(b"rows", name.decode(), new)]
+    return pack_fields(merged)

@@ -1,0 +1,96 @@
+"""The table of staged parts, which belongs to the replicated state. See docs/internals/rules/postgresql.md, T11.
+
+A part has a key and a start. A transcript has a key of its own, and its parts start at their offsets in it. A large
+update has the key `HOLD`: part 0 identifies the update, and its content follows in parts 1, 2 and so on.
+"""
+
+from typing import Iterator, List
+
+from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
+from exec_wrapper.adapters.sql.row_capture import SqlRowCapture
+from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, unpack_part
+from exec_wrapper.protocol.sql.wire import SqlError
+from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
+from exec_wrapper.stores.postgresql.connection import Connection
+from exec_wrapper.stores.store import Change
+
+STAGED_S_MAX = 24 * 3600
+"""After this time without a new part, a transcript counts as abandoned by a proxy that has crashed."""
+_UNSTAGED = """
+    SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
+        SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
+        WHERE key = %s OR key IN (SELECT key FROM spare_capture.staged GROUP BY 1 HAVING max(staged_s) < %s)
+    ) sizes USING (key, start) WHERE total <= %s ORDER BY key, start
+"""
+
+
+class Staging:
+    """Reads the parts, and adds or removes them by ordinary changes of rows."""
+
+    def __init__(self, connection: Connection[SqlSession], rows: SqlRowCapture) -> None:
+        self._connection, self._rows = connection, rows
+        self.hold = b""
+        """Identifies the update that is being staged, on every replica."""
+
+    def plan_addition(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> Change:
+        """Return the change that adds a part. It is empty if the part is there."""
+        row = b"(%s,%d,%d,%s)" % (key.hex().encode(), start, timestamp_us // 1_000_000, text)
+        return self._change([], [] if self._read_part(key, start) else [row])
+
+    def plan_removal(self, key: bytes, timestamp_us: int) -> Change:
+        """Return a change that removes as many parts of `key`, and abandoned ones, as fit into one update."""
+        arguments = [key.hex(), timestamp_us // 1_000_000 - STAGED_S_MAX, PART_BYTES * 3 // 2]
+        with self._connection.errors():
+            return self._change([row.encode() for (row,) in self._session.query(_UNSTAGED, arguments)], [])
+
+    def apply(self, change: Change) -> None:
+        """Make a planned change."""
+        self._rows.apply(unpack_fields(change.update))
+        self.read_hold()
+
+    def starts(self, key: bytes) -> List[int]:
+        """Return the starts of the parts of `key`, in ascending order."""
+        with self._connection.errors():
+            rows = self._session.query("SELECT start FROM spare_capture.staged WHERE key = %s", [key.hex()])
+        return sorted(start for (start,) in rows)
+
+    def read_transcript(self, key: bytes, start: int, end: int) -> Iterator[bytes]:
+        """Yield a range of a transcript."""
+        select = "SELECT start, data FROM spare_capture.staged WHERE key = %s AND start <= %s ORDER BY 1 DESC LIMIT 1"
+        while start < end:
+            with self._connection.errors():
+                found = self._session.query(select, [key.hex(), start])
+            data = b"".join(unpack_part(text)[start - first : end - first] for first, text in found)
+            if not data:
+                raise SqlError("40001", "the transaction has expired; retry it")
+            yield data
+            start += len(data)
+
+    def read_update(self) -> Iterator[bytes]:
+        """Yield the records of the staged update."""
+        return read_fields(unpack_part(self._read_part(HOLD, start)) for start in self.starts(HOLD)[1:])
+
+    def read_hold(self) -> None:
+        """Bring `hold` up to date after the table has changed."""
+        self.hold = self._read_part(HOLD, 0)
+
+    def progress(self) -> str:
+        """Return a text that changes with each part of the update, so that others can tell that it is not abandoned."""
+        return "%s %d" % (self.hold.decode(), len(self.starts(HOLD)))
+
+    def end_hold(self) -> None:
+        """Remove the staged update."""
+        self._session.query("DELETE FROM spare_capture.staged WHERE key = %s", [HOLD.hex()])
+        self.hold = b""
+
+    def _read_part(self, key: bytes, start: int) -> bytes:
+        select = "SELECT data FROM spare_capture.staged WHERE key = %s AND start = %s"
+        with self._connection.errors():
+            return b"".join(data.encode() for (data,) in self._session.query(select, [key.hex(), start]))
+
+    def _change(self, gone: List[bytes], new: List[bytes]) -> Change:
+        return Change(*map(pack_fields, self._rows.change_records([(STAGED, gone, new)])))
+
+    @property
+    def _session(self) -> SqlSession:
+        return self._connection.session

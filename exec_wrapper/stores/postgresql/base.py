@@ -1,0 +1,149 @@
+"""The operations that do not depend on how a PostgreSQL store replicates definitions: marks, syncs, checks, dumps."""
+
+import string
+from abc import ABC, abstractmethod
+from contextlib import closing
+from pathlib import Path
+from typing import (
+    Callable,
+    Generic,
+    Iterator,
+    List,
+    Optional,
+    Tuple,
+)
+
+from exec_wrapper.scrub.steps import Check
+from exec_wrapper.stores.fields import pack_fields, unpack_fields
+from exec_wrapper.stores.labels import describe_postgresql
+from exec_wrapper.stores.postgresql.check import check_postgresql
+from exec_wrapper.stores.postgresql.connection import Connection, SessionT
+from exec_wrapper.stores.postgresql.history import History
+from exec_wrapper.stores.postgresql.rows import RowCapture, sequence_records
+from exec_wrapper.stores.postgresql.schema import (
+    print_dump,
+)
+from exec_wrapper.stores.postgresql.session import Session
+from exec_wrapper.stores.sql_records import (
+    OutdatedDatabase,
+    net_effect,
+)
+from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
+from exec_wrapper.stores.store import CannotResume
+
+_SURVIVES_CRASH = """
+    SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean
+    AND NOT EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
+                    AND relnamespace <> 'spare_capture'::regnamespace)
+"""
+
+
+class BaseStore(ABC, Generic[SessionT]):
+    """The common part of `PostgreSqlStore` and `SqlStore`."""
+
+    _rows: RowCapture[SessionT]
+
+    def __init__(self, name: str, socket_directory: str, database: str, user: str) -> None:
+        self.name, self.socket_directory, self.database, self._user = name, socket_directory, database, user
+        self._connection: Connection[SessionT] = Connection(name, database)
+
+    @abstractmethod
+    def apply(self, update: bytes) -> None:
+        """See `Store`."""
+
+    @abstractmethod
+    def _connect(self) -> None:
+        """Give the connection a new session."""
+
+    @abstractmethod
+    def _start_capture(self) -> None:
+        """Take the present content as the replicated state, from which the next change is measured."""
+
+    @abstractmethod
+    def _captured_fingerprint(self) -> str:
+        """Return the fingerprint of the definitions in the replicated state."""
+
+    def close(self) -> None:
+        """See `Store`."""
+        self._connection.close()
+
+    def resume(self, mark: str, keep: Optional[Callable[[str], None]]) -> None:
+        """See `ResumableStore`. All sequences are set, because a crash advances or resets them."""
+        with self._connection.errors():
+            self._connect()
+            past = self._history.since(mark)
+            is_outdated = mark.split()[2:] != [self._session.version]
+            commands, fingerprint = self._session.schema_changes()
+            # A fingerprint begins with the number of relations, and `install` has added some to an older database.
+            ignored = string.digits if is_outdated else ""
+            if commands or fingerprint.lstrip(ignored) != past.fingerprint.lstrip(ignored):
+                raise CannotResume("the schema of PostgreSQL has changed since the last sync")
+            self._start_capture()
+            changed = {name: table.oid for name, table in self._session.tables.items() if table.oid in past.rows}
+            redo, undo = self._rows.change_records(
+                (name, *net_effect(*past.rows[oid])) for name, oid in changed.items()
+            )
+            if keep is not None:
+                latest = self._history.mark(self._rows.sequences, self._captured_fingerprint())
+                self.apply(pack_fields(undo + redo))  # Proves that the way back works, and changes nothing.
+                self.flush()
+                keep(latest)
+            self.apply(pack_fields(undo + sequence_records(past.sequences)))
+            if is_outdated:
+                raise OutdatedDatabase("another release has set up PostgreSQL")
+
+    def mark(self) -> Optional[str]:
+        """See `ResumableStore`."""
+        with self._connection.errors():
+            if not self._session.query(_SURVIVES_CRASH)[0][0]:
+                self._history.clear()
+                return None
+            mark = self._history.mark(self._rows.sequences, self._captured_fingerprint())
+        self.flush()
+        return mark
+
+    def release_before(self, mark: str) -> None:
+        """See `ResumableStore`."""
+        with self._connection.errors():
+            self._history.release_before(mark)
+
+    def prevent_writes(self) -> None:
+        """See `DatabaseStore`. The shim does all of it, because a session can override the server's settings."""
+
+    def flush(self) -> None:
+        """Make everything that is committed survive a power cut, except the rows of unlogged tables."""
+        with self._connection.errors():
+            # A synchronous commit syncs the log up to its own record, but only if its transaction has written to it.
+            self._session.query("SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'spare', '')")
+
+    def check_disk(self, directory: Path) -> Check:
+        """See `CheckedStore`."""
+        return check_postgresql(directory, lambda statement: self._session.query(statement))
+
+    def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
+        """See `Store`. A row is named by its first column."""
+        return list(self.describe_state(iter(unpack_fields(update))))
+
+    def describe_state(self, records: Iterator[bytes]) -> Iterator[Tuple[str, bytes]]:
+        """See `Store`."""
+        return describe_postgresql(records)
+
+    def dump(self, path: Path) -> None:
+        """See `Store`. The store need not be open."""
+        with self._connection.errors(), closing(Session(self.socket_directory, self.database)) as session:
+            lines = print_dump(session, self._pg_dump)
+            with path.open("wb") as file, closing(lines):
+                file.writelines(lines)
+
+    @property
+    def _session(self) -> SessionT:
+        return self._connection.session
+
+    @property
+    def _history(self) -> History:
+        return self._connection.history
+
+    @property
+    def _pg_dump(self) -> List[str]:
+        address = ["--host=" + self.socket_directory, "--username=root", "--dbname=" + self.database]
+        return [POSTGRESQL_PROGRAMS + "/pg_dump", *address]
