@@ -91,6 +91,7 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
 
 
 @pytest.mark.parametrize(("database", "driver"), DATABASE_DRIVERS.items())
+@pytest.mark.slow
 def test_an_image_without_a_database_does_not_need_its_driver(database: str, driver: str) -> None:
     """No other module may depend on the driver, not even indirectly."""
     root = Path(exec_wrapper.__file__).parents[1]

@@ -64,10 +64,10 @@ def test_a_gateway_from_start_to_shutdown(mode: str, network: str) -> None:
         assert not re.search(f"{PaymentServer.api_key}|{MailServer.password}|Traceback", log.read_text())
 
 
-def test_a_gateway_serves_https_also_after_a_renewal(tmp_path: Path) -> None:
+def test_a_gateway_pays_mails_and_serves_https_also_after_a_renewal(tmp_path: Path) -> None:
     def order(item: str, tls: ssl.SSLContext) -> int:
         with connect(Address("127.0.0.1", cell.port), tls) as connection:
-            connection.request("POST", "/orders", f"item={item}")
+            connection.request("POST", "/orders", f"item={item}&email=customer@example.test")
             return connection.getresponse().status
 
     tls = issue(tmp_path)
@@ -75,6 +75,7 @@ def test_a_gateway_serves_https_also_after_a_renewal(tmp_path: Path) -> None:
     section = f'\n[http]\ntls_certificate = "{tmp_path}/site.crt"\ntls_key = "{tmp_path}/site.key"\n'
     with shop_cell(timeout_s=20, sections=section) as cell:
         assert order("first", tls) == 200
+        until(lambda: cell.relay.mails, "the receipt arrives")
         assert cell.send("POST /orders", item="plain")[0] in (400, NO_REPLY)
         renewed = issue(tmp_path)
         cell.up()

@@ -23,15 +23,15 @@ Reply = tuple[int, str]
 class Customers:
     """Each request names an item of its own, and is sent only once."""
 
-    def __init__(self, cell: ShopCell, wants_receipts: bool) -> None:
+    def __init__(self, cell: ShopCell, pause_s: float) -> None:
         self._cell = cell
         self._numbers = itertools.count()
-        self._email = {"email": "customer@example.test"} if wants_receipts else {}
+        self._pause_s = pause_s
         self.orders: dict[str, Reply] = {}
         self.carts: dict[str, Reply] = {}
 
     def order(self) -> None:
-        self._send(self.orders, "POST /orders", self._email)
+        self._send(self.orders, "POST /orders", {"email": "customer@example.test"})
 
     def fill_cart(self) -> None:
         self._send(self.carts, "POST /carts", {})
@@ -39,8 +39,7 @@ class Customers:
     def _send(self, replies: dict[str, Reply], request: str, form: dict[str, str]) -> None:
         item = f"item-{next(self._numbers)}"
         replies[item] = reply = self._cell.send(request, item=item, **form)
-        if reply[0] != 200:
-            time.sleep(0.3)
+        time.sleep(self._pause_s if reply[0] == 200 else 0.3)
 
     @property
     def paid(self) -> int:
@@ -131,12 +130,11 @@ LONG = [*EACH, lie, crash_server, kill_gateway_at_any_time]
 
 
 @pytest.mark.parametrize(
-    ("mode", "orders", "faults", "deadline_s"),
+    ("mode", "orders", "faults", "deadline_s", "pause_s"),
     [
-        pytest.param("spare", 20, SHORT, 4, id="20"),
-        long("spare", 40, EACH, 8, id="40"),
-        long("rebft", 40, SHORT, 8, id="40 with rebft"),
-        release("spare", 500, LONG, DEADLINE_S, id="500"),
+        long("spare", 40, EACH, 8, 0.2, id="40"),
+        long("rebft", 40, SHORT, 8, 0.2, id="40 with rebft"),
+        release("spare", 500, LONG, DEADLINE_S, 0, id="500"),
     ],
 )
 def test_each_payment_is_made_once_and_has_its_order(
@@ -144,19 +142,18 @@ def test_each_payment_is_made_once_and_has_its_order(
     orders: int,
     faults: list[Callable[[ShopCell, random.Random], None]],
     deadline_s: int,
+    pause_s: float,
 ) -> None:
-    """The short form sends no receipts, whose lease takes a minute to end."""
-    is_long, chance = orders > 20, random.Random(orders)
+    chance = random.Random(orders)
     with shop_cell(mode, deadline_s) as cell:
-        customers = Customers(cell, wants_receipts=is_long)
+        customers = Customers(cell, pause_s)
         with repeating(customers.order, customers.order, customers.fill_cart):
             for number, fault in enumerate(faults, 1):
                 customers.wait_for(max(orders * number // (len(faults) + 1), customers.paid + 1))
                 fault(cell, chance)
             customers.wait_for(max(orders, customers.paid + 1))
         require_consistent_books(cell, customers)
-        if is_long:
-            require_receipts(cell)
+        require_receipts(cell)
         cell.require_equal_states()
         require_secrets_only_in_the_gateway(cell, cell.site, cell.payments.charges[-1]["id"])
 

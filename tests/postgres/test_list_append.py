@@ -55,6 +55,7 @@ def test_two_fronts_have_conflicts_but_no_anomalies(replicas, db):
 
 
 @pytest.mark.db
+@pytest.mark.long
 def test_the_checker_finds_an_anomaly_if_replays_do_not_compare_digests(replicas, db, monkeypatch):
     end_step = Transcript.end_step
     monkeypatch.setattr(Transcript, "end_step", lambda self, _digest=b"", **options: end_step(self, **options))

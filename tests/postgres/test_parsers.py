@@ -63,6 +63,7 @@ def test_a_statement_that_resembles_an_unsupported_one_is_accepted(text):
     assert traits_of(split(text.encode())[0].tokens).refusal is None
 
 
+@pytest.mark.slow
 def test_a_session_cannot_fill_the_memory_with_prepared_statements(monkeypatch):
     monkeypatch.setattr(steps, "PREPARED_MAX", 2)
     session = steps.Steps()

@@ -4,8 +4,7 @@ import pytest
 
 from exec_wrapper.stores.fields import pack_fields
 from exec_wrapper.stores.postgresql.rows import row_records
-from tests.postgres.conftest import rows, sqlstate, value
-from tests.postgres.test_loadable import use_copies
+from tests.postgres.conftest import rows, sqlstate, use_copies, value
 
 pytestmark = pytest.mark.db
 
@@ -102,6 +101,7 @@ UNEVEN_ROWS = """
 """
 
 
+@pytest.mark.long
 def test_copies_of_a_materialized_view_have_its_order(replicas, db):
     db.execute(
         UNEVEN_ROWS

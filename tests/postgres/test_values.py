@@ -92,6 +92,7 @@ def test_the_values_of_clients_are_copied_exactly(plain, replicas, db, names):
 
 
 @pytest.mark.parametrize("names", SELECTIONS)
+@pytest.mark.long
 def test_the_values_of_a_wrapped_service_are_copied_exactly(plain, pair, names):  # noqa: F811
     *writes, reset = requests(names)
     for request in (*writes, "TRUNCATE keyless; INSERT INTO keyless TABLE keyed", reset):

@@ -21,13 +21,13 @@ from tests.tiers import long, release
 
 pytestmark = [pytest.mark.db, pytest.mark.disk]
 SEEDS = range(*map(int, os.environ.get("SPARE_DAMAGE_SEEDS", "0:20").split(":")))
-SMALL = ["key-value", "files", "sqlite", "outbox", "redis"]
+KINDS = ["key-value", "files", long("sqlite"), long("outbox"), "redis", "mariadb", "postgresql", long("sql")]
 LEFT_TO_COMPARISON = re.compile(r"/pg_xact/|/site/(.*\.frm|db\.opt)$")
 """These files have no checksums. Damage that matters changes the snapshot, which the cell compares."""
 _NUMBERS = count(8)
 
 
-@pytest.fixture(scope="module", params=[*SMALL, "mariadb", "postgresql", pytest.param("sql", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=KINDS)
 def replica(request, shim_library):
     with filled_replica(request.param, shim_library) as filled:
         yield filled

@@ -49,6 +49,7 @@ def report_of(store: FileStore, top: Path, between_steps=lambda: None):
 
 
 @pytest.mark.parametrize("name", ["mapped", "mapped-shm"])
+@pytest.mark.slow
 def test_writes_through_a_lasting_mapping_fail_the_check_and_hide_no_damage(tmp_path: Path, name: str):
     (top := tmp_path / "live").mkdir()
     for one in ("a", name, "z"):
@@ -191,6 +192,7 @@ def test_a_tablespace_that_has_lost_its_beginning_or_its_end_is_damaged(tmp_path
 
 @pytest.mark.db
 @pytest.mark.disk
+@pytest.mark.long
 def test_the_files_that_redis_has_rewritten_after_the_last_request_are_checked(shim_library):
     with filled_replica("redis", shim_library) as replica:
         replica.state.stores["redis"].call(NOW_US, b"SET", b"large", Random(0).randbytes(REWRITE_BYTES_MIN))

@@ -185,7 +185,7 @@ class StoreContract:
         assert state.discard()
         assert parts_of(state) == before
 
-    @pytest.mark.parametrize("seed", [1, long(2), long(3), *map(release, range(4, 8))])
+    @pytest.mark.parametrize("seed", [*map(long, range(1, 4)), *map(release, range(4, 8))])
     def test_random_operations_keep_the_state_of_the_cursor(self, make_subject, start, tmp_path, seed: int) -> None:
         """After any rewind, discard, sync or restart, the state is the one first seen at that cursor."""
         source, subject, directory = random.Random(seed), make_subject(), tmp_path / "state"
@@ -224,6 +224,7 @@ class StoreContract:
             assert (state.cursor(), parts_of(state)) == (cursor, states[cursor]), step
 
     @pytest.mark.disk
+    @pytest.mark.long
     def test_ten_power_cuts_lose_and_double_nothing(self, disk: Path, make_subject, start) -> None:
         """The journal's disk is cut off without a flush while requests, syncs and compactions run."""
         source, subject = random.Random(1), make_subject()

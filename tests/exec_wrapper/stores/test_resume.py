@@ -275,6 +275,7 @@ def test_a_crash_while_the_store_sets_a_counter_causes_no_rebuild(domain: Domain
     assert domain.content == synced
 
 
+@pytest.mark.long
 def test_a_crash_while_catching_up_keeps_no_part_of_an_applied_update(domain: Domain) -> None:
     """MariaDB's binary log survives, and shows the applied row as the old one."""
     synced = domain.content

@@ -66,6 +66,7 @@ class SqlContract(StoreContract):
         other.store.take_state(active.store.snapshot_records())
         assert unordered_reads(other) == executed
 
+    @pytest.mark.long
     def test_large_values_and_many_rows_are_replicated(self, opened: Opened) -> None:
         """Ten MB also take MariaDB to the next file of its log."""
         active, passive = opened(), opened()
@@ -89,11 +90,13 @@ class SqlContract(StoreContract):
         replicate_and_undo(active, passive, insert, "DELETE FROM titles")
         assert passive.run("SELECT count(*) FROM log") == [(3,)]
 
+    @pytest.mark.long
     def test_a_temporary_table_is_no_change(self, opened: Opened) -> None:
         subject = opened()
         subject.run("CREATE TEMPORARY TABLE scratch (a int)", "INSERT INTO scratch VALUES (1)", "DROP TABLE scratch")
         assert subject.store.capture() == Change(b"", b"")
 
+    @pytest.mark.long
     def test_the_transaction_of_a_closed_connection_is_no_error(self, opened: Opened) -> None:
         subject = opened()
         subject.run("BEGIN", "INSERT INTO log VALUES (1, 'never committed')")
@@ -119,6 +122,7 @@ class SqlContract(StoreContract):
             (lambda dump: b"this is not SQL;\n" + dump, "syntax"),
         ],
     )
+    @pytest.mark.long
     def test_a_damaged_dump_is_refused(self, opened: Opened, tmp_path: Path, damage, message: str) -> None:
         subject, path = opened(), tmp_path / "dump.sql"
         subject.store.dump(path)
@@ -126,6 +130,7 @@ class SqlContract(StoreContract):
         with pytest.raises(StoreError, match=message):
             subject.store.load(path)
 
+    @pytest.mark.long
     def test_random_numbers_follow_the_seed_of_the_request(self, shim_library: str) -> None:
         """With PostgreSQL also on a kept connection."""
         function = {"mariadb": "RAND()", "postgresql": "random()"}[self.KIND]
@@ -172,6 +177,7 @@ class SqlContract(StoreContract):
 class TestMariaDb(SqlContract):
     KIND = "mariadb"
 
+    @pytest.mark.long
     def test_values_of_every_type_are_kept(self, opened: Opened, tmp_path: Path) -> None:
         values = {
             "tinyint": "-1",
@@ -221,6 +227,7 @@ class TestMariaDb(SqlContract):
         assert passive.run("SELECT (SELECT count(*) FROM old), count(*) FROM log") == [(3, 1)]
 
     @pytest.mark.parametrize("statement", ["CREATE SEQUENCE odd", "CREATE TABLE odd (a int) WITH SYSTEM VERSIONING"])
+    @pytest.mark.long
     def test_an_unsupported_table_is_named(self, opened: Opened, statement: str) -> None:
         subject = opened()
         before = content(subject)
@@ -229,6 +236,7 @@ class TestMariaDb(SqlContract):
             subject.store.capture()
         subject.store.take_state(iter(before))
 
+    @pytest.mark.long
     def test_the_dump_of_another_installation_loads(self, opened: Opened, tmp_path: Path) -> None:
         source, target = opened(), opened()
         source.change(0)
@@ -254,6 +262,7 @@ class TestMariaDb(SqlContract):
 class TestPostgreSql(SqlContract):
     KIND = "postgresql"
 
+    @pytest.mark.long
     def test_values_of_every_type_are_kept_whatever_the_settings_of_the_session(self, opened: Opened, tmp_path) -> None:
         active, passive = opened(), opened()
         for subject in (active, passive):
@@ -279,6 +288,7 @@ class TestPostgreSql(SqlContract):
         replicate_and_undo(active, passive, "INSERT INTO \"odd; %s\" VALUES ('A', '\\x00ff'), ('b', '')")
         replicate_and_undo(active, passive, 'DELETE FROM "odd; %s"')
 
+    @pytest.mark.long
     def test_cascades_partitions_and_restarted_sequences_are_undone(self, opened: Opened) -> None:
         active, passive = opened(), opened()
         replicate(
@@ -300,6 +310,7 @@ class TestPostgreSql(SqlContract):
             ("ALTER TABLE posts ENABLE ALWAYS TRIGGER note_post", "posts"),
         ],
     )
+    @pytest.mark.long
     def test_an_unsupported_object_is_named(self, opened: Opened, statement: str, name: str) -> None:
         subject = opened()
         before = content(subject)
@@ -309,6 +320,7 @@ class TestPostgreSql(SqlContract):
         subject.store.take_state(iter(before))
 
     @pytest.mark.parametrize("options", [["--create"], ["--format=custom"]])
+    @pytest.mark.long
     def test_the_dump_of_another_installation_loads(self, opened: Opened, tmp_path: Path, options: list[str]) -> None:
         source, target = opened(), opened()
         source.change(0)

@@ -16,6 +16,7 @@ from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_F
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get, unruly
 from tests.needs import need
+from tests.tiers import long
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -123,6 +124,7 @@ def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> Non
         assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
 
 
+@pytest.mark.long
 def test_a_timer_that_keeps_writing_reaches_no_update_and_no_snapshot(sites: Sites) -> None:
     description = unruly(sites, {"TICKING": "1"})
     ticking, passive, quiet = (
@@ -169,7 +171,7 @@ def small_disk(sites: Sites) -> Iterator[Path]:
 
 
 @pytest.mark.disk
-@pytest.mark.parametrize("page", ["fill-store", "fill-scratch"])
+@pytest.mark.parametrize("page", ["fill-store", long("fill-scratch")])
 def test_a_request_that_fills_the_disk_is_undone(sites: Sites, small_disk: Path, page: str) -> None:
     scratch = small_disk / "scratch"
     scratch.mkdir()
@@ -190,7 +192,7 @@ def test_a_request_may_not_write_more_than_the_disk_of_a_domain_holds(sites: Sit
     assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
 
 
-@pytest.mark.parametrize(("setting", "counts"), [("never", "013"), ("write", "001"), ("request", "000")])
+@pytest.mark.parametrize(("setting", "counts"), [long("never", "013"), ("write", "001"), long("request", "000")])
 def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts: str) -> None:
     description = unruly(sites, restart_after=setting)
     adapter = sites.start(replace(description, processes=[replace(description.processes[0], restart_on_rewind=True)]))

@@ -144,6 +144,7 @@ def test_a_crashing_job_blocks_no_other_and_dies(jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize("fault", ["undo", "restart"])
+@pytest.mark.long
 def test_a_job_commits_once_if_a_replica_loses_its_first_execution(jobs: Jobs, fault: str) -> None:
     cell = jobs.cell
     jobs.enqueue("custom", "hello")
@@ -161,6 +162,7 @@ def test_a_job_commits_once_if_a_replica_loses_its_first_execution(jobs: Jobs, f
     assert cell.active[0].state() == cell.active[1].state()
 
 
+@pytest.mark.long
 def test_a_job_commits_once_if_redis_dies_during_its_first_attempt(jobs: Jobs) -> None:
     jobs.enqueue("custom", "fatal")
     token = jobs.waiting()["custom"]

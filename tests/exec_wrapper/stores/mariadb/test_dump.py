@@ -12,6 +12,7 @@ import pytest
 from exec_wrapper.stores.dumps.errors import DumpError
 from exec_wrapper.stores.mariadb.dump import load_dump
 from tests.exec_wrapper.database_servers import DATABASE, USER, database_server
+from tests.tiers import long
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
@@ -129,7 +130,7 @@ def test_the_output_of_mariadb_dump_loads_unchanged(server: Server, options: str
     assert content[1][0][1] == TEXT
 
 
-@pytest.mark.parametrize("dump", [PHPMYADMIN, ADMINER, MYSQL], ids=["phpMyAdmin", "Adminer", "MySQL 8"])
+@pytest.mark.parametrize("dump", [long(PHPMYADMIN), ADMINER, long(MYSQL)], ids=["phpMyAdmin", "Adminer", "MySQL 8"])
 def test_the_dump_of_another_maker_loads_but_not_if_it_is_cut(server: Server, dump: str) -> None:
     server.load(dump)
     assert server.run(f"SELECT * FROM {DATABASE}.t") == [((1, "ü"),)]

@@ -11,6 +11,7 @@ from exec_wrapper.stores.store import Change, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.contract import content
 from tests.exec_wrapper.stores.sql_subjects import MariaDbSubject, replicate, replicate_and_undo
+from tests.tiers import long
 
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
@@ -63,6 +64,7 @@ def test_a_virtual_column_that_changes_its_value_does_not_hide_a_row(pair: Pair,
 
 
 @pytest.mark.parametrize("options", [")", ", KEY (b))", ") ENGINE=MyISAM"])
+@pytest.mark.long
 def test_applying_reads_each_row_of_a_table_without_a_key_only_a_few_times(pair: Pair, options: str) -> None:
     def rows_read() -> int:
         return sum(int(count) for _, count in pair[1].run("SHOW GLOBAL STATUS LIKE 'Handler_read%'"))
@@ -75,7 +77,7 @@ def test_applying_reads_each_row_of_a_table_without_a_key_only_a_few_times(pair:
     assert content(pair[1]) == content(pair[0])
 
 
-@pytest.mark.parametrize("engine", ["InnoDB", "MyISAM"])
+@pytest.mark.parametrize("engine", ["InnoDB", long("MyISAM")])
 def test_a_stored_column_keeps_the_value_of_its_time_zone(pair: Pair, engine: str) -> None:
     """MariaDB 11 cannot apply such a value, so it is refused there."""
     replicate(*pair, f"CREATE TABLE t ({LOCAL_TIME}, a int DEFAULT 1, v int AS (a + 1), KEY (v)) ENGINE={engine}")
@@ -111,7 +113,7 @@ def test_a_change_cascades_from_a_generated_column(pair: Pair) -> None:
     assert_everywhere(pair, "SELECT n FROM c", [(10,)])
 
 
-@pytest.mark.parametrize("engine", ["InnoDB", "MyISAM"])
+@pytest.mark.parametrize("engine", ["InnoDB", long("MyISAM")])
 @pytest.mark.parametrize(
     "statements",
     [
@@ -129,6 +131,7 @@ def test_rows_that_go_without_an_event_are_gone_everywhere(pair: Pair, engine: s
     assert pair[1].run("SELECT * FROM sessions") == []
 
 
+@pytest.mark.long
 def test_a_large_table_may_be_optimized_and_referenced(pair: Pair) -> None:
     fill = "INSERT INTO large SELECT seq, repeat('x', 900000) FROM seq_1_to_10"
     replicate(*pair, "CREATE TABLE large (id int PRIMARY KEY, body longtext)", "CREATE TABLE child (id int)")
@@ -168,7 +171,7 @@ def test_a_parent_that_no_longer_fits_its_foreign_key_is_refused(pair: Pair, col
         pair[0].store.capture()
 
 
-@pytest.mark.parametrize("engine", ["MyISAM", "Aria", "MEMORY", "CSV"])
+@pytest.mark.parametrize("engine", ["MyISAM", *map(long, ("Aria", "MEMORY", "CSV"))])
 def test_nothing_cascades_from_a_parent_with_another_engine(pair: Pair, engine: str) -> None:
     table = f"CREATE TABLE t (id int NOT NULL, n int NOT NULL) ENGINE={engine}"
     child = "CREATE TABLE c (n int REFERENCES t (id) ON DELETE CASCADE)"

@@ -63,6 +63,7 @@ def test_setup_steps_and_migrations_reach_redis(adapter: GenericAdapter) -> None
     assert output(run(adapter, "cli", "GET", "initial")) == "2"
 
 
+@pytest.mark.long
 def test_the_time_and_random_choices_follow_the_request(adapter: GenericAdapter) -> None:
     expression = "r.time()[0], r.sadd('s', *range(1000)), r.spop('s', 3), r.eval('return math.random(1e9)', 0)"
     sequence = adapter.cursor()
@@ -91,6 +92,7 @@ def test_a_state_from_before_the_service_had_redis_loads(adapter: GenericAdapter
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["server", "relay"])
+@pytest.mark.long
 def test_a_crash_loses_nothing(adapter: GenericAdapter, index: int) -> None:
     count = int(output(run(adapter, "cli", "INCR", "n")))
     process = adapter._service._databases[index]

@@ -131,6 +131,7 @@ def test_a_refused_command_gets_a_clear_error_and_changes_nothing(one: Instance,
     assert one.store.capture().update == b""
 
 
+@pytest.mark.long
 def test_no_command_of_the_server_stops_the_relay(one: Instance) -> None:
     directory = one.description.stores[0].options["socket_directory"]
     with closing(Connection(directory + "/server.sock")) as server:
@@ -152,6 +153,7 @@ def test_a_connection_that_sends_no_commands_is_closed(one: Instance, data: byte
     assert one.run("DBSIZE") == 0
 
 
+@pytest.mark.long
 def test_connections_and_scripts_are_limited(one: Instance) -> None:
     with ExitStack() as stack:
         clients = [stack.enter_context(one.connect()) for _ in range(CONNECTIONS_MAX + 1)]
@@ -220,6 +222,7 @@ def test_a_dump_that_a_cell_cannot_hold_is_refused(one: Instance, tmp_path: Path
         one.store.load(path)
 
 
+@pytest.mark.long
 def test_the_flushed_files_can_be_rescued_also_after_the_log_was_replaced(
     pair: tuple[Instance, Instance], shim_library: str, tmp_path: Path
 ) -> None:
@@ -247,6 +250,7 @@ def test_the_flushed_files_can_be_rescued_also_after_the_log_was_replaced(
 
 
 @pytest.mark.disk
+@pytest.mark.long
 def test_a_write_that_misses_the_log_is_never_reported_as_no_change(disk: Path, shim_library: str) -> None:
     instance = Instance(disk, shim_library)
     with closing(instance.service), closing(instance.store):
