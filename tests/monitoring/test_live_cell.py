@@ -221,6 +221,7 @@ def test_haproxy_passes_no_forwarded_header_of_a_client(tmp_path: Path) -> None:
     assert set(lines) == expected
 
 
+@pytest.mark.long
 @pytest.mark.needs(HAPROXY)
 def test_haproxy_follows_a_server_that_dies_and_returns(cell: WebCell) -> None:
     sent: list[str] = []

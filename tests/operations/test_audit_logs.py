@@ -8,7 +8,7 @@ import pytest
 
 from tests.operations.live_cell import LiveCell
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def verified(cell: LiveCell) -> dict[str, Any]:

@@ -79,6 +79,7 @@ def test_a_server_whose_domain_was_killed_comes_back_with_one_that_holds_the_sta
     assert_answered_and_linearizable(counts, path)
 
 
+@pytest.mark.long
 def test_appbft_outvotes_a_lying_domain_and_goes_on_without_it(tmp_path: Path) -> None:
     """Clients see nothing but right replies; the liar is convicted."""
     path = tmp_path / "history.jsonl"

@@ -116,6 +116,7 @@ def test_no_credential_leaves_a_server_and_no_evidence_is_logged(lie: Lie) -> No
     assert [text for text in (*SECRETS, "euros") if text.encode() in logs] == []
 
 
+@pytest.mark.long
 def test_best_effort_determinism_keeps_evidence_of_an_update() -> None:
     with web_cell(service=SERVICE, rest=f'determinism = "best-effort"\n{CALM}') as cell:
         assert _get(cell, "/update/s1.g1") == 200

@@ -159,6 +159,7 @@ def test_a_lie_is_outvoted_and_recorded_as_a_drill(shop: WebCell) -> None:
     assert f"drill {report['id']}: restored" in history
 
 
+@pytest.mark.long
 def test_a_hang_in_an_idle_cell_is_found_by_probes(shop: WebCell) -> None:
     frozen = shop.domain(0, "active")
     report = run_drill(shop.config, "hang", frozen)

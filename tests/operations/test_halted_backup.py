@@ -11,7 +11,6 @@ from replica_manager.cli.root import spare
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.records.processes import ProcessRecords
 from tests.operations.live_cell import LiveCell, Writers
-from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 MakeCell = Callable[..., LiveCell]
@@ -63,9 +62,10 @@ def check_restore(cell: LiveCell, writers: Writers) -> None:
     assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "f", "survivors", "liars"),
-    [("rebft", 1, [2, 3], 1), long("pbft", 2, [1, 2, 3], 3)],
+    [("rebft", 1, [2, 3], 1), ("pbft", 2, [1, 2, 3], 3)],
 )
 def test_the_survivors_give_every_write(
     make_cell: MakeCell, mode: str, f: int, survivors: list[int], liars: int

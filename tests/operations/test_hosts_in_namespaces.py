@@ -30,7 +30,7 @@ from replica_manager.system.processes import identify
 from tests.operations.live_cell import REPOSITORY
 from tests.replica_manager.hosts_cell import S0, S1, SPARE, TIMEOUT_S, W0, HostsCell, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.long, pytest.mark.timeout(900)]
 
 NAME = f"life-{os.getpid()}"
 ADDRESSES = {"s0": "10.78.0.10", "s1": "10.78.0.11", "w0": "10.78.0.12", "clients": "10.78.0.20"}

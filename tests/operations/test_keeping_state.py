@@ -13,7 +13,6 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.version import NEWEST_VERSION
 from tests.operations.live_cell import LiveCell
 from tests.operations.poisonous_service import POISON, POISONOUS_READ
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +40,8 @@ def set_aside(cell: LiveCell) -> dict[str, dict[str, str]]:
     return {Path(one["path"]).name: one for one in json.loads(cell.ok("disks", "list", "-o", "json"))["set_aside"]}
 
 
-@pytest.mark.parametrize(("witnesses", "durability"), [(1, "sync"), long(0, "async")])
+@pytest.mark.long
+@pytest.mark.parametrize(("witnesses", "durability"), [(1, "sync"), (0, "async")])
 def test_domains_that_all_end_are_booted_again_from_their_disks(
     make_cell: Callable[..., LiveCell], witnesses: int, durability: str
 ) -> None:
@@ -58,7 +58,8 @@ def test_domains_that_all_end_are_booted_again_from_their_disks(
     assert read(cell, b"kept").endswith(b"acknowledged")
 
 
-@pytest.mark.parametrize("remedy", ["join", *(long(x) for x in ("up", "up --without 1 --yes"))])
+@pytest.mark.long
+@pytest.mark.parametrize("remedy", ["join", "up", "up --without 1 --yes"])
 def test_a_silent_server_with_the_last_copies_stays_a_member(make_cell: Callable[..., LiveCell], remedy: str) -> None:
     cell = make_cell(cell='repair = "next-recovery"\nrestart = "never"', crash_ms=2000)
     start(cell)

@@ -143,6 +143,7 @@ def test_a_stopped_leader_leaves_quietly_and_raises_the_alarm_when_it_stays_away
     assert cell.events("maintenance_overdue")
 
 
+@pytest.mark.long
 def test_a_server_that_rejoins_does_not_run_the_alarm_command_for_old_events(
     make_cell: Callable[..., LiveCell],
 ) -> None:

@@ -14,7 +14,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.lab.loopback_ports import free_port
 from tests.replica_manager.hosts_cell import S0, S1, SPARE, TIMEOUT_S, W0, HostsCell, running_hosts_cell, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 REPLACED = "server 0 on this host was replaced"
 
 

@@ -10,9 +10,8 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.scrubs import upkeep_of
 from replica_manager.server.control.scrubs import FILE, UNSUPPORTED, Timetable
 from tests.operations.live_cell import LiveCell
-from tests.tiers import long
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ROTTING = "tests.operations.rotting_service"
 DAY_S = 86_400
@@ -40,7 +39,7 @@ def wait_for_replacement(cell: LiveCell, domain: str) -> None:
     assert domain in [one["data"]["domain"] for one in cell.events("replica_damaged")]
 
 
-@pytest.mark.parametrize(("mode", "victim"), [("spare", "s1.g2"), long("rebft", "s3.g1")])
+@pytest.mark.parametrize(("mode", "victim"), [("spare", "s1.g2"), ("rebft", "s3.g1")])
 def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a_command(
     make_cell: Callable[..., LiveCell], mode: str, victim: str
 ) -> None:
@@ -55,7 +54,6 @@ def test_a_replica_that_cannot_check_its_disk_is_compared_and_replaced_without_a
     assert UNSUPPORTED in cell.json("status")["upkeep"]["not_covered"][0]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", ["spare", "pbft"])
 def test_a_checkpoint_finds_a_changed_byte_on_a_disk(make_cell: Callable[..., LiveCell], mode: str) -> None:
     cell = started(make_cell(mode=mode))
@@ -71,7 +69,6 @@ def test_a_checkpoint_finds_a_changed_byte_on_a_disk(make_cell: Callable[..., Li
     wait_for_replacement(cell, "s1.g1")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", ["spare", "pbft"])
 def test_a_checkpoint_replaces_an_outvoted_replica_and_a_tie_outlasts_a_restart(
     make_cell: Callable[..., LiveCell], mode: str
@@ -97,7 +94,6 @@ def test_a_checkpoint_replaces_an_outvoted_replica_and_a_tie_outlasts_a_restart(
     cell.wait_whole()
 
 
-@pytest.mark.long
 def test_only_the_operator_decides_a_tie_in_pbft(make_cell: Callable[..., LiveCell]) -> None:
     cell = started(make_cell(mode="pbft", service=ROTTING))
     for domain in ("s0.g1", "s1.g1"):
@@ -112,7 +108,6 @@ def test_only_the_operator_decides_a_tie_in_pbft(make_cell: Callable[..., LiveCe
     assert set(cell.json("checkpoint")["digests"].values()) == {right}
 
 
-@pytest.mark.long
 def test_a_daily_scrub_and_recovery_that_were_missed_follow_soon_after_a_start(
     make_cell: Callable[..., LiveCell],
 ) -> None:

@@ -13,7 +13,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control import service_requests
 from replica_manager.server.control.service_requests import due_jobs
-from tests.exec_wrapper.adapters.http.test_adapter import Sites
+from tests.exec_wrapper.adapters.http.conftest import Sites
 from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations.live_cell import LiveCell
 from tests.operations.wrapped_cell import wrapped_cell

@@ -5,14 +5,13 @@ from collections.abc import Callable
 import pytest
 
 from exec_wrapper.protocol.description import Request
-from tests.exec_wrapper.adapters.http.test_adapter import Sites, sites
-from tests.exec_wrapper.adapters.http.test_unruly_service import unruly
+from tests.exec_wrapper.adapters.http.conftest import Sites, sites, unruly
 from tests.exec_wrapper.conftest import shim_library
 from tests.operations.live_cell import LiveCell
 from tests.operations.wrapped_cell import wrapped_cell
 
 __all__ = ["shim_library", "sites"]
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_a_failed_warm_up_fails_the_start_and_a_stray_change_raises_an_alarm(

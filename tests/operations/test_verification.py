@@ -51,7 +51,8 @@ def test_a_backup_that_does_not_load_is_kept_and_costs_no_older_one(
     ]
 
 
-@pytest.mark.parametrize(("mode", "passive"), [("spare", ["s0.g2", "s1.g2"]), long("rebft", ["s3.g1"])])
+@pytest.mark.long
+@pytest.mark.parametrize(("mode", "passive"), [("spare", ["s0.g2", "s1.g2"]), ("rebft", ["s3.g1"])])
 def test_a_checkpoint_names_the_passive_replicas_that_die_of_it(
     make_cell: Callable[..., LiveCell], mode: str, passive: list[str]
 ) -> None:

@@ -271,6 +271,7 @@ def test_changes_take_effect_and_show_in_every_audit_log(workstation: Workstatio
     assert [bool(log["problems"]) for log in broken["logs"]] == [False, True]
 
 
+@pytest.mark.long
 @covers("image roll", "image history")
 def test_an_image_rolls_out_once_the_servers_have_it(workstation: Workstation) -> None:
     image = workstation.add_image("second")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from exec_wrapper.protocol.description import Description
-from tests.exec_wrapper.adapters.http.test_adapter import Sites
+from tests.exec_wrapper.adapters.http.conftest import Sites
 from tests.operations.live_cell import LiveCell
 
 WRAPPER = 'mkdir -p "$3/notes"; sed "s|$1|$3|g" "$2" >"$3/service.json"; shift 2; cd "$1"; shift; exec "$@"'

@@ -11,7 +11,7 @@ from benchmarks.harness.environment import PROJECT
 from tests.power_loss.rounds import COMMON_CAUSES, moment_of
 from tests.tiers import release
 
-pytestmark = [pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.disk, pytest.mark.long, pytest.mark.timeout(600)]
 
 LONGEST_S = 500.0
 LOST_ROUNDS_MAX = 4
@@ -46,7 +46,6 @@ def test_nothing_acknowledged_is_lost_in_power_cuts(tmp_path: Path) -> None:
     assert all(row["is_right"] for row in rows)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cause", COMMON_CAUSES)
 @pytest.mark.parametrize("rounds", [1, release(3)])
 def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, rounds: int, tmp_path: Path) -> None:
@@ -54,7 +53,6 @@ def test_nothing_acknowledged_is_lost_in_a_common_cause(cause: str, rounds: int,
     assert (code, [row["moment"] for row in rows]) == (0, [cause] * rounds), rows
 
 
-@pytest.mark.long
 def test_a_log_that_is_never_synced_loses_what_was_acknowledged(tmp_path: Path) -> None:
     """This shows that the test would detect a loss."""
     for rounds in range(1, LOST_ROUNDS_MAX + 1):  # the same command again goes on

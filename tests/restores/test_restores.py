@@ -8,7 +8,7 @@ from replica_manager.state.backups import restic
 from tests.restores.checker import MODES, STEPS, check
 from tests.tiers import release, sample
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 EACH_STEP_ONCE = [("pbft", 0), ("rebft", 1), ("spare", 2), ("spare", 3)]
 """Part 2 has the step `wrong_clock`, which changes the clocks only in the mode `spare`."""
 
@@ -17,7 +17,6 @@ def test_a_restore_is_exact_after_files_were_put_back() -> None:
     check(1, "spare", ["put_back"])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("mode", "part"), sample(product(MODES, range(4)), keep=EACH_STEP_ONCE, rest=release))
 def test_a_restore_is_exact_or_refused_after_every_kind_of_step(mode: str, part: int, monkeypatch) -> None:
     if "lock" in STEPS[part::4]:  # no wait would outlast that lock

@@ -12,7 +12,6 @@
 import json
 import os
 import stat
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
@@ -20,14 +19,13 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from exec_wrapper.adapters.shim import compile_command
 from exec_wrapper.stores.service_state import STATE_FORMAT, ServiceState
 from replica_manager.records.state_files.state_file import StateHead
+from tests.exec_wrapper.conftest import compiled_shim
 from tests.exec_wrapper.database_servers import database_server
 from tests.exec_wrapper.stores.file_subject import FileSubject
 from tests.exec_wrapper.stores.redis.servers import running_instance
 from tests.exec_wrapper.stores.sql_subjects import SUBJECTS
-from tests.needs import need
 from tests.replica_manager.records.state_files.memory_file import file_of
 from tests.upgrade.recordings import archive_of
 
@@ -125,9 +123,7 @@ def empty_subject(kind: str, directory: Path) -> Iterator[Any]:
         yield FileSubject(directory)
         return
     if kind == "redis":
-        need("gcc", "redis-server")
-        subprocess.run(compile_command(f"{directory}/shim.so"), check=True)
-        with running_instance(f"{directory}/shim.so") as instance:
+        with running_instance(compiled_shim()) as instance:
             instance.reset()
             yield instance
         return

@@ -47,6 +47,7 @@ def modules_below(package, name):
             yield from modules_below(package / module.name, f"{name}.{module.name}")
 
 
+@pytest.mark.needs("module:libvirt")
 @pytest.mark.parametrize("version", RELEASES)
 def test_every_module_imports(programs, version):
     """`test_interface` checks the names in them, and so misses the modules that have none."""

@@ -23,6 +23,7 @@ PROMISED_OF_BENCHMARKS = {
 """Release 0.1.0 did not install `benchmarks`. Its manual offered these names."""
 
 
+@pytest.mark.needs("module:libvirt")
 @releases
 def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
     recorded = content(version, "interface")["python"]

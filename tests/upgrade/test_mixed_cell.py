@@ -20,10 +20,9 @@ from replica_manager.lab.member_process import member_command, start_member
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.protocol.version import NEWEST_VERSION, VersionRange
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers, write
-from tests.tiers import sample
 from tests.upgrade.recordings import VERSIONS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 CELL = 'restart = "never"'
 ALL_NEWEST = [NEWEST_VERSION, NEWEST_VERSION]
@@ -79,7 +78,7 @@ def write_during(cell: LiveCell, work: Callable[[Writers], Awaitable[None]]) -> 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("version", sample(VERSIONS, keep=VERSIONS[-1:]))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_a_cell_is_upgraded_member_by_member_under_load(
     make_cell: Callable[..., LiveCell], programs: dict[int, Path], version: int
 ) -> None:
@@ -135,7 +134,6 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert cell.put_and_get().endswith(b"1"), "the other one serves"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_cell_comes_back_from_the_disks_that_the_older_program_left(
     make_cell: Callable[..., LiveCell], programs: dict[int, Path], version: int
@@ -156,7 +154,6 @@ def test_a_cell_comes_back_from_the_disks_that_the_older_program_left(
     assert asyncio.run(writers.missing()) == []
 
 
-@pytest.mark.long
 def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     make_cell: Callable[..., LiveCell], programs: dict[int, Path]
 ) -> None:
@@ -182,7 +179,6 @@ def test_a_cell_that_is_held_back_can_go_back_and_one_that_went_over_cannot(
     assert cell.events("program_too_old")
 
 
-@pytest.mark.long
 def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
     make_cell: Callable[..., LiveCell], programs: dict[int, Path]
 ) -> None:

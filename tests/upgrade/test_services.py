@@ -17,8 +17,9 @@ from tests.upgrade.stored_services import APPENDS, RECIPIENTS, restore_service, 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
+@pytest.mark.long
 @pytest.mark.db
-@pytest.mark.parametrize("source", ["disks", long("backup")])
+@pytest.mark.parametrize("source", ["disks", "backup"])
 @pytest.mark.parametrize("version", versions_with("postgresql.tar.xz"))
 def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, version, source) -> None:
     cell = make_cell()

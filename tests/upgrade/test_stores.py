@@ -9,13 +9,21 @@ import pytest
 
 from exec_wrapper.stores.service_state import ServiceState
 from replica_manager.records.state_files.state_disk import OpenStateFile
-from tests.upgrade.recordings import unpack_recorded, versions_with
+from tests.upgrade.recordings import RELEASES, unpack_recorded, versions_with
 from tests.upgrade.stored_stores import CASES, PART_BYTES, content_of, empty_subject
+
+
+def marks_of(version: int, name: str) -> list[pytest.MarkDecorator]:
+    if name == "files":
+        return [pytest.mark.needs("root")]  # the recorded files have owners
+    is_main_case = version == RELEASES[-1] and name == CASES[name].kind
+    return [pytest.mark.db] if is_main_case else [pytest.mark.db, pytest.mark.long]
+
 
 pytestmark = pytest.mark.parametrize(
     ("version", "name"),
     [
-        pytest.param(version, name, marks=() if name == "files" else pytest.mark.db)
+        pytest.param(version, name, marks=marks_of(version, name))
         for version in versions_with("stores.tar.xz")
         for name, case in CASES.items()
         if version >= case.since

@@ -10,6 +10,7 @@ import pytest
 
 from replica_manager.lab.cell import wait_until
 from tests.replica_manager.api.live_dashboard import TIMEOUT_S, Dashboard
+from tests.tiers import long, release
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +18,7 @@ RECOVERY = ("/api/v1/recoveries", {"kind": "lightweight"})
 DRILL = ("/api/v1/drills", {"kind": "crash"})
 
 
-@pytest.mark.parametrize("examples", [3, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("examples", [long(20), release(300)])
 def test_the_api_passes_every_default_check_of_schemathesis(
     dashboard: Dashboard, tmp_path: Path, examples: int
 ) -> None:

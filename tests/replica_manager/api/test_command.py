@@ -78,6 +78,7 @@ def hosts() -> Iterator[HostsCell]:
         yield cell
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_https_on_a_workstation_with_a_viewers_certificate(hosts: HostsCell, tmp_path: Path) -> None:
     trusting, tokens = issue(tmp_path), load_tokens(hosts.workstation)

@@ -11,7 +11,7 @@ from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.new_cell import create_cell
 from replica_manager.hosts.playbook import ANSIBLE, Options, _environment
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.needs("ansible-playbook"), pytest.mark.timeout(600)]
 ANSWER = """#!/bin/sh
 echo '{"ansible_facts": {"spare_host": "another"}}'
 """

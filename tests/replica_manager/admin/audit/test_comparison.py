@@ -191,7 +191,7 @@ RECORDS = st.tuples(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(RECORDS, max_size=6), st.lists(RECORDS, max_size=6))
 @example([("membership_changed", 0, {"since": None, "through": None, "live_servers": True})], [])
 @settings(max_examples=100, deadline=None)

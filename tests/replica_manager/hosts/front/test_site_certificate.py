@@ -42,6 +42,7 @@ from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.lab.network import namespaces
 from replica_manager.proxy.monitor import ProxyMonitor, ProxyState
 from tests.hosts.pebble import Pebble, open_pebble
+from tests.needs import need
 from tests.replica_manager.intake.certificates import issue
 from tests.waiting import until
 
@@ -142,6 +143,7 @@ def get(connection: http.client.HTTPConnection, path: str = "/") -> tuple[int, s
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
+    need("haproxy", "lego")
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acme-")))  # short, for the sockets
         namespaces.create(name := f"test-acme-{os.getpid()}")
@@ -323,7 +325,9 @@ def test_only_an_order_that_collides_with_another_hosts_is_repeated_at_once(
     ("script", "reason"),
     [
         ('echo "$*" | grep -o "domains=[^ ]*" >&2; exit 1', "^domains=shop.test domains=a+.shop.test$"),
-        ("exec /usr/bin/lego --flag-of-another-version", "install lego 4"),
+        pytest.param(
+            "exec /usr/bin/lego --flag-of-another-version", "install lego 4", marks=pytest.mark.needs("/usr/bin/lego")
+        ),
     ],
 )
 def test_the_common_name_is_short_and_a_lego_with_other_flags_is_named(
