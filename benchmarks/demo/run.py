@@ -42,6 +42,7 @@ from replica_manager.api.process import running_dashboard
 from replica_manager.cli.streams import silence
 from replica_manager.lab.cell import LocalCell, ignore, own_domains
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.control_errors import ProcessError
 
 __all__ = ["POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo"]
 
@@ -108,10 +109,14 @@ def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Rep
 @contextlib.contextmanager
 def dashboard_of(cell: LocalCell, settings: DemoSettings) -> Iterator[tuple[str, str]]:
     """Run the dashboard. Yield its URL and what to print, which includes the token only on a terminal."""
-    with (
-        tempfile.TemporaryDirectory(prefix="spare-dashboard-") as tokens,
-        running_dashboard(cell.config, settings.dashboard, Path(tokens)) as login_url,
-    ):
+    with tempfile.TemporaryDirectory(prefix="spare-dashboard-") as tokens, contextlib.ExitStack() as stack:
+        try:
+            login_url = stack.enter_context(running_dashboard(cell.config, settings.dashboard, Path(tokens)))
+        except ProcessError as error:
+            message, _, hint = str(error).partition("\nhint: ")
+            if "--listen" in hint:  # the name of the option in `spare dashboard`
+                raise ProcessError(message, "choose another address with --dashboard") from error
+            raise
         url = login_url.partition("#")[0]
         yield url, login_url if sys.stderr.isatty() else f"{url} (the token is in {tokens}/admin.token)"
 

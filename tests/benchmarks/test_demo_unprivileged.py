@@ -92,6 +92,13 @@ def test_after_a_busy_port_and_ctrl_c_the_next_run_passes_in_another_mode(demo):
     assert "4 rebft servers" in demo.run("--mode", "rebft")
 
 
+@pytest.mark.long
+def test_a_busy_dashboard_port_is_reported_with_the_option_of_the_demo(demo):
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        output = demo.run("--dashboard", f"127.0.0.1:{busy.getsockname()[1]}", code=1)
+    assert output.endswith("already in use\nhint: choose another address with --dashboard\n")
+
+
 @pytest.mark.parametrize(
     ("options", "next_step"),
     [
