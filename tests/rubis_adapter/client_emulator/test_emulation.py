@@ -26,7 +26,7 @@ from rubis_adapter.client_emulator.emulation import require_descriptors
 from rubis_adapter.client_emulator.interactions import MODIFYING, Interaction
 from tests.rubis_adapter.client_emulator.small_site import Answer, SeenRequest, SmallSite, http, page_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def settings_for(*sites: SmallSite, **changes: Any) -> EmulatorSettings:
@@ -69,7 +69,6 @@ def test_an_emulation_without_faults_reports_none_and_visits_most_interactions()
     assert (told[-1].running_clients, told[-1].requests) == (0, len(site.seen))
 
 
-@pytest.mark.long
 def test_expected_interactions_were_visited_and_add_up() -> None:
     document = emulate(session_s=3.0)[0].to_json()
     expected = document["expected_interactions"]

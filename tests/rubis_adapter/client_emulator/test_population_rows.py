@@ -24,7 +24,7 @@ from rubis_adapter.population.data_sets import (
 from rubis_adapter.population.rows import Population
 from rubis_adapter.schema import COMMENT_CHARACTERS_MAX, DESCRIPTION_CHARACTERS_MAX, metadata
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 START = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 START_US = int(START.timestamp()) * 1_000_000

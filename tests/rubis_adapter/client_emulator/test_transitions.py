@@ -99,7 +99,7 @@ def test_every_row_of_the_mixes_leads_on(mix: str) -> None:
         assert [running_sum for running_sum, _ in row] == sorted(running_sum for running_sum, _ in row)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bidding_sessions_have_51_7_interactions() -> None:
     walked = walked_bidding()
     assert abs(walked.total / SESSIONS - 51.7) <= 1
