@@ -21,7 +21,7 @@ def main() -> int:
     """Run; return 1 if a seed failed or a named event was too rare, 130 if interrupted."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=2000, help="how many (default 2000)")
-    parser.add_argument("--first", type=int, default=0, help="the first one (default 0)")
+    parser.add_argument("--first", type=int, help="the first one (default: a new one for each change of the code)")
     parser.add_argument("--seed", type=int, help="run this one alone, and print it")
     parser.add_argument("--mode", choices=("spare", *BASELINES), default="spare", help="of that one (default spare)")
     parser.add_argument("--progress", type=Path, default=campaign.ROOT / "var" / "simulation.json")
@@ -33,8 +33,11 @@ def main() -> int:
     return run_campaign(options.progress, options.first, options.seeds, run_seed, NAMED_EVENTS)
 
 
-def run_campaign(path: Path, first: int, count: int, simulate: campaign.Simulate, names: Sequence[str]) -> int:
+def run_campaign(path: Path, first: int | None, count: int, simulate: campaign.Simulate, names: Sequence[str]) -> int:
     """Run and report a campaign in which each of the named events must occur; return the exit code."""
+    if first is None:
+        first = campaign.first_seed(campaign.tree_digest())
+    print(f"seeds {first} to {first + count - 1}", flush=True)
     try:
         progress = campaign.run(path, first, count, _Shown(count), simulate)
     except KeyboardInterrupt:

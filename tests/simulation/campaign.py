@@ -89,6 +89,11 @@ def tree_digest(root: Path = ROOT) -> str:
     return digest.hexdigest()
 
 
+def first_seed(tree: str) -> int:
+    """Return where a campaign on this tree begins, so that it repeats neither the tests nor an earlier campaign."""
+    return (1 + int(tree[:5], 16)) * 100_000
+
+
 def load(path: Path, tree: str, first: int) -> Progress:
     """Return what was done for this tree from this seed on; nothing, if that was another one."""
     try:

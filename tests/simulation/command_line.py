@@ -28,7 +28,7 @@ def main(
     """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--seeds", type=int, default=seeds, help=f"how many to run (default {seeds})")
-    parser.add_argument("--first", type=int, default=0, help="the first seed (default 0)")
+    parser.add_argument("--first", type=int, help="the first seed (default: a new one for each change of the code)")
     parser.add_argument("--progress", type=Path, default=campaign.ROOT / "var" / f"simulation-{name}.json")
     parser.add_argument("--seed", type=int, help="replay this seed alone")
     parser.add_argument("--trace", action="store_true", help="with --seed: print what happens")

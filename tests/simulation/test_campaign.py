@@ -45,6 +45,7 @@ def test_the_tree_is_the_content_of_what_a_run_depends_on(tmp_path: Path) -> Non
     assert campaign.tree_digest(tmp_path) == before
     source.write_text("two")
     assert campaign.tree_digest(tmp_path) != before
+    assert campaign.first_seed(campaign.tree_digest(tmp_path)) != campaign.first_seed(before)
 
 
 def test_an_event_in_fewer_than_one_of_a_hundred_seeds_is_named() -> None:
