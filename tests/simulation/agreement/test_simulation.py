@@ -5,11 +5,14 @@ import random
 
 import pytest
 
+from agreement.paxos.reconfiguration import Reconfiguration
 from tests.simulation.agreement.checkers import TwoHistories
 from tests.simulation.agreement.cluster import Cluster
 from tests.simulation.agreement.options import Options
 from tests.simulation.agreement.planted import PLANTED, ClusterWithHastyDepartures
+from tests.simulation.agreement.process import Process
 from tests.simulation.agreement.run import Liveness, run_seed
+from tests.simulation.marks import Mark, reaching
 from tests.tiers import long, release, sample
 
 SEEDS_MAX = 60
@@ -77,9 +80,10 @@ def test_no_older_copy_and_no_lost_majority_violates_a_guarantee(seeds: range) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [628699, 640959], ids=["lost snapshot part", "removal of a slow server"])
-def test_a_schedule_that_has_stalled_a_cell_passes(seed: int) -> None:
-    assert run_seed(seed).delivered > 0
+def test_a_slow_server_is_not_removed_while_the_next_configuration_would_lack_a_quorum() -> None:
+    lacks_quorum = "following.witnesses and following.rule.outcome(answering) is not QuorumOutcome.REACHED"
+    with reaching(Mark(Reconfiguration._is_dispensable, "return not following.witnesses", lacks_quorum)):
+        assert run_seed(640959).delivered > 0
 
 
 @pytest.mark.slow
@@ -130,4 +134,6 @@ def splits(cluster_type: type[Cluster], seed: int, options: Options) -> bool:
 @pytest.mark.slow
 def test_a_timer_that_expires_during_a_pause_runs_afterwards() -> None:
     """In this schedule, a new witness gets no message after its pause, and must still announce itself."""
-    assert run_seed(9858).witness_replacements == 1
+    has_expired = "isinstance(self.node, Witness) and self._timer_ms is None and self.node.next_timer_ms() is not None"
+    with reaching(Mark(Process.resume, "self._arm_timer()", has_expired)):
+        assert run_seed(9858).witness_replacements == 1

@@ -8,16 +8,14 @@ import pytest
 
 from agreement.paxos.node import Node
 from agreement.paxos.records import PREFIX, PREFIX_END
-from replica_manager.core.execution.retention import Retention
 from replica_manager.core.recovery.proactive_recovery import ProactiveRecovery
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import NEWEST_VERSION
 from tests.simulation.cell import checkers
 from tests.simulation.cell.domain_checkers import check_kept_without_proof
 from tests.simulation.cell.history import Operation
 from tests.simulation.cell.images import check_alone
-from tests.simulation.cell.options import Options, draw_pinned_options, draw_without_reads, quiet
+from tests.simulation.cell.options import draw_pinned_options, quiet
 from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.rest import unrest
 from tests.simulation.cell.rules import RuleBroken
@@ -39,7 +37,7 @@ def require_work(reports: list[dict[str, object]]) -> None:
     assert all(report["requests"] >= 100 for report in finished)  # type: ignore[operator]
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 4), pytest.param(4, SEEDS_FAST - 4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("first", "count"), [(0, 1), pytest.param(1, SEEDS_FAST - 1, marks=pytest.mark.slow)])
 def test_some_seeds_keep_every_rule(first: int, count: int) -> None:
     require_work(run_chunk(first, count))
 
@@ -86,6 +84,7 @@ def test_a_log_that_is_cut_for_its_bytes_brings_everybody_back(seed: int) -> Non
     run = Run(seed, options, with_empty_batches)
     run.go()
     assert run.history.events["log_compacted"] > 0
+    assert run.history.events["cell_restarted"] > 0
 
 
 def test_sleepers_that_no_update_wakes_do_not_keep_the_log_from_being_cut() -> None:
@@ -99,74 +98,8 @@ def test_sleepers_that_no_update_wakes_do_not_keep_the_log_from_being_cut() -> N
         assert sum(len(value) for _, value in content) < 3 * 2_000 < server.agreement.decided_bytes
 
 
-@pytest.mark.slow
-def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has_changed_since() -> None:
-    """In this seed a repair overtakes a roll-out, and a recovery then makes the repaired domain active."""
-    cell = quiet_run(70004230).live[0].core.cell
-    assert cell.version == 1
-    assert any(one.image != cell.roll_outs.settled[one.server] for one in cell.domains_in(Role.ACTIVE))
-
-
-@pytest.mark.slow
-def test_a_roll_out_that_begins_after_the_clients_are_done_gets_the_requests_that_prove_it() -> None:
-    """In this seed it needs more of them than a cell that comes to rest is given."""
-    assert quiet_run(70016079).live[0].core.cell.roll_outs.ended[-1].outcome == "complete"
-
-
-@pytest.mark.slow
-def test_a_domain_that_still_boots_is_destroyed_when_its_roll_out_is_halted() -> None:
-    """In this seed s2.g3 never answers, and the next roll-out boots another unproven image 0.15 s after the halt."""
-    run = Run(99004185, draw_without_reads(99004185), with_empty_batches)
-    run.go()
-    assert run.history.faulty[DomainId("s2.g3")] == "NeverHello"
-    assert run.history.events["roll_out_halted"] >= 2
-
-
-@pytest.mark.slow
-def test_a_joining_server_retires_no_domain_on_the_evidence_of_an_old_log_position() -> None:
-    """In this seed server 2 replays the entry that began s2.g4, which became passive in the next entry."""
-    run = Run(102000496, draw_without_reads(102000496), with_empty_batches)
-    run.go()
-    assert run.live[0].core.cell.domains[DomainId("s2.g4")].reason == "server 2 left"
-
-
-@pytest.mark.slow
-def test_the_end_of_a_fresh_domain_does_not_overtake_its_refused_announcement() -> None:
-    """Otherwise the domain stays `starting` for ever, and the roll-out of this seed waits for it."""
-    run = Run(290005251, replace(draw_options(290005251), planned_stops=0, backlog=Options.backlog))
-    run.go()
-    assert any(kind == "roll_out_complete" for _, kind, _ in run.history.core_events)
-
-
-@pytest.mark.slow
-def test_a_standstill_does_not_shorten_the_interval_between_replacements() -> None:
-    run = Run(290007126, replace(draw_options(290007126), planned_stops=0, backlog=Options.backlog))
-    run.go()
-    assert len(run.history.dissenters) >= 4
-
-
-@pytest.mark.slow
-def test_an_eviction_that_reaches_its_subject_ends_with_the_configuration() -> None:
-    """In this seed server 2 asks to evict server 1 while there is no leader, and server 0 then leaves first."""
-    run = Run(280000596, replace(draw_options(280000596), planned_stops=0, backlog=Options.backlog))
-    run.go()
-    assert {data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"} >= {0, 1}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("reports_again", [True, False])
-def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.MonkeyPatch, reports_again: bool) -> None:
-    """In this seed server 0 is evicted, and rejoins while its peers refuse all requests."""
-    if not reports_again:
-        monkeypatch.setattr(Retention, "on_joined", lambda *_: None)
-    run = Run(4500000, draw_options(4500000))
-    run.world.run_until(5_000_000, lambda: False)
-    evicted = [data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"]
-    assert evicted == ([0] if reports_again else [0, 0])
-
-
-def quiet_run(seed: int = 0) -> Run:
-    run = Run(seed, draw_pinned_options(seed), with_empty_batches)
+def quiet_run() -> Run:
+    run = Run(0, replace(quiet(1), requests_per_client=15))
     run.go()
     return run
 

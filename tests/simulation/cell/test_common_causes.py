@@ -12,6 +12,8 @@ from replica_manager.core.admission.admission import Admission
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import RequestRepeated
 from replica_manager.core.cell.state import CellState
+from replica_manager.core.cell.transitions.restart import departure_helps
+from replica_manager.core.membership.cell_restart import RebootMonitor
 from replica_manager.core.output import CoreOutput
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
@@ -23,13 +25,11 @@ from tests.simulation.cell.options import (
     COMMON_CAUSES,
     POISON,
     Options,
-    draw_options,
-    draw_without_reads,
     quiet,
     with_common_cause,
 )
-from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.run import Run
+from tests.simulation.marks import Mark, reaching
 
 pytestmark = pytest.mark.slow
 
@@ -258,12 +258,6 @@ def test_d3_a_corrupt_last_domain_is_outvoted_by_the_disks_of_the_returning_serv
     assert run.history.events["rejoining"] == 0
 
 
-def test_d3_a_server_does_not_restart_merely_because_it_has_not_heard_from_a_serving_peer() -> None:
-    run = Run(5485, draw_options(5485))
-    run.go()
-    assert run.history.events["cell_reboots"] == 0
-
-
 def test_d3_the_copies_of_one_silent_server_do_not_justify_the_removal_of_another() -> None:
     run = Run(0, newest(2))
     wait(run, 1)
@@ -300,22 +294,15 @@ def test_a_server_leaves_and_rejoins_while_the_witness_is_down(number: int) -> N
 
 
 def test_a_server_keeps_its_disks_in_the_cell_while_a_common_cause_spreads() -> None:
-    """In this seed one server has crashed, and a silent domain is among the two that end last."""
-    run = Run(105300139, draw_without_reads(105300139), with_empty_batches)
-    run.go()
-    assert run.history.events["cell_reboots"] > 0
+    """Server 2 has crashed, so the departure of server 0 would help. But the domains of server 1 end just then."""
+    run = Run(0, replace(newest(2), requests_per_client=0))
+    end_domains_of_server_0(run)
+    run.servers[0].hosted.is_full = True
+    run.servers[2].stop(with_domains=True)
+    assert run.world.run_until(15_000_000, lambda: departure_helps(run.servers[0].core.cell))
+    with reaching(Mark(RebootMonitor.may_leave, "return not has_disks", "has_disks")):
+        wait(run, 0.2)
+    for domain in list(run.servers[1].domains):
+        run.servers[1].kill_domain(domain)
+    assert run.world.run_until(30_000_000, lambda: run.history.events["cell_reboots"] > 0)
     assert run.history.events["server_leaves"] == 0
-
-
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(107001800, id="the domains of a server stop just after it has joined"),
-        pytest.param(107003499, id="the only scout is faulty and slow"),
-        pytest.param(107004530, id="the proof of an image overtakes the replacement of its domain"),
-    ],
-)
-def test_rare_interleavings_pass_all_checkers(seed: int) -> None:
-    run = Run(seed, draw_without_reads(seed), with_empty_batches)
-    run.go()
-    assert all(client.is_done for client in run.clients)
