@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.mutation.children import TrialBroken
 from tests.mutation.jury import SEEDS, TESTS, Jury, measured
-from tests.mutation.mutants import ROOT, target_modules
+from tests.mutation.mutants import ROOT, default_modules, target_modules
 from tests.mutation.results import SCORE_MIN, ResultLog, Summary, read_accepted, summarise
 from tests.mutation.run import Run, RunSettings, all_mutants, alone
 
@@ -26,6 +26,7 @@ def main() -> int:
         prog="python -m tests.mutation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("modules", nargs="*", help="mutate only these files")
+    parser.add_argument("--further", action="store_true", help="mutate the files that a default run leaves out")
     parser.add_argument("--hours", type=float, default=2.0, help="start no trial after this many hours (default: 2)")
     parser.add_argument("--jobs", type=int, default=2, help="parallel trials (default: 2)")
     parser.add_argument("--sample", type=int, default=0, help="try only this many mutants, chosen at random")
@@ -36,6 +37,11 @@ def main() -> int:
         "--directory", type=Path, default=DIRECTORY, help="directory for results (default: var/mutants)"
     )
     options = parser.parse_args()
+    targets = set(target_modules(ROOT))
+    if unknown := sorted(set(options.modules) - targets):
+        parser.error(f"no coverage is measured for {unknown[0]}; add it to FURTHER_TARGETS in mutants.py")
+    if options.further:
+        options.modules += sorted(targets - {*default_modules(ROOT), *options.modules})
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # save results on SIGTERM too
     settings = RunSettings(
         options.hours, max(1, options.jobs), options.sample, options.modules, options.tests, options.seeds
@@ -68,7 +74,7 @@ def run(settings: RunSettings, directory: Path) -> int:
     todo = [mutant for mutant in mutants if log.find(mutant, jury.evidence(mutant)) is None]
     chosen = todo[: settings.sample] if settings.sample else todo
     print(f"{len(mutants)} mutants, {len(todo)} without a result", file=sys.stderr, flush=True)
-    omitted = set(target_modules(ROOT)) - set(settings.modules) if settings.modules else set()
+    omitted = set(target_modules(ROOT)) - set(settings.modules or default_modules(ROOT))
     started = time.monotonic()
     trial_run = Run(directory, settings, log, jury, accepted) if chosen else None
     try:

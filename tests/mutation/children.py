@@ -80,7 +80,7 @@ class Children:
 
     # -- the warm process --------------------------------------------------------------------------------------
 
-    def start_warm(self, files: Sequence[str], markers: str, log: Path) -> None:
+    def start_warm(self, files: Sequence[str], selection: str, log: Path) -> None:
         """Start a process that imports the test files and the simulator in their current state.
 
         Raises:
@@ -88,7 +88,7 @@ class Children:
             Interrupted: `end` was called.
         """
         own, other = socket.socketpair()
-        options = ["-p", "tests.mutation.warm", "-m", markers, "--basetemp", str(self._directory / "tmp")]
+        options = ["-p", "tests.mutation.warm", selection, "--basetemp", str(self._directory / "tmp")]
         command = [sys.executable, "-m", "pytest", *PYTEST_OPTIONS, *options, *files]
         variables = {CHANNEL_VARIABLE: str(other.fileno())}
         with other:

@@ -14,7 +14,16 @@ from tests.mutation.trial import SIMULATORS, Attempt
 
 SEEDS = 50
 """The default number of seeds of each simulator."""
-TESTS = ("tests/agreement", "tests/replica_manager/byzantine", "tests/replica_manager/core", "tests/scenarios")
+TESTS = (
+    "tests/agreement",
+    "tests/replica_manager/byzantine",
+    "tests/replica_manager/core",
+    "tests/scenarios",
+    "tests/replica_manager/client/test_voting_core.py",
+    "tests/replica_manager/proxy/gateway/test_core.py",
+    "tests/exec_wrapper/adapters/outside/test_ledger.py",
+    "tests/exec_wrapper/stores/test_service_state.py",
+)
 """The tests of the cores. None waits for a real timeout, so a busy machine does not make one kill a mutant."""
 TESTS_COST_MAX = 10.0
 """Budget for the tests of one mutant, in `Reached.cost`. The simulator may kill what these tests miss."""

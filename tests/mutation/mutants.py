@@ -28,7 +28,19 @@ TARGETS = (
     "agreement/pbft/*.py",
     "replica_manager/byzantine/*.py",
 )
-"""The files to mutate: those of both engines in which a bug could cause a wrong vote or a lost request."""
+"""The files that a run mutates by default. The published score covers only these."""
+FURTHER_TARGETS = (
+    "replica_manager/core/admission/*.py",
+    "replica_manager/core/execution/*.py",
+    "replica_manager/core/handlers/*.py",
+    "replica_manager/core/reads/*.py",
+    "replica_manager/client/voting_core.py",
+    "replica_manager/client/voting_reads.py",
+    "replica_manager/proxy/gateway/core.py",
+    "exec_wrapper/adapters/outside/ledger.py",
+    "exec_wrapper/stores/service_state.py",
+)
+"""A bug in these could also cause a wrong reply or a lost request. They are mutated only on request."""
 
 MODULE_LEVEL = "<module>"
 NAME_CHARACTERS_MAX = 240
@@ -77,9 +89,18 @@ class _Place:
 
 
 def target_modules(root: Path) -> list[str]:
-    """Return the files of `TARGETS`, shortest first."""
-    found = [path for pattern in TARGETS for path in root.glob(pattern) if path.name != "__init__.py"]
-    return [str(path.relative_to(root)) for path in sorted(found, key=lambda path: path.stat().st_size)]
+    """Return every file that can be mutated."""
+    return _modules(root, TARGETS + FURTHER_TARGETS)
+
+
+def default_modules(root: Path) -> list[str]:
+    """Return the files of `TARGETS`."""
+    return _modules(root, TARGETS)
+
+
+def _modules(root: Path, patterns: tuple[str, ...]) -> list[str]:
+    found = {path for pattern in patterns for path in root.glob(pattern) if path.name != "__init__.py"}
+    return [str(path.relative_to(root)) for path in sorted(found, key=lambda path: (path.stat().st_size, path))]
 
 
 def mutants_of(module: str, source: str) -> list[Mutant]:

@@ -174,7 +174,9 @@ class Summary:
         ]
         lines.append("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |")
         lines += [_row(name, score) for name, score in [*self.scores.items(), ("all", self.total)]]
-        note = "*Killed* is the share of the mutants that were tried and are not accepted."
+        note = (
+            "*Killed* is the share of the mutants that were tried and are not accepted. It covers only these modules."
+        )
         lines += ["", note, "", "## Survivors", ""]
         lines += [self._survivor(mutant) for mutant in self.survivors]
         if self.stale:

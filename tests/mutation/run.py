@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.mutation.children import Interrupted
 from tests.mutation.jury import Jury, attempt
-from tests.mutation.mutants import ROOT, Mutant, mutants_of, target_modules
+from tests.mutation.mutants import ROOT, Mutant, default_modules, mutants_of
 from tests.mutation.reach import Reached, file_of
 from tests.mutation.results import Fate, Result, ResultLog
 from tests.mutation.sandbox import Sandbox, TrialResult
@@ -35,8 +35,8 @@ class RunSettings:
 
 
 def all_mutants(root: Path, modules: Sequence[str]) -> list[Mutant]:
-    """Return the mutants of the modules (default: all targets), shuffled so that any prefix is a fair sample."""
-    chosen = modules or target_modules(root)
+    """Return the mutants of the modules (default: `TARGETS`), shuffled so that any prefix is a fair sample."""
+    chosen = modules or default_modules(root)
     mutants = [mutant for module in chosen for mutant in mutants_of(module, (root / module).read_text())]
     random.Random(0).shuffle(mutants)
     return mutants

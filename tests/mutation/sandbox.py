@@ -17,7 +17,7 @@ from tests.mutation.reach import FILE_VARIABLE, Reached
 from tests.mutation.trial import SIMULATORS, Attempt, Request
 
 _LEFT_OUT = (".git", ".venv", "var", "_compiled", "*_cache", ".hypothesis", "*-pytest-*.pyc", "*.egg-info")
-FAST_MARKERS = "not vm and not netns and not db and not browser and not disk and not slow"
+FAST_TESTS = "--tier=check"
 MEASURING_S = 5400.0
 TRIAL_S_MAX = 1800.0
 """Each attempt has its own time limit. This one catches a mutant that disables it."""
@@ -82,7 +82,7 @@ class Sandbox:
         tests = [file for file in files if file not in SIMULATORS.values()]
         if tests:
             command = ["pytest", "-q", "--no-header", "-p", "no:cacheprovider", "--timeout=1800"]
-            self._measure([*command, "-p", "tests.mutation.reach", "-m", FAST_MARKERS, *tests])
+            self._measure([*command, "-p", "tests.mutation.reach", FAST_TESTS, *tests])
         for simulator, file in SIMULATORS.items():
             if file in files:
                 self._measure(["tests.mutation.reach", str(self._measured), simulator, str(seeds)])
@@ -109,7 +109,7 @@ class Sandbox:
 
     def warm_up(self, files: Sequence[str]) -> None:
         """Import the test files once for all trials that can be grafted. Call this before planting a mutant."""
-        self._children.start_warm(files, FAST_MARKERS, self._directory.with_suffix(".warm.log"))
+        self._children.start_warm(files, FAST_TESTS, self._directory.with_suffix(".warm.log"))
         self._is_warm = True
 
     def try_tests(self, mutant: Mutant, attempts: Sequence[Attempt]) -> TrialResult:

@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from tests.mutation.graft import Orchard
-from tests.mutation.mutants import MODULE_LEVEL, ROOT, Mutant, mutants_of, target_modules
+from tests.mutation.mutants import MODULE_LEVEL, ROOT, Mutant, default_modules, mutants_of
 
 SAMPLED_EVERY = 4
 """Of the modules that are mutated: it takes as long as to make all their mutants."""
@@ -138,7 +138,7 @@ def test_no_graft_onto_another_text(module: ModuleType) -> None:
 @pytest.mark.long
 def test_most_mutants_of_the_cores_can_be_grafted() -> None:
     """Or a run would take much longer than it should."""
-    modules = target_modules(ROOT)[::SAMPLED_EVERY]
+    modules = default_modules(ROOT)[::SAMPLED_EVERY]
     sources = {str(ROOT / module): (ROOT / module).read_text() for module in modules}
     for module in modules:
         importlib.import_module(module.removesuffix(".py").replace("/", "."))

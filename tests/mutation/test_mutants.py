@@ -4,7 +4,8 @@ import ast
 
 import pytest
 
-from tests.mutation.mutants import ROOT, mutants_of, target_modules
+from tests.mutation.jury import TESTS
+from tests.mutation.mutants import FURTHER_TARGETS, ROOT, TARGETS, mutants_of, target_modules
 
 
 def changes(source: str) -> set[str]:
@@ -118,3 +119,8 @@ def test_the_mutants_of_the_cores_differ_from_each_other_and_from_the_original()
     assert len({mutant.source for mutant in mutants}) == len(mutants)
     originals = {ast.unparse(ast.parse((ROOT / module).read_text())) for module in modules}
     assert not originals & {mutant.source for mutant in mutants}
+
+
+def test_every_listed_target_and_test_exists() -> None:
+    """A moved file would otherwise drop out of the score unnoticed."""
+    assert [pattern for pattern in (*TARGETS, *FURTHER_TARGETS, *TESTS) if not any(ROOT.glob(pattern))] == []

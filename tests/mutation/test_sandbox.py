@@ -170,6 +170,8 @@ SMALL = {
     ),
     "tests/test_other.py": "import core\n\nVALUE = core.g(0)\n\n\ndef test_value():\n    assert VALUE == 2\n",
     "tests/test_slow.py": "import core\nimport pytest\n\n\n@pytest.mark.slow\ndef test_slow():\n    core.f()\n",
+    "tests/conftest.py": 'pytest_plugins = ["tests.tiers"]\n',
+    "tests/tiers.py": (ROOT / "tests/tiers.py").read_text(),
     "pytest.ini": "[pytest]\nmarkers =\n  slow\n",
 }
 
