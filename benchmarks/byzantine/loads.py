@@ -22,6 +22,7 @@ from benchmarks.evaluation.services import KeyValueService, Service, prepared
 from benchmarks.evaluation.systems import CellSystem, Place, running
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report
+from benchmarks.harness.rounds import WARM_UP, measure_rounds
 from benchmarks.harness.run_directory import databases_of
 from benchmarks.harness.statistics import paired_ratios
 from benchmarks.harness.usage import difference
@@ -160,9 +161,23 @@ def compare(
     orders_reads: bool = False,
 ) -> Comparison:
     """Run the cells `keys` side by side, and measure each load on each of them in every round."""
-    found, seeds = Comparison(), itertools.count(1)
+    found, systems = Comparison(), dict[str, CellSystem]()
+    # The warm-up fills the caches, and a server becomes passive only with a batch.
+    turns = [*((WARM_UP, shapes[0], name) for name in keys), *interleaved(list(keys), shapes, settings.rounds)]
+
+    def take_turn(number: int, shape: Shape, name: str) -> Session:
+        system, seed = systems[name], turns.index((number, shape, name)) + 1
+        session_s = settings.session_s / 2 if number == WARM_UP else settings.session_s
+        work = LoadWork(system.key, Load(shape.clients, 0), session_s, number, False, shape.update_bytes, shape.bulk)
+        before = system.cell.counters()
+        sample = measure(system, work, QUICK, seed)
+        if number != WARM_UP:
+            if not sample.throughput_rps:
+                raise LoadFailed(f"{name} answered no request in {session_s:g} s; raise --session-s")
+            report(f"round {number + 1}: {shape.name}, {name}: {sample.throughput_rps:.0f}/s")
+        return Session(sample, difference(system.cell.counters(), before))
+
     with ExitStack() as stack:
-        systems = {}
         for name, key in keys.items():
             place = Place(
                 settings.cells, settings.cells, has_networks=False, stall_start_ms=STALL_MS, orders_reads=orders_reads
@@ -171,22 +186,10 @@ def compare(
             system = stack.enter_context(running(key, service, place, report))
             assert isinstance(system, CellSystem)
             systems[name] = _AtLeader(key, system.cell)
-        for system in systems.values():  # This warms the caches, and a server becomes passive only with a batch.
-            _session(system, shapes[0], settings.session_s / 2, -1, next(seeds))
-        for number, shape, name in interleaved(list(systems), shapes, settings.rounds):
-            session = _session(systems[name], shape, settings.session_s, number, next(seeds))
-            if not session.sample.throughput_rps:
-                raise LoadFailed(f"{name} answered no request in {settings.session_s:g} s; raise --session-s")
+        setup = settings, keys, orders_reads
+        for shape, name, session in measure_rounds(turns, take_turn, Session, settings.directory, setup, report):
             found.sessions.setdefault((shape, name), []).append(session)
-            report(f"round {number + 1}: {shape.name}, {name}: {session.sample.throughput_rps:.0f}/s")
     return found
-
-
-def _session(system: CellSystem, shape: Shape, session_s: float, number: int, seed: int) -> Session:
-    work = LoadWork(system.key, Load(shape.clients, 0), session_s, number, False, shape.update_bytes, shape.bulk)
-    before = system.cell.counters()
-    sample = measure(system, work, QUICK, seed)
-    return Session(sample, difference(system.cell.counters(), before))
 
 
 def measure_sizes(settings: ByzantineSettings, report: Report) -> PartResult:

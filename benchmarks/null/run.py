@@ -29,6 +29,7 @@ from benchmarks.harness.environment import PROJECT, environment, python_command,
 from benchmarks.harness.load.process import FRAMED, LoadProcess, load_command, run_load
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.rounds import measure_rounds
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.harness.statistics import paired_ratios
 from benchmarks.harness.usage import Sums, difference, process_cpu_seconds
@@ -197,20 +198,24 @@ def _cpu_seconds(cell: MeasuredCell) -> Sums:
 
 
 def _interleaved_rounds(settings: NullSettings, targets: Mapping[str, _Target], report: Report) -> Samples:
-    samples: dict[Series, list[Sample]] = {}
     turns = list(interleaved(list(targets), list(product(UPDATE_BYTES, CLIENT_COUNTS)), settings.rounds))
-    for done, (number, (kind, clients), system) in enumerate(turns, 1):
-        series = Series(kind, system, clients)
-        sample = _session(settings, targets[series.system], series)
-        samples.setdefault(series, []).append(sample)
+
+    def measure(number: int, load: tuple[str, int], system: str) -> Sample:
+        (kind, clients), done = load, turns.index((number, load, system)) + 1
+        sample = _run_clients(settings, targets[system], Series(kind, system, clients))
         report(
-            f"{done}/{len(turns)} round {number + 1}: null {series.kind}, {series.system}, {series.clients} clients: "
+            f"{done}/{len(turns)} round {number + 1}: null {kind}, {system}, {clients} clients: "
             f"{sample.load['throughput_rps']:.0f}/s, p50 {sample.load['latency_ms']['p50']} ms"
         )
+        return sample
+
+    samples: dict[Series, list[Sample]] = {}
+    for (kind, clients), system, sample in measure_rounds(turns, measure, Sample, settings.directory, settings, report):
+        samples.setdefault(Series(kind, system, clients), []).append(sample)
     return samples
 
 
-def _session(settings: NullSettings, target: _Target, series: Series) -> Sample:
+def _run_clients(settings: NullSettings, target: _Target, series: Series) -> Sample:
     times = {"warm_up_s": settings.warm_up_s, "session_s": settings.session_s}
     command = load_command(
         FRAMED, [target.address()], clients=series.clients, **times, update_bytes=UPDATE_BYTES[series.kind], wait=True

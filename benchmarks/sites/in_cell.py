@@ -22,6 +22,7 @@ from benchmarks.harness.environment import environment, require_real_disk
 from benchmarks.harness.load.pacing import ClosedLoop
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, write_report
+from benchmarks.harness.rounds import alternating, measure_rounds
 from benchmarks.harness.run_directory import alone_in
 from benchmarks.harness.statistics import paired_ratios
 from benchmarks.sites.client import Client, Send, send_to
@@ -100,21 +101,25 @@ def measure(site: Site, image: Image, settings: CellSettings, report: Report) ->
         report(f"{site.description.name}: starting the service alone and a cell")
         sides = {"alone": alone_side(stack, site, image, settings), "cell": cell_side(stack, site, image, settings)}
         loads = {system: record_loads(site, side.send) for system, side in sides.items()}
-        return compare(sides, loads, settings, report)
+        return compare(sides, loads, settings, report, image_id=image.image_id)
 
 
 def compare(
-    sides: Mapping[str, Side], loads: Mapping[str, Loads], settings: CellSettings, report: Report
+    sides: Mapping[str, Side], loads: Mapping[str, Loads], settings: CellSettings, report: Report, *, image_id: str = ""
 ) -> list[dict[str, Any]]:
-    """Let the systems take turns with each of their loads; return one sample per round, load and system."""
-    samples = []
-    # Round -1 warms up every worker and lane.
-    for number, load in product(range(-1, settings.rounds), loads["cell"]):
-        for system in sorted(sides, reverse=bool(number % 2)):
-            sample = _session(sides[system], loads[system][load], settings)
-            report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
-            samples += [{"round": number, "load": load, "system": system, **sample}] if number >= 0 else []
-    return samples
+    """Let the systems take turns with each of their loads; return one sample per round, load and system.
+
+    An interrupted comparison is resumed only with the same `image_id`.
+    """
+
+    def take_turn(number: int, load: str, system: str) -> dict[str, Any]:
+        sample = _run_load(sides[system], loads[system][load], settings)
+        report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
+        return {"round": number, "load": load, "system": system, **sample}
+
+    turns = alternating(sides, loads["cell"], settings.rounds)
+    found = measure_rounds(turns, take_turn, dict[str, Any], settings.directory, (settings, image_id), report)
+    return [sample for _, _, sample in found]
 
 
 def alone_side(stack: ExitStack, site: Site, image: Image, settings: CellSettings) -> Side:
@@ -170,7 +175,7 @@ def _status(reply: bytes) -> bytes:
     return reply[len(b"HTTP/1.1 ") :][:3]
 
 
-def _session(side: Side, exchanges: Sequence[Exchange], settings: CellSettings) -> dict[str, Any]:
+def _run_load(side: Side, exchanges: Sequence[Exchange], settings: CellSettings) -> dict[str, Any]:
     os.sync()  # Otherwise this session would pay for the other system's unflushed writes.
     with Meter(side.processes) as meter:
         load = asyncio.run(repeat(side.send, exchanges, settings.clients, settings.session_s))

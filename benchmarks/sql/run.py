@@ -21,6 +21,7 @@ from benchmarks.harness.cell import HEADER, MeasuredCell, directory_mark
 from benchmarks.harness.environment import environment, machine_after, require_real_disk
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.report import Report, plain_settings, write_report
+from benchmarks.harness.rounds import WARM_UP, alternating, measure_rounds
 from benchmarks.harness.run_directory import DATABASES, alone_in, replace_cell
 from benchmarks.harness.statistics import grouped, paired_ratios
 from benchmarks.sql.cell import SERVICE, cell_document, first_process, running_front
@@ -83,9 +84,9 @@ def run_sql_benchmark(settings: SqlSettings, report: Report) -> dict[str, Any]:
             side.endpoint.pgbench("--initialize", "--quiet", f"--scale={settings.scale}")
         cell.checkpoint()  # The passive replicas would otherwise load their rows during the first rounds.
         document["versions"] = {system: side.endpoint.sql("SHOW server_version") for system, side in sides.items()}
-        document["samples"] = samples = list(_compare(sides, settings, report))
+        samples, alarms = _compare(sides, cell, settings, report)
         document["figures"] = [asdict(one) for one in sql_figures(samples, settings.mode)]
-        document |= {"alarms": cell.events(*ALARMS), **machine_after()}
+        document |= {"samples": samples, "alarms": alarms, **machine_after()}
         write_report(settings.directory, document)
     return document
 
@@ -116,19 +117,28 @@ def _baseline_side(stack: ExitStack, site: Site) -> Side:
     return Side(primary, processes, lambda: has_replayed(primary))
 
 
-def _compare(sides: Mapping[str, Side], settings: SqlSettings, report: Report) -> Iterator[dict[str, Any]]:
-    # Round -1 warms up the caches and the lanes.
-    for number, load, clients in product(range(-1, settings.rounds), settings.loads, settings.clients):
+def _compare(
+    sides: Mapping[str, Side], cell: MeasuredCell, settings: SqlSettings, report: Report
+) -> tuple[list[dict[str, Any]], list[Any]]:
+    """Return the samples and the alarms. Each sample is stored with the alarms so far, so that resuming hides none."""
+
+    def measure(number: int, work: tuple[str, int], system: str) -> dict[str, Any]:
+        load, clients = work
         options = [f"--builtin={load}", f"--client={clients}", f"--protocol={settings.protocol}", "--no-vacuum"]
-        for system in sorted(sides, reverse=bool(number % 2)):
-            sample = _session(sides[system], [*options, f"--time={settings.duration_s if number >= 0 else 1}"])
-            costs = ", ".join(f"{role} {ms:g}" for role, ms in sample["cpu_ms_by_role"].items() if ms)
-            report(f"round {number + 1}: {_title(load, clients)}, {system}: {sample['tps']:.0f}/s; CPU ms: {costs}")
-            if number >= 0:
-                yield {"round": number, "load": load, "clients": clients, "system": system, **sample}
+        sample = _run_pgbench(sides[system], [*options, f"--time={1 if number == WARM_UP else settings.duration_s}"])
+        costs = ", ".join(f"{role} {ms:g}" for role, ms in sample["cpu_ms_by_role"].items() if ms)
+        report(f"round {number + 1}: {_title(load, clients)}, {system}: {sample['tps']:.0f}/s; CPU ms: {costs}")
+        sample["alarms"] = cell.events(*ALARMS)
+        return {"round": number, "load": load, "clients": clients, "system": system, **sample}
+
+    turns = alternating(sides, product(settings.loads, settings.clients), settings.rounds)
+    found = measure_rounds(turns, measure, dict[str, Any], settings.directory, settings, report)
+    samples = [sample for _, _, sample in found]
+    alarms = {repr(alarm): alarm for sample in samples for alarm in sample.pop("alarms")}
+    return samples, list(alarms.values())
 
 
-def _session(side: Side, options: Sequence[str]) -> dict[str, Any]:
+def _run_pgbench(side: Side, options: Sequence[str]) -> dict[str, Any]:
     os.sync()  # Otherwise this session would pay for the other system's unflushed writes.
     with Meter(side.processes) as meter:
         summary = read_summary(side.endpoint.pgbench(*options))

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -51,6 +52,8 @@ def test_rebft_sends_a_request_to_two_of_its_three_backups(tmp_path: Path) -> No
     found = loads.compare(
         settings, {"rebft": loads.key_value_cell("rebft")}, [shape], KeyValueService(), ignore, orders_reads=True
     )
+    (session,) = found.sessions[shape, "rebft"]
+    assert msgspec.convert(json.loads(msgspec.json.encode(session)), loads.Session) == session, "it can be resumed"
     (sent,) = found.values(shape, "rebft", loads.PEER_BYTES)
     assert 2 * 4096 < sent < 3 * 4096
     (sample,), notes = found.result([])[1:]
