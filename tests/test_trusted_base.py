@@ -12,7 +12,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import time
 import tokenize
 from collections import Counter
 from collections.abc import Iterable
@@ -25,9 +24,11 @@ from typing import NamedTuple
 import pytest
 
 from replica_manager.config.paths import CellPaths
+from tests.needs import need
 from tests.replica_manager.server.byzantine.keyed_cell import keyed_config
 from tests.replica_manager.server.test_server_failure import make_config
 from tests.upgrade.python_names import PACKAGES, ROOT
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 120.0
@@ -139,6 +140,8 @@ CLASSES = {
 @cache
 def loaded_files(member: str) -> dict[str, str]:
     """Return the file of each module that a member of this kind loads, apart from the standard library."""
+    if member == "libvirt":
+        need("module:libvirt")
     with tempfile.TemporaryDirectory(prefix="spare-") as name:
         if member == "rebft":
             config = keyed_config(Path(name), mode=member)
@@ -196,13 +199,10 @@ def figures(member: str) -> tuple[list[int], Counter[str]]:
 
 
 def _run_until(command: list[str], event_file: Path, kind: str) -> None:
-    deadline_s = time.monotonic() + TIMEOUT_S
     with subprocess.Popen(command) as process:
         try:
-            while not (event_file.exists() and kind in event_file.read_text()):
-                assert process.poll() is None, f"the member exited before the event {kind}"
-                assert time.monotonic() < deadline_s, f"no event {kind}"
-                time.sleep(0.05)
+            until(lambda: process.poll() is not None or (event_file.exists() and kind in event_file.read_text()), kind)
+            assert process.poll() is None, f"the member exited before the event {kind}"
         finally:
             process.terminate()
         assert process.wait(TIMEOUT_S) == 0

@@ -18,7 +18,7 @@ from benchmarks.linearizability.model import KeyValueModel, Operation
 from exec_wrapper.examples.key_value_commands import NOT_FOUND, encode_get
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.system.processes import find_processes
-from tests.benchmarks.chaos.test_quick import chaos
+from tests.benchmarks.chaos.command import chaos
 from tests.tiers import release
 
 LEADER_FAULTS = ("equivocating-leader", "censoring-leader", "frozen-leader")

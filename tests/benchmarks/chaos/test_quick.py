@@ -15,18 +15,13 @@ import pytest
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.lab.network import namespaces
 from replica_manager.system.processes import find_processes
+from tests.benchmarks.chaos.command import chaos
 from tests.tiers import long
 
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 
 SCHEDULE = Path(__file__).parents[3] / "benchmarks/chaos/schedules/quick.toml"
 TIMEOUT_S = 120.0
-
-
-def chaos(directory: Path, file: str, *words: str) -> "subprocess.CompletedProcess[str]":
-    """Run the command."""
-    command = [sys.executable, "-P", "-m", "replica_manager", "chaos", file, "--directory", str(directory), *words]
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
 def report_in(directory: Path) -> dict[str, Any]:

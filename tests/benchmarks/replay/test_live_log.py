@@ -1,4 +1,4 @@
-"""An agreed log of thousands of RUBiS requests, recorded live, gives the same bytes in fresh domains.
+"""An agreed log of a thousand RUBiS requests, recorded live, gives the same bytes in fresh domains.
 
 Its beginning is executed in virtual machines too.
 
@@ -20,10 +20,12 @@ from images.overlay import PROJECT_ROOT
 from replica_manager.records.recording.file import Recording
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.benchmarks.replay.replay_command import ReplayCommand
+from tests.tiers import release
 
 pytestmark = [pytest.mark.long, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1800)]
 
-SETTINGS = LiveSettings(clients=20, requests=5000, first_checkpoint_requests=150)
+SETTINGS = LiveSettings(clients=20, requests=1000, first_checkpoint_requests=150)
+"""`make replay` records 5,000 requests."""
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +37,7 @@ def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveSession]:
 
 
 def test_the_cell_served_and_its_servers_recorded_the_same(live: LiveSession) -> None:
-    """At least 5,000 requests, none failed; the log, replies and updates are those of the cell, not of a server."""
+    """No request failed; the log, replies and updates are those of the cell, not of a server."""
     assert live.requests >= SETTINGS.requests
     assert live.failed_requests == 0
     # Where a checkpoint stands among the requests is each server's own: its prefix may run ahead of the other's.
@@ -61,14 +63,14 @@ def test_a_fresh_domain_on_either_database_gives_the_same_bytes(live: LiveSessio
             stack.callback(command.close)
             commands.append(command)
         results = [command.result() for command in commands]
-    assert modifying >= 100
+    assert modifying >= 20
     states = {str(one.point): one.digests["s0.g1"].hex() for one in recording.checkpoints}
     for result in results:
         assert (result["requests"], result["modifying_requests"]) == (recording.request_count, modifying)
         assert result["states"] == states
 
 
-@pytest.fixture(params=["rubis-mariadb", "rubis-postgres"])
+@pytest.fixture(params=[release("rubis-mariadb"), "rubis-postgres"])
 def image(request: pytest.FixtureRequest) -> Image:
     """The auction site as a virtual machine, on either database; its data set is that of the native cell."""
     return build(request.param, Catalog(PROJECT_ROOT / "var" / "images"), lambda progress: None)
@@ -77,7 +79,6 @@ def image(request: pytest.FixtureRequest) -> Image:
 @pytest.mark.vm
 def test_a_freshly_booted_machine_gives_the_same_bytes(live: LiveSession, image: Image, tmp_path: Path) -> None:
     """Nothing of the place, of the release or of the database gets into replies, updates or state."""
-    assert os.geteuid() == 0, "virtual machines need root: run the tests as root"
     recording = Recording(live.recordings[0])
     first = recording.checkpoints[0]
     options = ("--image", image.image_id, "--images", str(PROJECT_ROOT / "var" / "images"), "--until", str(first.point))
