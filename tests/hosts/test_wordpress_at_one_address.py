@@ -17,8 +17,8 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from tests.hosts.front import ADDRESS, DOMAIN, Front, acme_front
 from tests.hosts.pebble import MANAGEMENT_PORT, Pebble
 from tests.hosts.sites import Site
-from tests.hosts.testbed import SUBNET, TIMEOUT_S, Bed
-from tests.vm.test_wordpress_in_browser import CHROMIUM_ARGUMENTS, SITE_NAME, log_in
+from tests.hosts.testbed import SUBNET, Bed
+from tests.vm.browser import CHROMIUM_ARGUMENTS, SITE_NAME, log_in, open_page
 
 pytestmark = [pytest.mark.release, pytest.mark.netns, pytest.mark.browser, pytest.mark.timeout(3600)]
 
@@ -57,12 +57,6 @@ def browser(bed: Bed, pebble: Pebble, tmp_path: Path) -> Iterator[Browser]:
         launched.close()
 
 
-def open_page(browser: Browser) -> Page:
-    page = browser.new_page(base_url=f"https://{DOMAIN}")
-    page.set_default_timeout(1000 * TIMEOUT_S)
-    return page
-
-
 def post_and_read(author: Page, visitor: Page) -> None:
     """Wait for two more posts, and find the newest on the home page."""
     author.wait_for_function(f"acknowledged.length >= {author.evaluate('acknowledged.length') + 2}", polling=500)
@@ -86,7 +80,7 @@ def renew(front: Front) -> None:
 
 
 def use_wordpress(front: Front, browser: Browser) -> None:
-    site, author, visitor = front.site, open_page(browser), open_page(browser)
+    site, author, visitor = front.site, open_page(browser, f"https://{DOMAIN}"), open_page(browser, f"https://{DOMAIN}")
     visitor.goto(f"http://{DOMAIN}/")
     protocol = visitor.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol")
     assert (visitor.url, protocol, f"http://{DOMAIN}" in visitor.content()) == (f"https://{DOMAIN}/", "h2", False)
