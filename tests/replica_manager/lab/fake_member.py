@@ -25,6 +25,7 @@ def status(behaviour: str, call_count: int) -> dict[str, object]:
 
 
 def serve(behaviour: str, path: str) -> None:
+    os.makedirs(os.path.dirname(path), exist_ok=True)
     if os.path.exists(path):
         os.unlink(path)
     listener, calls = socket.create_server(path, family=socket.AF_UNIX), itertools.count()

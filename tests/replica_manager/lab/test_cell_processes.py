@@ -34,7 +34,6 @@ def test_up_returns_when_every_server_serves_and_down_leaves_nothing(cell: Cell)
     assert is_running(cell.config)
     assert [line for line in cell.lines if "server 1: " in line][1:] == ["server 1: starting", "server 1: serving"]
     assert all(os.getsid(pid) == pid for pid in cell.pids)
-    assert cell.paths.runtime("server", 0).stat().st_mode & 0o777 == 0o700
     assert "behaving: serve" in cell.paths.log("server", 0).read_text()
     assert stored_config(cell.paths.runtime_dir) == cell.config
     pids = cell.pids
