@@ -349,6 +349,8 @@ NAMES: dict[str, str] = {
     ".cell_checkpoints:put_version": ".server.storage.member_log:put_version",
     ".cell_checkpoints:require_readable": ".server.storage.member_log:require_readable",
     ".cli.applicability:INSTEAD": ".admin.fault_model:INSTEAD",
+    ".client.proxy.front:ProxyFront": ".proxy.listeners:BaseProxy",
+    ".client.proxy.voting_server:FRAMED_CLIENTS_MAX": ".proxy.http.part:FRAMED_CLIENTS_MAX",
     ".client.proxy_server:BACKLOG": ".proxy.listeners:BACKLOG",
     ".client.proxy_server:DRAIN_S": ".proxy.listeners:DRAIN_S",
     ".client.proxy_server:LINES_BURST": ".proxy.listeners:LINES_BURST",

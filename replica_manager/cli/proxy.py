@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from replica_manager.client.failover_client import Dial
     from replica_manager.config.schema import Config
     from replica_manager.protocol.addresses import Address
-    from replica_manager.proxy.listeners import GatewayHooks, PostgresSettings
     from replica_manager.proxy.monitor import ProxyMonitor
     from replica_manager.proxy.server import ProxySettings
 
@@ -293,12 +292,6 @@ def _postgres_options(
     return _PostgresOptions(key.encode(), idle_s or POSTGRES_IDLE_S)
 
 
-def _postgres(options: _PostgresOptions | None, listening: socket.socket | None) -> "PostgresSettings | None":
-    from replica_manager.proxy.listeners import PostgresSettings
-
-    return PostgresSettings(listening, *options) if options and listening else None
-
-
 def _addresses(
     listen: str | None, framed_listen: str | None, postgres_listen: str | None, metrics_listen: str | None
 ) -> "Sequence[Address | None]":
@@ -329,12 +322,8 @@ def _run_failover(config: "Config", options: _Options, link_key: Path | None) ->
         proxied = _settings(config, options, dial_plain if key is None else key.dial, tell)
         if monitor is not None and key is not None:
             monitor.link_expires = key.expires
-        with (
-            _gateway(config, options.gateway, monitor, tell) as hooks,
-            _bound(config, options.addresses, inside=options.inside) as (http, _, sql),
-        ):
-            postgres = _postgres(options.postgres, sql)
-            proxied = dataclasses.replace(proxied, gateway=hooks, monitor=monitor, postgres=postgres)
+        with _parts(config, options, monitor, tell) as (http, _, parts):
+            proxied = dataclasses.replace(proxied, monitor=monitor, parts=parts)
             event_loop.run(run_proxy(proxied, http, tell))
 
 
@@ -350,13 +339,12 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
     with (
         client_keys(client, key_directory(config)) as keys,
         _monitored(options) as (monitor, tell),
-        _gateway(config, options.gateway, monitor, tell) as hooks,
-        _bound(config, options.addresses, inside=options.inside) as (http, framed, sql),
+        _parts(config, options, monitor, tell) as (http, framed, parts),
     ):
         voting = VotingProxySettings(
             config, client, options.deadline_ms, options.requests_max, options.connections_max, options.state_dir, keys
         )
-        voting = dataclasses.replace(voting, gateway=hooks, monitor=monitor, postgres=_postgres(options.postgres, sql))
+        voting = dataclasses.replace(voting, monitor=monitor, parts=parts)
         event_loop.run(run_voting_proxy(voting, http, framed, tell))
 
 
@@ -383,14 +371,24 @@ def _monitored(options: _Options) -> "Iterator[tuple[ProxyMonitor | None, Callab
         yield ProxyMonitor(log, listening, options.certificate_status, options.drain_s), tell
 
 
-def _gateway(
-    config: "Config", options: _GatewayOptions | None, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
-) -> "contextlib.AbstractContextManager[GatewayHooks | None]":
-    if options is None:
-        return contextlib.nullcontext()
-    from replica_manager.cli.proxy_gateway import gateway_hooks
+@contextlib.contextmanager
+def _parts(
+    config: "Config", options: _Options, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
+) -> Iterator[tuple[socket.socket | None, socket.socket | None, list[object]]]:
+    """Yield the sockets for HTTP and the framed protocol, and the settings of the proxy's other parts."""
+    from replica_manager.proxy.postgresql.part import PostgresSettings
 
-    return gateway_hooks(config, options.service, monitor.registry if monitor else None, options.user, tell)
+    parts: list[object] = []
+    with contextlib.ExitStack() as stack:
+        if gateway := options.gateway:  # Its threads must start before `_bound` changes the network namespace.
+            from replica_manager.cli.proxy_gateway import gateway_hooks
+
+            registry = monitor.registry if monitor else None
+            parts.append(stack.enter_context(gateway_hooks(config, gateway.service, registry, gateway.user, tell)))
+        http, framed, sql = stack.enter_context(_bound(config, options.addresses, inside=options.inside))
+        if options.postgres and sql:
+            parts.append(PostgresSettings(sql, *options.postgres))
+        yield http, framed, parts
 
 
 def _wait_beside_gateway(config: "Config") -> None:

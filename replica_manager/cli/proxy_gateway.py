@@ -19,9 +19,9 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.gateway.http_sender import HEAD_BYTES_MAX
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
+from replica_manager.proxy.gateway.part import GatewayHooks
 from replica_manager.proxy.gateway.sender import NOT_DURABLE, Sender
 from replica_manager.proxy.gateway.shell import Gateway
-from replica_manager.proxy.listeners import GatewayHooks
 from replica_manager.services.site import open_gateway
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38

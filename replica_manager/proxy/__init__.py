@@ -8,6 +8,7 @@ Never:  reports a request as not executed if the cell may have executed it.
 `server` is the process for the mode `spare`. `voting_server` is that for `pbft` and `rebft`, and imports none of the
 failover code. Both are built on `listeners`. `http` passes requests to the client library. With `--postgres-listen`,
 `postgresql` serves SQL clients. With `--outside`, `gateway` delivers the service's mail and makes its calls.
+Each of these folders has a module `part`, which is registered in the table `listeners.PARTS`.
 
 The framed protocol has its own port, because guessing the protocol invites request smuggling. That port checks that a
 payload is exactly one HTTP request. The proxy stays connected to all servers for fast failover, and reuses client ids,

@@ -1,31 +1,29 @@
-"""The side of `spare proxy` that faces its clients, whatever the cell's mode: listeners, shutdown and log output."""
+"""The side of `spare proxy` that faces its clients, whatever the cell's mode: its parts, shutdown and log output."""
 
 import asyncio
 import signal
-import socket
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from replica_manager.intake.front_door import FrontDoor
-from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.port import IntakePort
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.gateway.part import GatewayHooks, GatewayPart
+from replica_manager.proxy.http.part import FramedPart, FramedSettings, HttpPart, HttpSettings
+from replica_manager.proxy.part import Context, CountingPort, Endpoint, Listener, Part
+from replica_manager.proxy.postgresql.part import PostgresPart, PostgresSettings
 from replica_manager.records.events.rate import EventRate
-from replica_manager.system.clock import monotonic_ms
-from replica_manager.system.event_loop import close_server, end_on_failure
+from replica_manager.system.event_loop import close_server
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import end_signals
 from replica_manager.system.tcp import admit_connections, drop_dead_clients
 
 if TYPE_CHECKING:
-    from replica_manager.proxy.gateway.shell import Gateway
     from replica_manager.proxy.monitor import ProxyMonitor, ProxyState
-    from replica_manager.proxy.postgresql.listener import PostgresListener
 
 SWEEP_INTERVAL_S = 5.0
 DRAIN_S = 10.0
@@ -39,72 +37,35 @@ LINES_PER_SECOND = 1.0
 TOLD = frozenset(("connected", "lost", "unreachable", "misbehaved", "silent", "outvoted"))
 
 
-class CountingPort(IntakePort, Protocol):
-    """An `IntakePort` that counts its requests."""
+class PartKind(NamedTuple):
+    """A row of `PARTS`."""
 
-    counts: dict[Outcome, int]
-    """The number of finished requests, by outcome."""
-
-    @property
-    def open_count(self) -> int:
-        """The number of pending requests."""
-        ...
+    settings_type: type
+    """A proxy has the part if it is given settings of this type."""
+    create: Callable[[Any, Context], Part]
+    takes_connections: bool
+    """Whether the part gets an equal share of the open file limit."""
 
 
-class Listener(Protocol):
-    """What the listeners for HTTP, the framed protocol and PostgreSQL have in common."""
-
-    def connection(self) -> asyncio.Protocol:
-        """Return the protocol for a new connection."""
-        ...
-
-    def sweep(self) -> None:
-        """Abort the connections that have timed out."""
-        ...
-
-    def close(self) -> None:
-        """Abort all connections."""
-        ...
+PARTS = (
+    PartKind(GatewayHooks, GatewayPart, takes_connections=False),
+    PartKind(HttpSettings, HttpPart, takes_connections=True),
+    PartKind(FramedSettings, FramedPart, takes_connections=True),
+    PartKind(PostgresSettings, PostgresPart, takes_connections=True),
+)
+"""Parts are created and stopped in this order. One that intercepts requests must precede those that send them."""
 
 
-class GatewayHooks(NamedTuple):
-    """What makes a proxy a gateway."""
-
-    create: Callable[[IntakePort, Callable[[str, str], None]], "Gateway"]
-    """Takes the port to the cell, and a function that logs a line of some kind."""
-    confine: Callable[[Sequence[Path]], None]
-    """Drops the process's privileges. Takes the files that the proxy would read again if they changed."""
-
-
-@dataclass(frozen=True, slots=True)
-class PostgresSettings:
-    """The settings of a proxy's PostgreSQL listener."""
-
-    listening: socket.socket
-    key: bytes = field(repr=False)
-    """The secret `front_key`, with which the proxy signs its requests."""
-    idle_s: float
-
-
-class ProxyFront:
-    """The base of a proxy. A subclass creates its client of the cell, calls `_listen`, and later `_serve`."""
+class BaseProxy:
+    """The base of a proxy. A subclass creates its client of the cell, calls `_create_parts`, and then `_serve`."""
 
     port: CountingPort
 
-    def __init__(
-        self,
-        door: FrontDoor,
-        tell: Callable[[str], None],
-        hooks: GatewayHooks | None,
-        monitor: "ProxyMonitor | None" = None,
-        postgres: PostgresSettings | None = None,
-    ) -> None:
+    def __init__(self, door: FrontDoor, tell: Callable[[str], None], monitor: "ProxyMonitor | None") -> None:
         """`tell` receives log lines for the operator."""
-        self._hooks, self._monitor = hooks, monitor
+        self._monitor = monitor
         self._on_ordered = monitor.on_ordered if monitor and monitor.access_log else None
-        self._gateway: Gateway | None = None
-        self._postgres_settings = postgres
-        self._postgres: PostgresListener | None = None
+        self._parts: list[Part] = []
         self._failure = ""
         self._log = tell
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
@@ -115,31 +76,20 @@ class ProxyFront:
         spool = ValueSpool(None, lambda reason: self._log_limited("spool", reason))
         self._door = replace(door, new_buffer=spool.new_buffer)
 
-    def _listen(self, request_bytes_max: int, connections_max: int, listener_count: int = 1) -> None:
-        """Create the HTTP listener for `port`. Each of `listener_count` listeners gets the same connection limit."""
-        listener_count += self._postgres_settings is not None
-        self._connections_max = admit_connections(connections_max * listener_count) // listener_count
-        if self._connections_max < connections_max:
-            self._log(
-                f"accepting at most {self._connections_max} of {connections_max} connections because of the "
-                "open file limit"
-            )
-        if self._hooks is not None:
-            self._gateway = self._hooks.create(self.port, self._log_limited)
-            # A gateway that continued after an exception might never poll again, or keep a hold.
-            end_on_failure(self._loop, lambda kind, data: self._log_limited(kind, data["reason"]), self._fail)
-        self.listener = HttpListener(
-            self._entrance, request_bytes_max, self._connections_max, self._on_rejected, monotonic_ms, self._door
+    def _create_parts(self, wanted: Sequence[object], request_bytes_max: int, connections_max: int) -> None:
+        """Create a part for each of the `wanted` settings that is not None."""
+        given = [settings for settings in wanted if settings is not None]
+        chosen = [(kind, settings) for kind in PARTS for settings in given if isinstance(settings, kind.settings_type)]
+        assert len(chosen) == len(given), "every part has a row in PARTS"
+        listener_count = sum(kind.takes_connections for kind, _ in chosen)
+        share = admit_connections(connections_max * listener_count) // listener_count
+        if share < connections_max:
+            self._log(f"accepting at most {share} of {connections_max} connections because of the open file limit")
+        context = Context(
+            self.port, self.port, self._door, request_bytes_max, share, self._monitor, self._log_limited, self._fail
         )
-        self.listener.observer = self._monitor
-        if (postgres := self._postgres_settings) is not None:
-            from replica_manager.proxy.postgresql.database import Database
-            from replica_manager.proxy.postgresql.listener import PostgresListener
-
-            database = Database(self.port, postgres.key, postgres.idle_s)
-            self._postgres = PostgresListener(
-                database, postgres.key, self._door.certificate, self._connections_max, self._on_rejected
-            )
+        for kind, settings in chosen:
+            self._parts.append(kind.create(settings, replace(context, entrance=self._entrance)))
 
     def _links(self) -> tuple[int, str]:
         """Return the number of connected servers, and why requests cannot be answered through them, if that is so."""
@@ -150,31 +100,31 @@ class ProxyFront:
 
         count, problem = self._links()
         problem = "the proxy is stopping" if self._ended.is_set() else problem
-        connections = len(self.listener.connections) + (len(self._postgres.connections) if self._postgres else 0)
+        connections = sum(part.connection_count for part in self._parts)
         return ProxyState(problem, count, connections, self._entrance.open_count)
 
     @property
     def _entrance(self) -> CountingPort:
         """The port that the listeners use."""
-        return self._gateway or self.port
+        return next((part.entrance for part in reversed(self._parts) if part.entrance), self.port)
 
     def _confine(self, *reread: Path) -> None:
         """Call this once all files have been read, and before the first connection."""
-        if self._hooks is not None:
-            self._hooks.confine([*reread, *(self._door.certificate.files if self._door.certificate else ())])
+        for part in self._parts:
+            part.confine([*reread, *(self._door.certificate.files if self._door.certificate else ())])
 
-    async def _serve(self, sockets: Mapping[Listener, socket.socket], *work: Coroutine[Any, Any, None]) -> None:
-        """Serve on bound sockets and run `work` until a signal arrives, then finish the pending requests."""
+    async def _serve(self, *work: Coroutine[Any, Any, None]) -> None:
+        """Serve the parts' endpoints and run `work` until a signal arrives, then finish the pending requests."""
         for number in (signal.SIGINT, *end_signals()):
             self._loop.add_signal_handler(number, self._on_signal)
-        if self._postgres is not None and self._postgres_settings is not None:
-            sockets = {**sockets, self._postgres: self._postgres_settings.listening}
-        places = " and ".join(self._place(*one) for one in sockets.items())
+        endpoints = [part.endpoint for part in self._parts if part.endpoint]
+        sockets = {endpoint.listener: endpoint.listening for endpoint in endpoints}
+        places = " and ".join(map(_place, endpoints))
         if self._monitor is not None:
             status_listener = self._monitor.attach(self._door, self._state)
             if self._monitor.listening is not None:
-                sockets = {**sockets, status_listener: self._monitor.listening}
-        tasks = [self._loop.create_task(one) for one in (self._sweep(*sockets), self._watch_certificate(), *work)]
+                sockets[status_listener] = self._monitor.listening
+        tasks = [self._loop.create_task(job) for job in (self._sweep(*sockets), self._watch_certificate(), *work)]
         servers = []
         try:
             for listener, listening in sockets.items():
@@ -190,8 +140,8 @@ class ProxyFront:
                 raise ProcessError(self._failure, "start the gateway again, unless a supervisor does")
             await self._drain()
         finally:
-            if self._gateway is not None:
-                self._gateway.close()
+            for part in self._parts:
+                part.close()
             for server in servers:
                 server.close()  # uvloop never finishes closing a loop that still has one
             for task in tasks:
@@ -199,12 +149,6 @@ class ProxyFront:
             for listener in sockets:
                 listener.close()
             self._log(self._summary())
-
-    def _place(self, listener: Listener, listening: socket.socket) -> str:
-        scheme = "HTTP" if self._door.certificate is None else "HTTPS"
-        host, port = listening.getsockname()[:2]
-        other = "PostgreSQL clients" if listener is self._postgres else "framed clients"
-        return f"for {scheme if listener is self.listener else other} on {_bracketed(host)}:{port}"
 
     def stop(self) -> None:
         """Make `serve` shut down."""
@@ -225,7 +169,8 @@ class ProxyFront:
         self._log("stopping once the load balancer sends no more requests")
         began_s = busy_s = time.monotonic()
         while (now_s := time.monotonic()) < began_s + monitor.drain_s and self._signals < 2 and not self._failure:
-            busy_s = now_s if self.listener.connections else max(busy_s, monitor.last_request_s)
+            is_used = any(part.connection_count for part in self._parts if part.has_short_connections)
+            busy_s = now_s if is_used else max(busy_s, monitor.last_request_s)
             if now_s - busy_s >= UNUSED_S:
                 return
             await asyncio.sleep(0.02)
@@ -234,21 +179,16 @@ class ProxyFront:
         """Stop accepting requests, and wait until clients have their replies, `DRAIN_S` passes or a second signal
         arrives.
         """
-        if self._gateway is not None:
-            self._gateway.stop()
         if self._entrance.open_count:
             self._log(f"stopping; {self._entrance.open_count} requests are pending")
-        self.listener.finish()
-        if self._postgres is not None:
-            self._postgres.backend.finish()
+        for part in self._parts:
+            part.finish()
         deadline_s = self._loop.time() + DRAIN_S
         while self._is_busy() and self._signals < 2 and self._loop.time() < deadline_s:
             await asyncio.sleep(0.02)
 
     def _is_busy(self) -> bool:
-        if self._postgres is not None and (self._postgres.backend.is_busy or self.port.open_count):
-            return True
-        return bool(self.listener.connections or (self._gateway and self._gateway.open_count))
+        return any(part.is_busy for part in self._parts)
 
     async def _sweep(self, *listeners: Listener) -> None:
         while True:
@@ -258,7 +198,7 @@ class ProxyFront:
             self._log_suppressed()
 
     async def _watch_certificate(self) -> None:
-        if (certificate := self.listener.door.certificate) is not None:
+        if (certificate := self._door.certificate) is not None:
             await certificate.watch(
                 lambda until: self._log(f"a new certificate is in use, valid until {until}"), self._log
             )
@@ -277,9 +217,6 @@ class ProxyFront:
         if kind in TOLD:
             self._log_limited(kind, f"server {server}: {kind}" + (f": {detail}" if detail else ""))
 
-    def _on_rejected(self, reason: str) -> None:
-        self._log_limited("rejected", f"a client was refused: {reason}")
-
     def _log_limited(self, kind: str, line: str) -> None:
         if self._rate.admits(kind, _now_us()):
             self._log(line)
@@ -297,8 +234,10 @@ class ProxyFront:
         return f"stopped: {outcomes}"
 
 
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
+def _place(endpoint: Endpoint) -> str:
+    host, port = endpoint.listening.getsockname()[:2]
+    bracketed = f"[{host}]" if ":" in host else host
+    return f"for {endpoint.clients} on {bracketed}:{port}"
 
 
 def _now_us() -> int:

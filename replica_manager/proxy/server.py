@@ -10,9 +10,12 @@ from replica_manager.client.failover_client import Dial, FailoverClient
 from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.protocol.addresses import Address
+from replica_manager.proxy.gateway.part import GatewayHooks
+from replica_manager.proxy.http.part import HttpSettings
 from replica_manager.proxy.http.port import LargeUploads, ProxyPort
 from replica_manager.proxy.link import dial_plain
-from replica_manager.proxy.listeners import GatewayHooks, Listener, PostgresSettings, ProxyFront
+from replica_manager.proxy.listeners import BaseProxy
+from replica_manager.proxy.postgresql.part import PostgresSettings
 from replica_manager.proxy.server_finder import ServerFinder
 
 if TYPE_CHECKING:
@@ -36,16 +39,19 @@ class ProxySettings:
     dial: Dial = dial_plain
     monitor: "ProxyMonitor | None" = None
     postgres: PostgresSettings | None = None
+    parts: Sequence[object] = ()
+    """The settings of further parts; see `listeners.PARTS`. `gateway` and `postgres` may be given here instead."""
 
 
-class FailoverProxy(ProxyFront):
+class FailoverProxy(BaseProxy):
     """An HTTP proxy for one cell. Run it with `serve`."""
 
     port: ProxyPort
 
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
-        super().__init__(settings.door, tell, settings.gateway, settings.monitor, settings.postgres)
+        super().__init__(settings.door, tell, settings.monitor)
+        self._settings = settings
         self._finder, self._server_count = settings.finder, len(settings.addresses)
         self._client = FailoverClient(
             settings.addresses,
@@ -58,15 +64,16 @@ class FailoverProxy(ProxyFront):
         )
         sender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
         self.port = ProxyPort(sender, self._loop.call_soon)
-        self._listen(settings.request_bytes_max, settings.connections_max)
 
     async def serve(self, listening: socket.socket | None) -> None:
         """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
+        settings = self._settings
+        wanted = [HttpSettings(listening), settings.gateway, settings.postgres, *settings.parts]
+        self._create_parts(wanted, settings.request_bytes_max, settings.connections_max)
         self._confine(*([] if self._finder is None else [self._finder.path]))
-        sockets: dict[Listener, socket.socket] = {} if listening is None else {self.listener: listening}
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]
-            await self._serve(sockets, *following)
+            await self._serve(*following)
 
     def _links(self) -> tuple[int, str]:
         connected = set(filter(self._client.is_connected, range(self._server_count)))

@@ -6,7 +6,7 @@ Servers accept only signed requests in these modes, so this is also where client
 import asyncio
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,21 +18,18 @@ from replica_manager.config.loader import FileWatch
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import party_directory
-from replica_manager.intake.client_payloads import ClientPayloads
-from replica_manager.intake.framed_listener import FramedListener, Untrusted
 from replica_manager.intake.front_door import FrontDoor
-from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
-from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
-from replica_manager.proxy.http.voting_ports import FramedClients, VotingPort
-from replica_manager.proxy.listeners import GatewayHooks, Listener, PostgresSettings, ProxyFront
-from replica_manager.system.clock import monotonic_ms
+from replica_manager.proxy.gateway.part import GatewayHooks
+from replica_manager.proxy.http.part import FramedSettings, HttpSettings
+from replica_manager.proxy.http.voting_ports import VotingPort
+from replica_manager.proxy.listeners import BaseProxy
+from replica_manager.proxy.postgresql.part import PostgresSettings
 
 if TYPE_CHECKING:
     from replica_manager.proxy.monitor import ProxyMonitor
 
 LOOK_S = 1.0
 """The interval between two looks at the configuration file, for servers that were added or have moved."""
-FRAMED_CLIENTS_MAX = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +48,11 @@ class VotingProxySettings:
     gateway: GatewayHooks | None = None
     monitor: "ProxyMonitor | None" = None
     postgres: PostgresSettings | None = None
+    parts: Sequence[object] = ()
+    """The settings of further parts; see `listeners.PARTS`. `gateway` and `postgres` may be given here instead."""
 
 
-class VotingProxy(ProxyFront):
+class VotingProxy(BaseProxy):
     """A proxy for one Byzantine cell. Run it with `serve`."""
 
     port: VotingPort
@@ -65,7 +64,7 @@ class VotingProxy(ProxyFront):
             SigningFileError, CertificateUnusable: a key file is missing or damaged.
         """
         self._settings, config = settings, settings.config
-        super().__init__(FrontDoor.of(config), tell, settings.gateway, settings.monitor, settings.postgres)
+        super().__init__(FrontDoor.of(config), tell, settings.monitor)
         voting = settings_of(config, settings.deadline_ms, settings.requests_max)
         self._client = VotingClient.of(
             config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
@@ -77,25 +76,17 @@ class VotingProxy(ProxyFront):
 
     async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
         """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""
-        limit = min(self._settings.config.limits.request_bytes_max, REQUEST_BYTES_LIMIT)
-        self._listen(limit, self._settings.connections_max, 2 if http and framed else 1)
-        sockets: dict[Listener, socket.socket] = {} if http is None else {self.listener: http}
+        settings, config = self._settings, self._settings.config
+        wanted = [settings.gateway, settings.postgres, *settings.parts]
+        if http is not None or framed is None:
+            wanted.append(HttpSettings(http))
         if framed is not None:
-            sockets[self._framed_listener(limit)] = framed
+            wanted.append(FramedSettings(framed, config.service.listen == "http"))
+        self._create_parts(wanted, min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT), settings.connections_max)
         self._check_membership()
-        self._confine(self._settings.config.path)
+        self._confine(config.path)
         async with self._client:
-            await self._serve(sockets, self._follow_file())
-
-    def _framed_listener(self, limit: int) -> FramedListener:
-        clients = FramedClients(self._gateway or self.port, FRAMED_CLIENTS_MAX, lambda: os.urandom(CLIENT_ID_BYTES))
-        door, is_http = self._door, self._settings.config.service.listen == "http"
-        checked = HttpPayloads(clients, limit, door.head_limits) if is_http else ClientPayloads(clients)
-        untrusted = None
-        if is_http and door.forwards_headers:
-            untrusted = Untrusted(UntrustedPayloads(clients, limit, door.new_buffer, door.head_limits), door.trusts)
-        parts = (checked, limit, self._connections_max, self._on_rejected, monotonic_ms, door)
-        return FramedListener(*parts, untrusted=untrusted, is_running=clients.is_running)
+            await self._serve(self._follow_file())
 
     async def _follow_file(self) -> None:
         watch = FileWatch(self._settings.config)
@@ -131,7 +122,7 @@ class VotingProxy(ProxyFront):
             )
             config, name = self._settings.config, self._client.core.name
             own = party_directory(self._settings.keys or key_directory(config), name)
-            if self._gateway is not None and not os.access(own, os.R_OK):
+            if any(part.drops_privileges for part in self._parts) and not os.access(own, os.R_OK):
                 self._fail(f"the gateway has given up root, and must restart to read its new key in {own}")
 
     def _summary(self) -> str:

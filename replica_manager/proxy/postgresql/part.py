@@ -1,0 +1,44 @@
+"""The PostgreSQL listener as a part of the proxy. Only a proxy that has this part loads the rest of the package."""
+
+import socket
+from dataclasses import dataclass, field
+
+from replica_manager.proxy.part import Context, Endpoint, Part
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresSettings:
+    """The settings of a proxy's PostgreSQL listener."""
+
+    listening: socket.socket
+    key: bytes = field(repr=False)
+    """The secret `front_key`, with which the proxy signs its requests."""
+    idle_s: float
+
+
+class PostgresPart(Part):
+    """Serves PostgreSQL clients. Their requests make no outside calls, so they go straight to the cell."""
+
+    def __init__(self, settings: PostgresSettings, context: Context) -> None:
+        from replica_manager.proxy.postgresql.database import Database
+        from replica_manager.proxy.postgresql.listener import PostgresListener
+
+        self._port, self._database = context.port, Database(context.port, settings.key, settings.idle_s)
+        self._listener = PostgresListener(
+            self._database, settings.key, context.door.certificate, context.connections_max, context.on_rejected
+        )
+        self.endpoint = Endpoint(self._listener, settings.listening, "PostgreSQL clients")
+
+    @property
+    def connection_count(self) -> int:
+        """See `Part`."""
+        return len(self._listener.connections)
+
+    @property
+    def is_busy(self) -> bool:
+        """See `Part`."""
+        return self._database.is_busy or self._port.open_count > 0
+
+    def finish(self) -> None:
+        """See `Part`."""
+        self._database.finish()
