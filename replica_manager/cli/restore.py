@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from replica_manager.cli.archive_points import Point, timeline_option
+from replica_manager.cli.cell import Terminal, exit_code
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import config_option, plan_options
@@ -63,13 +64,15 @@ def restore(
         raise click.UsageError("--until, --timeline and --to-file use the repository of [backup]; name no file")
     if to_file and (fresh or to_file.exists()):
         raise click.UsageError("--to-file leaves the cell alone; omit --fresh" if fresh else f"{to_file} exists")
-    config = context.obj.load()
+    config, operator = context.obj.load(), Terminal(context.obj, yes, dry_run)
     if not source and not config.backup.repository:
         raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
     if to_file and not to_file.parent.is_dir():
         raise click.UsageError(f"the directory {to_file.parent} does not exist")
     if not source and not to_file and config.cell.kind == "one-machine":
-        _replaces_state(config, fresh=fresh)  # refuse before the replay, which may take long
+        from replica_manager.lab.replace_state import replaces_state
+
+        replaces_state(config, operator, fresh=fresh)  # refuse before the replay, which may take long
     with contextlib.ExitStack() as stack:
         if source:
             file = (newest_backup(source, config.cell.name).path if source.is_dir() else source).absolute()
@@ -86,23 +89,10 @@ def restore(
             return ExitCode.OK
         click.echo(_describe(imported.path, config), err=True)
         job = _Restore(config, imported, is_from_repository=not source, fresh=fresh, yes=yes, dry_run=dry_run)
-        code = job.run_here(context) if config.cell.kind == "one-machine" else job.run_on_hosts(options)
+        code = job.run_here(operator) if config.cell.kind == "one-machine" else job.run_on_hosts(options)
     if not dry_run:
         click.echo(f"cell {config.cell.name} is restored from {imported.path.name}\ndigest {imported.digest}")
     return code
-
-
-def _replaces_state(config: "Config", *, fresh: bool) -> bool:
-    """Return whether a one-machine cell runs or has served. Without `fresh`, that is a usage error."""
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.lab.directories import require_own
-    from replica_manager.lab.up import has_running_member, has_served
-
-    require_own(config)
-    has_state = has_running_member(config) or has_served(CellPaths.of(config))
-    if has_state and not fresh:
-        raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
-    return has_state
 
 
 def _describe(file: Path, config: "Config") -> str:
@@ -129,24 +119,10 @@ class _Restore:
     yes: bool
     dry_run: bool
 
-    def run_here(self, context: click.Context) -> int:
-        from replica_manager.cli.cell import checked_config, down, up
-        from replica_manager.lab.down import plan_fresh
-        from replica_manager.lab.up import has_running_member
+    def run_here(self, operator: Terminal) -> int:
+        from replica_manager.lab.replace_state import restore_cell
 
-        config, file = self.config, self.imported.path
-        if replaces := _replaces_state(config, fresh=self.fresh):
-            doomed = plan_fresh(config)
-            if any(file.resolve().is_relative_to(path.resolve()) for path in doomed):
-                raise click.UsageError(f"--fresh would delete {file}; move it out of the cell's directories")
-            checked_config(context.obj.path)  # do not stop a cell that could not start again
-            stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
-            if not self._prepare_stop(*stop, *(f"delete {path} with everything in it" for path in doomed)):
-                return ExitCode.OK
-            context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
-        answers = {"fresh": self.fresh, "yes": self.yes or replaces, "dry_run": self.dry_run}
-        code: int = context.invoke(up, import_file=file, digest=self.imported.digest, **answers)
-        return code
+        return exit_code(restore_cell(self.config, operator, self.imported, self._prepare_stop, fresh=self.fresh))
 
     def run_on_hosts(self, options: "Options") -> int:
         from replica_manager.hosts.deployment import deploy
@@ -154,13 +130,13 @@ class _Restore:
 
         config, imported = self.config, self.imported
         if self.fresh and not self.dry_run:
-            self._prepare_stop(f"stop cell {config.cell.name}, and set all its data aside")
+            self._prepare_stop([f"stop cell {config.cell.name}, and set all its data aside"])
         deploy(config, options, wrapped_progress(), imported=imported, discard_state=self.fresh, dry_run=self.dry_run)
         if not self.dry_run:
             confirm_import(config, imported, progress())
         return ExitCode.OK
 
-    def _prepare_stop(self, *steps: str) -> bool:
+    def _prepare_stop(self, steps: list[str]) -> bool:
         """Ask whether to take these steps, and then archive the newest updates. Return false for a dry run."""
         plan = [*steps, f"start it from {self.imported.path.name}, without the writes since then"]
         if not confirm_plan(plan, yes=self.yes, dry_run=self.dry_run):

@@ -1,13 +1,13 @@
 """`spare service import|dump|migrate|upgrade`.  The guide is docs/serve/move-data.md."""
 
 import shlex
-import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from replica_manager.cli.cell import checked_config, down, up
+from replica_manager.cli.cell import Terminal, checked_config, exit_code
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, plan_options
@@ -18,8 +18,9 @@ from replica_manager.system.manual import locate_pages
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
+    from replica_manager.lab.migration import Migration
     from replica_manager.records.processes import Reporter
-    from replica_manager.state.moving import Commands, Mover, Target
+    from replica_manager.state.moving import Commands, Mover
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -75,7 +76,9 @@ def import_command(
     DIRECTORY is the output of `spare service dump`. For other data, use --sql, --files and --redis. The sources are
     not modified. A store without a source keeps the content that it has in the image.
     """
-    from replica_manager.state.moving import find_sources, scratch_directory
+    from replica_manager.lab.replace_state import start_from_file
+    from replica_manager.services.cell_gateway import configured_gateway
+    from replica_manager.state.moving import Target, find_sources, scratch_directory
 
     if directory is None and not sql and not files and not redis:
         raise click.UsageError("Specify --sql, --files, --redis, or a directory that `spare service dump` wrote.")
@@ -85,11 +88,12 @@ def import_command(
     mover = _mover(config)
     sources = find_sources(mover.description, directory, sql, files, redis)
     if state is not None:
-        return _report(state, mover.import_site(sources, commands, _target(config, state)))
-    _require_gateway(config)
+        return _report(state, mover.import_site(sources, commands, Target.of(config, state)))
+    configured_gateway(config)  # The start would refuse its settings only when the old cell is gone.
     with scratch_directory(context.obj.path.parent) as scratch:
-        digest = mover.import_site(sources, commands, _target(config, scratch / "imported.state"))
-        return _start(context, scratch / "imported.state", digest, fresh=fresh, yes=yes)
+        file = scratch / "imported.state"
+        digest = mover.import_site(sources, commands, Target.of(config, file))
+        return exit_code(start_from_file(Terminal(context.obj, yes), file, digest, fresh=fresh))
 
 
 @click.command()
@@ -203,9 +207,11 @@ def migrate(settings: Settings, old: Path, new: Path, commands: "Commands", imag
     Reads the state file OLD and writes the state file NEW. No cell is changed. Without --run, the management command
     `migrate` runs if the description has one.
     """
+    from replica_manager.state.moving import Target
+
     config = settings.load()
     mover = _mover(config, image)
-    return _report(new, mover.migrate(old, commands or mover.default_commands(), _target(config, new)))
+    return _report(new, mover.migrate(old, commands or mover.default_commands(), Target.of(config, new)))
 
 
 @click.command()
@@ -237,7 +243,7 @@ def upgrade(
 
     Without --run, the management command `migrate` runs if the description has one.
     """
-    from replica_manager.lab.paused_cell import paused, require_still_paused
+    from replica_manager.lab.replace_state import upgrade_cell
 
     if (config := context.obj.load()).cell.kind != "one-machine":
         if cancel:
@@ -246,73 +252,18 @@ def upgrade(
     if cancel:
         raise click.UsageError("--cancel applies only to hosts; on one machine, the pause ends with the command")
     config = checked_config(context.obj.path)
-    migration = _Migration(config, commands, keep_in, progress())
-    last_step = f"stop the cell, delete its logs and disks, and start it with {migration.new}"
-    if not confirm_plan([*migration.plan(), last_step], yes=yes, dry_run=dry_run):
-        return ExitCode.OK
-    migration.archive()
-    with paused(config):
-        digest = migration.run()
-        require_still_paused(config)
-        _show_way_back(config, migration.former_image, "spare cell down && spare state import --fresh", migration.old)
-        context.invoke(down, purge=False, runtime_dir=None, yes=True, dry_run=False)
-    return _start(context, migration.new, digest, fresh=True, yes=True)
+    migration = _migration(config, commands, keep_in, progress())
+    command = "spare cell down && spare state import --fresh"
+    show_way_back = partial(_show_way_back, config, migration.former_image, command, migration.old)
+    return exit_code(upgrade_cell(config, Terminal(context.obj, yes, dry_run), migration, show_way_back))
 
 
-class _Migration:
-    """The export and migration of a running cell's state. The constructor refuses what would fail later."""
+def _migration(config: "Config", commands: "Commands", keep_in: Path | None, report: "Reporter") -> "Migration":
+    from replica_manager.cli.backup_repository import archive_before_upgrade
+    from replica_manager.lab.migration import Migration
 
-    def __init__(self, config: "Config", commands: "Commands", keep_in: Path | None, report: "Reporter") -> None:
-        from replica_manager.admin.fault_model import fault_model
-        from replica_manager.services.cell_gateway import confirmed_images
-        from replica_manager.state.loading import running_images
-
-        running = running_images(config)
-        self.former_image = [*(confirmed_images(config) if fault_model(config.cell).liars_max else ()), *running][0]
-        self._config, self._mover, self._report = config, _mover(config, report=report), report
-        self.image = self._mover.image_id
-        self._commands = commands or self._mover.default_commands()
-        self._mover.require_commands(self._commands)
-        _require_gateway(config)
-        _require_approved(config, self.image)
-        stem = (keep_in or config.path.parent / "upgrades").absolute() / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        self.old, self.new = Path(f"{stem}-before.state"), Path(f"{stem}-after.state")
-
-    def plan(self) -> list[str]:
-        return [
-            f"refuse new requests, and export the state to {self.old}",
-            f"run {', '.join(command[0] for command in self._commands) or 'no command'} on a copy, with {self.image}",
-        ]
-
-    def archive(self) -> None:
-        """Upload the cell's updates. A call before the pause leaves few for `run`, and finds a failure early."""
-        from replica_manager.cli.backup_repository import archive_before_upgrade
-
-        archive_before_upgrade(self._config, self._report)
-
-    def run(self) -> str:
-        """Write both state files, and return the digest of the new one. The cell must be paused."""
-        from replica_manager.lab.import_state import read_import
-        from replica_manager.state.export import export_state
-
-        self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
-        export_state(self._config, self.old, self._report)
-        self.archive()
-        digest = self._mover.migrate(self.old, self._commands, _target(self._config, self.new))
-        read_import(self._config, self.new, digest, self._report)
-        return digest
-
-
-def _require_approved(config: "Config", image: str) -> None:
-    """Refuse unless the servers will boot `image`. Without its approval, its name selects an older image."""
-    from images.errors import ImageNotApproved
-    from replica_manager.hypervisor.boot_image import image_name
-
-    for server in config.server if config.approval.public_key else ():
-        booted = image_name(config, server.id, server.image)
-        if booted != image and server.image == image.rpartition("-")[0]:
-            message = f"The state would be migrated for {image}, but server {server.id} would boot {booted}."
-            raise ImageNotApproved(message, f"Run `spare image approve {image}`.")
+    open_mover, archive = partial(_mover, config, report=report), partial(archive_before_upgrade, config, report)
+    return Migration(config, open_mover, archive, commands, keep_in, report)
 
 
 def _show_way_back(config: "Config", image: str, command: str, state: Path) -> None:
@@ -332,7 +283,7 @@ def _upgrade_on_hosts(
     report, here = wrapped_progress(), _with_catalog(config, options)
     found = service_upgrade.unfinished_upgrade(config)
     if found is None:
-        migration = _Migration(here, commands, keep_in, report)
+        migration = _migration(here, commands, keep_in, report)
         plan = [f"copy {migration.image} to the servers, and apply the cell file", *migration.plan()]
         plan.append(f"stop the cell, set its logs and disks aside, and start it with {migration.new}")
     elif found.is_restored:
@@ -406,20 +357,6 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
     return config
 
 
-def _require_gateway(config: "Config") -> None:
-    """Raise now what `cell up` would raise about the gateway's settings when the old cell is already gone."""
-    from replica_manager.services.cell_gateway import configured_gateway
-
-    configured_gateway(config)
-
-
-def _start(context: click.Context, state: Path, digest: str, *, fresh: bool, yes: bool) -> int:
-    code: int = context.invoke(
-        up, import_file=state, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=False
-    )
-    return code
-
-
 def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover":
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.state.moving import Mover
@@ -431,12 +368,6 @@ def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) 
         )
     catalog = local_catalog(config)
     return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), report or progress())
-
-
-def _target(config: "Config", path: Path) -> "Target":
-    from replica_manager.state.moving import Target
-
-    return Target(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
 
 
 def _report(state: Path, digest: str) -> int:

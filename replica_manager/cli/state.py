@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from replica_manager.cli.cell import up
+from replica_manager.cli.cell import Terminal, exit_code
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, load_option, output_option, plan_options
 from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
@@ -86,17 +86,16 @@ def export_command(
 @click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
 @config_option
 @plan_options
-@click.pass_context
-def import_command(context: click.Context, file: Path, digest: str, fresh: bool, yes: bool, dry_run: bool) -> int:
+@click.pass_obj
+def import_command(settings: Settings, file: Path, digest: str, fresh: bool, yes: bool, dry_run: bool) -> int:
     """Start a new one-machine cell from the state in FILE.
 
     A truncated or modified file is rejected before anything starts, and the error names the damaged part. Every domain
     is verified against the file before the start completes. Same as `spare cell up --import FILE`.
     """
-    code: int = context.invoke(
-        up, import_file=file, digest=digest, fresh=fresh, without=(), accept_loss=False, yes=yes, dry_run=dry_run
-    )
-    return code
+    from replica_manager.lab.replace_state import start_from_file
+
+    return exit_code(start_from_file(Terminal(settings, yes, dry_run), file, digest, fresh=fresh))
 
 
 @state.command("show")

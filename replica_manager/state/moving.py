@@ -19,6 +19,7 @@ from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, DUMP_READER_MARK, LIVE_COPIES_MARK, NOTES_LOGGER
 from exec_wrapper.protocol.outside_messages import read_status
 from images.catalog import Catalog, Image
+from replica_manager.config.schema import Config
 from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHead
@@ -47,6 +48,11 @@ class Target(NamedTuple):
     path: Path
     cell: str
     part_bytes_max: int
+
+    @classmethod
+    def of(cls, config: Config, path: Path) -> "Target":
+        """Return the target for a file that this cell will import."""
+        return cls(path.absolute(), config.cell.name, config.limits.state_part_bytes_max)
 
 
 class Mover:
