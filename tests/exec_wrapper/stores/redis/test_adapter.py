@@ -123,7 +123,8 @@ def test_a_write_between_requests_is_undone(adapter: GenericAdapter) -> None:
 
 @pytest.mark.slow
 @pytest.mark.netns
-def lanes_read_with_their_own_time_and_seed_and_cannot_write(shim_library: str, tmp_path: Path) -> None:
+@pytest.mark.long
+def test_lanes_read_with_their_own_time_and_seed_and_cannot_write(shim_library: str, tmp_path: Path) -> None:
     host, processes, store = native_redis(tmp_path, tmp_path / "run")
     with lanes.running(shim_library, others=(processes, store), run_directory=f"{tmp_path}/run") as site:
         client = f"__import__('redis').Redis({host!r}, retry=None)"
