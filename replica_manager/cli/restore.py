@@ -88,7 +88,8 @@ def restore(
             click.echo(f"{'would write' if dry_run else 'wrote'} {to_file}")
             return ExitCode.OK
         click.echo(_describe(imported.path, config), err=True)
-        job = _Restore(config, imported, is_from_repository=not source, fresh=fresh, yes=yes, dry_run=dry_run)
+        answers = {"fresh": fresh, "yes": yes, "dry_run": dry_run}
+        job = _Restore(config, imported, is_from_repository=not source, **answers)
         code = job.run_here(operator) if config.cell.kind == "one-machine" else job.run_on_hosts(options)
     if not dry_run:
         click.echo(f"cell {config.cell.name} is restored from {imported.path.name}\ndigest {imported.digest}")
