@@ -15,6 +15,9 @@ from pathlib import Path
 VENV = Path(".venv")
 PYTHON = VENV / "bin/python"
 LOCKS = Path("packaging/locks")
+_BUILD_TOOLS = "build.txt"
+_ONLY_LOCKED = ("--no-deps", "--no-build-isolation", "--use-pep517")
+"""In an isolated build, pip would fetch the newest build tools."""
 _LIBRARIES = Path(sysconfig.get_path("purelib", "venv", {"base": str(VENV)}))
 
 
@@ -35,16 +38,18 @@ class Stamp:
         self._file.write_text(self._digest)
 
 
-def is_installed(*locks: str) -> bool:
-    """Return whether `install` has completed for these lock files as they are now."""
-    return PYTHON.exists() and _stamp(locks).is_current()
+def is_installed(lock: str) -> bool:
+    """Return whether `install` has completed for this lock file as it is now."""
+    return PYTHON.exists() and _stamp(lock).is_current()
 
 
-def install(locks: tuple[str, ...], *options: str) -> None:
-    """Install the packages of these lock files, with their hashes checked. `options` are for pip."""
+def install(lock: str, *options: str) -> None:
+    """Install the packages of a lock file, with their hashes checked. `options` are for pip."""
     _create()
-    _pip("install", "--require-hashes", "--no-deps", *options, *(f"--requirement={LOCKS / name}" for name in locks))
-    _stamp(locks).write()
+    if lock != _BUILD_TOOLS and not is_installed(_BUILD_TOOLS):
+        install(_BUILD_TOOLS, *options)
+    _pip("install", *_ONLY_LOCKED, "--require-hashes", *options, f"--requirement={LOCKS / lock}")
+    _stamp(lock).write()
 
 
 def install_checkout() -> None:
@@ -54,7 +59,7 @@ def install_checkout() -> None:
     if not stamp.is_current():
         if any(_LIBRARIES.glob("spare-*.dist-info")):  # release 0.1.0, which owns the same command
             _pip("uninstall", "--yes", "spare")
-        _pip("install", "--no-deps", "--no-build-isolation", "--editable", ".")
+        _pip("install", *_ONLY_LOCKED, "--editable", ".")
         stamp.write()
 
 
@@ -76,8 +81,8 @@ def link_system_libvirt() -> bool:
     return True
 
 
-def _stamp(locks: tuple[str, ...]) -> Stamp:
-    return Stamp("-".join(locks), *((LOCKS / name).read_bytes() for name in locks))
+def _stamp(lock: str) -> Stamp:
+    return Stamp(lock, (LOCKS / lock).read_bytes())
 
 
 def _create() -> None:

@@ -70,10 +70,10 @@ def set_up_demo() -> None:
         bindings = ("python3-libvirt",) if is_system_python else COMPILER
         _install_debian("demo", (*VIRTUAL_MACHINES, *(bindings if _libvirt_obstacle() else ())))
         _add_qemu_user()
-    if not (python_packages.is_installed("build.txt", "run.txt") or python_packages.is_installed("dev.txt")):
+    if not (python_packages.is_installed("run.txt") or python_packages.is_installed("dev.txt")):
         _say("installing the demo's Python packages into .venv: about 45 packages, 110 MB")
         # The demo imports a small part of these packages, so Python compiles that part on demand.
-        python_packages.install(("build.txt", "run.txt"), "--no-compile")
+        python_packages.install("run.txt", "--no-compile")
     python_packages.install_checkout()
     if has_privileges and not python_packages.link_system_libvirt():
         _install_libvirt()
@@ -91,7 +91,7 @@ def set_up_tests() -> None:
         _add_qemu_user()
     if not python_packages.is_installed("dev.txt"):
         _say("installing the Python packages for development into .venv: about 110 packages, 750 MB")
-        python_packages.install(("dev.txt",))
+        python_packages.install("dev.txt")
     python_packages.install_checkout()
     _install_libvirt()
     _unpack_clients()
@@ -133,7 +133,7 @@ def _install_libvirt() -> None:
         _leave_out("libvirt-python", reason)
     elif not python_packages.is_installed("libvirt.txt"):
         _say("building libvirt-python")
-        python_packages.install(("libvirt.txt",), "--no-build-isolation")
+        python_packages.install("libvirt.txt")
 
 
 def _unpack_clients() -> None:
