@@ -40,6 +40,7 @@ def root(package: Path) -> Path:
     return package.parent / "root"
 
 
+@pytest.mark.long
 @pytest.mark.needs("lintian")
 def test_lintian_finds_no_error_and_nothing_is_overridden(package: Path) -> None:
     output("lintian", "--allow-root", "--no-cfg", "--no-override", "--fail-on", "error", package)

@@ -17,8 +17,8 @@ from images.apt_sources import proxy_options, sources_for
 from tests.hosts.guest_root import RELEASE, cached_root
 
 CHECKOUT = Path(__file__).parents[2]
-PACKAGES = ("git", "make", "python3-venv", "mount", "tzdata")
-"""Every Debian system has the last two, but mmdebstrap omits them."""
+PACKAGES = ("git", "make", "python3-venv", "mount", "passwd", "tzdata")
+"""Every Debian system has the last three, but mmdebstrap omits them."""
 CLONE = "/srv/spare"
 USER_ID = 1000
 _CONTAINER_CAPABILITIES = (

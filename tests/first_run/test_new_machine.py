@@ -22,7 +22,7 @@ def new_machine(tmp_path):
         return machine
 
     yield create
-    shutil.rmtree(tmp_path / "root")
+    shutil.rmtree(tmp_path)
 
 
 def documented(words):
