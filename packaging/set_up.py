@@ -90,7 +90,7 @@ def set_up_tests() -> None:
     if CAN_INSTALL and not obstacle:
         _add_qemu_user()
     if not python_packages.is_installed("dev.txt"):
-        _say("installing the Python packages for development into .venv: about 110 packages, 750 MB")
+        _say("installing the Python packages for development into .venv: about 110 packages, 900 MB")
         python_packages.install("dev.txt")
     python_packages.install_checkout()
     _install_libvirt()
