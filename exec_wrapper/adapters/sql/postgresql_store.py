@@ -33,12 +33,12 @@ from typing import (
 )
 
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions
-from exec_wrapper.adapters.sql.large_changes import LargeChanges
+from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
+from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
+from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
-from exec_wrapper.adapters.sql.row_capture import SqlRowCapture, merge_updates
-from exec_wrapper.adapters.sql.schema import Schema, definition_records, emptying_records
+from exec_wrapper.adapters.sql.postgresql_staging import Staging
 from exec_wrapper.adapters.sql.server import read_secret
-from exec_wrapper.adapters.sql.staging import Staging
 from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, unpack_fields

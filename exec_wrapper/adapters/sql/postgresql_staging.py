@@ -6,8 +6,8 @@ update has the key `HOLD`: part 0 identifies the update, and its content follows
 
 from typing import Iterator, List
 
+from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
-from exec_wrapper.adapters.sql.row_capture import SqlRowCapture
 from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, unpack_part
 from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields

@@ -5,9 +5,9 @@ from typing import Dict, Iterator, List, Set, Tuple
 
 from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.definitions import Definitions, Rows
+from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
+from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records
 from exec_wrapper.adapters.sql.postgresql_session import SqlSession
-from exec_wrapper.adapters.sql.row_capture import SqlRowCapture
-from exec_wrapper.adapters.sql.schema import Schema, definition_records, emptying_records
 from exec_wrapper.adapters.sql.view_order import ViewOrder
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields

@@ -22,9 +22,9 @@ from typing import (
 from exec_wrapper.adapters.shim import LanePage, SqlFields
 from exec_wrapper.adapters.sql import definitions
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
+from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, STAGED, SqlSession
-from exec_wrapper.adapters.sql.row_capture import SqlRowCapture
-from exec_wrapper.adapters.sql.staging import Staging
+from exec_wrapper.adapters.sql.postgresql_staging import Staging
 from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
