@@ -48,6 +48,8 @@ DIRECTORIES = {"state_dir": "state", "runtime_dir": "run"}
 class NamespaceHosts(HostsCell):
     """Create and use it in a thread of the namespace `clients`."""
 
+    has_own_network = True
+
     def __init__(self, root: Path) -> None:
         self.places = {member: str(member) for member in (S0, S1, W0)}
         super().__init__(root)

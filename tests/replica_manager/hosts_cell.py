@@ -24,6 +24,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.control_errors import ControlUnavailable
+from tests.operations.command_line import run_forked
 from tests.waiting import until
 
 TIMEOUT_S = 120.0
@@ -59,6 +60,9 @@ def wait_until(is_done: Callable[[], object], what: str) -> None:
 
 class HostsCell:
     """Two servers and a witness. The constructor writes the files and starts nothing."""
+
+    has_own_network = False
+    """Whether commands must run in the network namespace of the calling thread."""
 
     def __init__(self, root: Path, extra: str = "", adapter: str = "exec_wrapper.examples.key_value") -> None:
         """`extra` is added to the cell file after the keys of `[service]`."""
@@ -133,9 +137,11 @@ class HostsCell:
         """Run a command on the workstation, or `on` the host of a member."""
         file = self.config.path if on is None else self.host(on).path
         environment = {**os.environ, "SPARE_CONFIG": str(file), **environment}
-        return subprocess.run(
-            [*SPARE, *words], env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
-        )
+        if self.has_own_network:
+            return subprocess.run(
+                [*SPARE, *words], env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+            )
+        return subprocess.CompletedProcess(words, *run_forked(words, environment, TIMEOUT_S))
 
 
 @contextlib.contextmanager

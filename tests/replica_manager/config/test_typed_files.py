@@ -125,9 +125,10 @@ def test_one_mistake_is_one_error(tmp_path: Path, text: str) -> None:
     before, lines, wrong = errors_of(tmp_path, text), text.split("\n"), []
     for index, line in enumerate(lines):
         key, equals, value = line.partition(" = ")
+        elsewhere = [error for error in before if error[0] != index + 1]
         for changed in (f"{key} = 1.5", f"{key.upper()} = {value}", f'{key} = "x') if equals else ():
             errors = errors_of(tmp_path, "\n".join([*lines[:index], changed, *lines[index + 1 :]]))
-            if [error[0] for error in errors if error not in before] != [index + 1]:
+            if [error[0] for error in errors if error not in elsewhere] != [index + 1]:
                 wrong.append((changed, errors))
     assert wrong == []
 

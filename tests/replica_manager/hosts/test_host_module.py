@@ -69,7 +69,7 @@ def test_a_wait_says_why_domains_cannot_boot() -> None:
     assert module.wait(layout, [], "serving")["progress"] == "server 0 is restarting"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_witnesses_a_restarting_server_is_not_fenced(make_cell: Callable[..., LiveCell]) -> None:
     module = load_module("spare_members")
     cell = make_cell(witnesses=0, cell='restart = "never"')

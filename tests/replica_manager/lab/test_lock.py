@@ -124,6 +124,7 @@ def test_a_cell_that_restarted_during_the_prompt_is_not_discarded(cell: Cell) ->
     assert is_running(cell.config)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_two_concurrent_starts_both_succeed(cell: Cell) -> None:
     """The second one finds the cell running."""

@@ -208,6 +208,7 @@ def test_a_cell_that_does_not_answer_gives_503_and_504_by_what_is_known(cell: We
         assert "1 undecided" in proxy.lines
 
 
+@pytest.mark.long
 def test_the_client_library_survives_the_death_of_a_server(cell: WebCell) -> None:
     """It uses the framed protocol without a proxy, and every outcome that it got stays true."""
 

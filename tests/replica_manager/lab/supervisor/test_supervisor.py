@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from replica_manager.lab.member_process import start_detached, start_member
+from replica_manager.lab.supervisor import supervisor
 from replica_manager.lab.supervisor.process import ensure_supervisor, stop_supervisor, supervisor_command
 from replica_manager.lab.supervisor.supervisor import (
     DELAY_S_MAX,
@@ -58,6 +59,13 @@ def test_a_member_that_keeps_exiting_for_days_is_still_restarted() -> None:
         assert DELAY_S_MIN <= delay.on_ended(float(now_s)) <= DELAY_S_MAX
 
 
+@pytest.fixture
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the supervisor's pauses, for the tests that do not act during one."""
+    monkeypatch.setattr(supervisor, "LOOK_S", 0.1)
+    monkeypatch.setattr(supervisor, "DELAY_S_MIN", 0.1)
+
+
 class Kept:
     """A supervisor at work over the members of a cell."""
 
@@ -101,6 +109,7 @@ def keep(cell: Cell, scenario: Callable[[Kept], Awaitable[None]]) -> Kept:
     return kept
 
 
+@pytest.mark.usefixtures("quick")
 def test_a_killed_member_is_restarted_without_a_bootstrap(cell: Cell) -> None:
     """A second bootstrap would make it forget its promises."""
 
@@ -152,6 +161,7 @@ def test_a_member_that_has_left_is_not_restarted(cell: Cell) -> None:
     assert keep(cell, scenario).kinds().count("member_started") == 1
 
 
+@pytest.mark.usefixtures("quick")
 def test_a_server_that_dies_during_a_failed_leave_is_restarted(cell: Cell) -> None:
     """`spare server leave` holds the server before it asks, and releases it if there is no answer."""
     records = ProcessRecords(cell.paths.processes)
@@ -196,6 +206,7 @@ def test_a_stopping_supervisor_starts_no_member(cell: Cell) -> None:
     assert not kept.record("server 0").is_alive
 
 
+@pytest.mark.usefixtures("quick")
 def test_a_member_that_exited_before_the_supervisor_started_is_restarted(cell: Cell) -> None:
     """The former supervisor may have been killed with it."""
     cell.up()
@@ -212,6 +223,7 @@ def test_a_member_that_exited_before_the_supervisor_started_is_restarted(cell: C
     assert kept.record("server 1").is_alive
 
 
+@pytest.mark.usefixtures("quick")
 def test_a_member_is_restarted_although_the_supervisors_log_is_full(
     cell: Cell, full_log: TextIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:

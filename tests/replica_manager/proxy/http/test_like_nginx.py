@@ -27,7 +27,7 @@ from tests.replica_manager.proxy.http.request_forms import FILE_MODIFIED_S, FORM
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, spare_proxy, web_cell
 from tests.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("/usr/sbin/nginx")]
+pytestmark = [pytest.mark.long, pytest.mark.needs("/usr/sbin/nginx")]
 
 NGINX = """
 daemon off; master_process off; pid nginx.pid; events {{}}
