@@ -34,6 +34,7 @@ def test_python_names_exist_and_accept_the_same_calls(version: int) -> None:
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
 @releases
 def test_commands_flags_configuration_keys_events_and_metrics_exist(version: int) -> None:
     recorded, today = content(version, "interface")["words"], vocabulary()

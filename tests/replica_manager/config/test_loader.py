@@ -1,5 +1,6 @@
 """All errors of a configuration file are reported with their lines and hints, and a valid file gets its defaults."""
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -11,6 +12,7 @@ from replica_manager.admin.checks.preflight import check
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.server.ordering.settings import agreement_settings
+from tests.needs import need
 from tests.replica_manager.config.examples import HOSTS, SMALLEST, errors_of, findings_of, with_cell
 
 
@@ -23,7 +25,7 @@ def test_smallest_file_describes_a_whole_one_machine_cell(tmp_path: Path) -> Non
     assert [server.id for server in config.server] == [0, 1]
     assert [witness.id for witness in config.witness] == [0]
     assert config.cell.witnesses == 1
-    assert config.cell.runtime_dir in {"/run/spare/shop", "/dev/shm/spare/shop"}
+    assert config.cell.runtime_dir in {"/run/spare/shop", "/dev/shm/spare/shop", f"/dev/shm/spare-{os.geteuid()}/shop"}
     assert config.cell.state_dir == str(tmp_path / "var/cell")
     assert config.server[1].storage == [str(tmp_path / "var/cell/s1/a"), str(tmp_path / "var/cell/s1/b")]
     assert config.server[0].image == "key-value"
@@ -305,6 +307,8 @@ def test_accepted_timeouts_are_also_valid_for_agreement(tmp_path: Path, election
 )  # fmt: skip
 def test_weaknesses_are_warnings_and_do_not_stop_a_cell(tmp_path: Path, text: str, path: str) -> None:
     """Members that can fail together, or a cell without fencing, get a warning and not an error."""
+    if "lxc" in text:
+        need("root", "mounts", "networks")  # without them, containers are an error
     found = findings_of(tmp_path, text)
     assert path in [finding.path for finding in found if finding.severity == "warning"]
     assert [finding for finding in found if finding.severity == "error"] == []
