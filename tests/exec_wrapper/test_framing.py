@@ -66,6 +66,7 @@ def test_what_a_manager_sends_arrives_however_it_is_cut(messages: list[ToWrapper
 
 
 @given(st.lists(from_wrapper, max_size=6), st.lists(st.integers(0, 5000), max_size=8))
+@pytest.mark.slow
 def test_what_a_wrapper_sends_arrives_however_it_is_cut(messages: list[FromWrapper], cuts: list[int]) -> None:
     """The same in the other direction."""
     data = b"".join(encode_frame(message) for message in messages)

@@ -29,7 +29,7 @@ def words(tmp_path: Path) -> Path:
 
 def run(words: Path, *command: object) -> str:
     """Run a command as the page says; return what it prints."""
-    environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
+    environment = {**os.environ, "PYTHONPATH": str(PROJECT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     result = subprocess.run(
         [str(word) for word in command],
         cwd=words,
@@ -80,7 +80,7 @@ def cell(words: Path, ports: list[int]) -> Iterator[Path]:
         run(words, SPARE, "cell", "down", "--yes")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_service_of_the_page_runs_in_a_cell(cell: Path, ports: list[int]) -> None:
     """Both servers answer, both passive replicas get the update, all four states are equal."""
     assert run(cell, SPARE, "replicas").count("passive") == 2

@@ -57,7 +57,7 @@ def test_a_dead_gateway_stops_writes_once(deadline_s: int) -> None:
         cell.start_gateway()
         until(lambda: cell.relay.mails, "the quote arrives")
         assert cell.send("POST /orders", item="later")[0] == 200
-    assert (cell.rows()["interrupted"]["state"], len(cell.payments.charges)) == ("pending", 2)
+        assert (cell.rows()["interrupted"]["state"], len(cell.payments.charges)) == ("pending", 2)
 
 
 def test_a_client_is_told_that_its_payment_may_have_been_made() -> None:

@@ -50,6 +50,7 @@ def on_two_fronts(replicas, db, is_enough) -> Appenders:
 
 
 @pytest.mark.db
+@pytest.mark.long
 def test_two_fronts_have_conflicts_but_no_anomalies(replicas, db):
     assert on_two_fronts(replicas, db, lambda appenders: len(appenders.conflicts) >= 5).anomalies() == []
 

@@ -259,10 +259,10 @@ class TestMariaDb(SqlContract):
             target.store.load(tmp_path / "two.sql")
 
 
+@pytest.mark.long  # Each snapshot runs pg_dump. The differential test covers the main paths in less time.
 class TestPostgreSql(SqlContract):
     KIND = "postgresql"
 
-    @pytest.mark.long
     def test_values_of_every_type_are_kept_whatever_the_settings_of_the_session(self, opened: Opened, tmp_path) -> None:
         active, passive = opened(), opened()
         for subject in (active, passive):
@@ -288,7 +288,6 @@ class TestPostgreSql(SqlContract):
         replicate_and_undo(active, passive, "INSERT INTO \"odd; %s\" VALUES ('A', '\\x00ff'), ('b', '')")
         replicate_and_undo(active, passive, 'DELETE FROM "odd; %s"')
 
-    @pytest.mark.long
     def test_cascades_partitions_and_restarted_sequences_are_undone(self, opened: Opened) -> None:
         active, passive = opened(), opened()
         replicate(
@@ -310,7 +309,6 @@ class TestPostgreSql(SqlContract):
             ("ALTER TABLE posts ENABLE ALWAYS TRIGGER note_post", "posts"),
         ],
     )
-    @pytest.mark.long
     def test_an_unsupported_object_is_named(self, opened: Opened, statement: str, name: str) -> None:
         subject = opened()
         before = content(subject)
@@ -320,7 +318,6 @@ class TestPostgreSql(SqlContract):
         subject.store.take_state(iter(before))
 
     @pytest.mark.parametrize("options", [["--create"], ["--format=custom"]])
-    @pytest.mark.long
     def test_the_dump_of_another_installation_loads(self, opened: Opened, tmp_path: Path, options: list[str]) -> None:
         source, target = opened(), opened()
         source.change(0)

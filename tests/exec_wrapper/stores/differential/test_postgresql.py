@@ -9,7 +9,6 @@ from tests.tiers import long, release
 pytestmark = [pytest.mark.db, pytest.mark.slow]
 
 
-@pytest.mark.long
 def test_generated_requests_show_no_difference_and_a_lost_update_does() -> None:
     with comparison("postgresql") as servers:
         servers.run(1, request_count=15)
