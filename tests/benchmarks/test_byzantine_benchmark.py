@@ -17,6 +17,8 @@ from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.cli.root import spare
 from replica_manager.lab.cell import ignore
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import NEEDS
 
 
 def test_the_command_offers_every_part() -> None:
@@ -65,6 +67,7 @@ def test_rebft_sends_a_request_to_two_of_its_three_backups(tmp_path: Path) -> No
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.db
+@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 @pytest.mark.timeout(1200)
 def test_a_run_of_all_parts_reports_every_goal(tmp_path: Path) -> None:
     done = CliRunner().invoke(spare, ["bench", "byzantine", "--directory", str(tmp_path), "--rounds", "1"])

@@ -18,6 +18,8 @@ from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.network.cell_network import LoopbackNetwork
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import NEEDS
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[2]
@@ -39,6 +41,7 @@ def bench(directory: Path, *words: str) -> dict[str, Any]:
 
 
 @pytest.mark.db
+@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_path: Path) -> None:
     """At half of the saturation throughput, and then one more at saturation."""
     words = ("--part", "load", "--recoveries", "2", "--interval-s", "3", "--saturation-s", "2", "--users", "8")
@@ -86,6 +89,7 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.db
+@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_write(tmp_path: Path) -> None:
     words = [*WORDS, "--directory", str(tmp_path), "--part", "restarts", "--database-mib", "1", "2", "--restarts", "1"]
     report = json.loads(CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"]).stdout)
@@ -98,6 +102,7 @@ def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_writ
 
 
 @pytest.mark.db
+@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_a_data_set_is_recovered_both_ways_while_users_continue(tmp_path: Path) -> None:
     """The tiny one here: how long it takes is not looked at."""
     found = bench(tmp_path, "--part", "data-set", "--data-set", "tiny", "--interval-s", "1")["data_set"]

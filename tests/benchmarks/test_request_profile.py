@@ -12,6 +12,8 @@ from benchmarks.request_profile.benchmark import component_rows, slowdown
 from benchmarks.request_profile.components import COMPONENTS, PLACES, Frame, Sampled, component_of, parse, shares
 from benchmarks.request_profile.service_components import service_component_of
 from replica_manager.cli.root import spare
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import NEEDS
 
 ROOT = "/checkout/"
 OF_MANAGER = partial(component_of, root=ROOT)
@@ -116,6 +118,7 @@ def test_a_short_profile_of_a_real_cell_gives_each_manager_its_components_and_a_
 
 
 @pytest.mark.db
+@pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 @pytest.mark.slow
 @pytest.mark.long
 def test_a_profile_of_the_auction_site_looks_into_its_tiers(tmp_path: Path) -> None:

@@ -6,8 +6,16 @@ from pathlib import Path
 import pytest
 
 from benchmarks.recovery.scrub import measure
+from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import NEEDS
 
-pytestmark = [pytest.mark.db, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.db,
+    pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB]),
+    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.timeout(1800),
+]
 
 
 def test_a_scrub_under_writes_completes_without_an_alarm() -> None:

@@ -10,13 +10,13 @@ from tests.fuzz import corpus
 from tests.fuzz.hostile_links import attack_links
 from tests.fuzz.live import besiege
 from tests.fuzz.mutations import Mutator
-from tests.tiers import long
 
 MUTANTS = 200
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("listen", [long("framed"), "http"])
+@pytest.mark.parametrize("listen", ["framed", "http"])
+@pytest.mark.long
 def test_garbage_on_every_port_harms_neither_managers_nor_correct_clients(listen: str) -> None:
     """Managers run on and stay small, each correct answer comes, every refusal is a named event."""
     lines: list[str] = []

@@ -154,6 +154,7 @@ def test_a_parser_that_retains_its_input_is_found() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_parser_with_quadratic_time_is_found() -> None:
     """Time must stay flat too."""
 

@@ -12,8 +12,11 @@ RULE_PAGES = sorted(Path(__file__).parents[2].glob("docs/internals/rules/*.md"))
 
 
 def case_of(check: Check):
-    """A complete search with large bounds waits for a release. Each model also has one with small bounds."""
-    tier = pytest.param if check.is_quick else release if check.must_hold else long
+    """`make test` has the quick ones of two models, and a release the large searches."""
+    if check.is_quick and check.model.stem in ("voting", "witnesses"):
+        tier = pytest.param
+    else:
+        tier = release if check.must_hold and not check.is_quick else long
     return tier(check, id=str(check).replace(" ", "-"))
 
 

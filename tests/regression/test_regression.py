@@ -13,7 +13,7 @@ from tests.regression import counted_cell, process_cell, recorded
 from tests.regression.comparison import complaint, differences
 from tests.regression.figures import F_VALUES, belongs_to_process_cell, belongs_to_simulated, simulated
 from tests.simulation.cell.server import SimulatedServer
-from tests.tiers import long, sample
+from tests.tiers import long
 
 
 def compare(measured: dict[str, float], belongs: Callable[[str], bool]) -> None:
@@ -24,7 +24,8 @@ def compare(measured: dict[str, float], belongs: Callable[[str], bool]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("f", sample(F_VALUES, keep=[1]))
+@pytest.mark.parametrize("f", F_VALUES)
+@pytest.mark.long
 def test_a_simulated_request_costs_what_was_recorded(f: int) -> None:
     """Messages, bytes, writes, refreshes, calls and memory per request; the same code gives the same figures."""
     compare(simulated(f), lambda name: belongs_to_simulated(name, f))

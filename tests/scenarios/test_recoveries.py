@@ -18,7 +18,7 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.protocol.roles import Role
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.simulation.fake_domain import FakeDomain
-from tests.tiers import sample
+from tests.tiers import long, sample
 
 pytestmark = pytest.mark.slow
 
@@ -266,7 +266,9 @@ def told_to_differ(cell: LockstepCell) -> list[set[object]]:
     return [{*data["domains"], *data["others"]} for data in alarms]  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("slow", [(), (PASSIVE_0, PASSIVE_1), (ACTIVE_0, ACTIVE_1), (ACTIVE_0,), (PASSIVE_1,)])
+@pytest.mark.parametrize(
+    "slow", [(), *map(long, [(PASSIVE_0, PASSIVE_1), (ACTIVE_0, ACTIVE_1), (ACTIVE_0,), (PASSIVE_1,)])]
+)
 def test_l10_when_passive_and_active_domains_differ_it_is_reported_and_none_is_proven_faulty(
     slow: tuple[DomainId, ...],
 ) -> None:
@@ -368,6 +370,7 @@ def test_a_next_generation_that_does_not_boot_is_tried_again() -> None:
     assert_renewed(cell)
 
 
+@pytest.mark.long
 def test_a_recovery_continues_without_a_server_whose_next_generations_all_crash() -> None:
     """The others are renewed; a recovery that follows renews it when its machine boots again."""
     cell = stored()

@@ -13,6 +13,7 @@ def ignore(_progress: campaign.Progress, _left_s: float) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_same_command_goes_on_where_it_was_interrupted(tmp_path: Path) -> None:
     path = tmp_path / "var" / "simulation.json"
     campaign.run(path, 0, 2, ignore)

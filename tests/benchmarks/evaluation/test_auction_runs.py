@@ -18,8 +18,15 @@ from benchmarks.evaluation.systems import Place, running
 from benchmarks.evaluation.update_cost import update_cost
 from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
+from tests.rubis_adapter.replicas import NEEDS
 
-pytestmark = [pytest.mark.long, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.db,
+    pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB]),
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+]
 ROOT = Path(__file__).parents[3]
 PROFILE = replace(QUICK, up_ramp_s=0.0)
 

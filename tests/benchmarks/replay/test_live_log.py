@@ -20,9 +20,16 @@ from images.overlay import PROJECT_ROOT
 from replica_manager.records.recording.file import Recording
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.benchmarks.replay.replay_command import ReplayCommand
+from tests.rubis_adapter.replicas import NEEDS
 from tests.tiers import release
 
-pytestmark = [pytest.mark.long, pytest.mark.db, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.db,
+    pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB], *NEEDS[DatabaseKind.POSTGRESQL]),
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+]
 
 SETTINGS = LiveSettings(clients=20, requests=1000, first_checkpoint_requests=150)
 """`make replay` records 5,000 requests."""

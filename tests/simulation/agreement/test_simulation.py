@@ -49,8 +49,9 @@ def test_no_schedule_violates_a_guarantee(tolerated_faults: int, first_seed: int
         assert run_seed(seed, options=options).delivered > 0
 
 
-@pytest.mark.parametrize("tolerated_faults", [1, long(2)])
+@pytest.mark.parametrize("tolerated_faults", [1, 2])
 @pytest.mark.slow
+@pytest.mark.long
 def test_no_schedule_violates_a_guarantee_without_witnesses(tolerated_faults: int) -> None:
     """Fencing replaces the witnesses, and a restarted server waits for the others."""
     for seed in range(12):

@@ -9,7 +9,7 @@ from tests.tiers import long, release
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", range(100, 125))
+@pytest.mark.parametrize("seed", [*range(100, 120), *map(release, range(120, 200))])
 def test_a_seed_keeps_every_rule(seed: int) -> None:
     run_seed(seed)
 

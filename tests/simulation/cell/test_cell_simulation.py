@@ -20,10 +20,11 @@ from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.rest import unrest
 from tests.simulation.cell.rules import RuleBroken
 from tests.simulation.cell.run import Run, draw_options, run_seed
+from tests.tiers import sample
 
-SEEDS_FAST = 20
+SEEDS_FAST = 10
 SEEDS = 200
-CHUNK = 20
+CHUNK = 19
 
 
 def run_chunk(first: int, count: int) -> list[dict[str, object]]:
@@ -76,7 +77,7 @@ LOSE_POWER = (14, 23, 33)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", LOSE_POWER)
+@pytest.mark.parametrize("seed", sample(LOSE_POWER, keep=[14]))
 def test_a_log_that_is_cut_for_its_bytes_brings_everybody_back(seed: int) -> None:
     """Servers cut theirs at different entries, wherever two thousand bytes are full."""
     options = replace(draw_pinned_options(seed), log_bytes_max=2_000, checkpoint_entries=1_000_000)

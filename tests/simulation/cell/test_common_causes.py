@@ -275,6 +275,7 @@ def test_d3_the_copies_of_one_silent_server_do_not_justify_the_removal_of_anothe
 
 
 @pytest.mark.parametrize("absence", ["partition", "crash", "shutdown"])
+@pytest.mark.long
 def test_without_d3_the_cell_never_answers_again(absence: str) -> None:
     run = Run(0, newest(), lambda server: server.agreement.keep_needed_servers(lambda _: False))
     lose_a_domain_and_then_the_other_server(run, absence)

@@ -20,7 +20,7 @@ from tests.simulation.cell.pinned import with_empty_batches
 from tests.simulation.cell.run import Run
 from tests.simulation.marks import Mark, reaching
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_what_version_1_leaves_on_a_former_image_is_borne_also_when_its_role_has_changed_since() -> None:
