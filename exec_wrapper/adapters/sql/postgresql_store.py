@@ -9,8 +9,8 @@ Rows and sequences have the records of `stores.postgresql`. These records preced
 An update that exceeds one part is staged by several requests, and the last one's update is the record `staged`. The
 executing replicas are *ahead* meanwhile: their databases have the change, but the state does not.
 
-The store decides which change is prepared or ahead. Its parts do the work: `row_capture` for rows and sequences,
-`schema` and `large_changes` for definitions, and `staging` for the staged parts.
+The store decides which change is prepared or ahead. Its parts do the work: `SqlRowCapture` for rows and sequences,
+`Schema` and `LargeChanges` for definitions, and `Staging` for the staged parts.
 """
 
 # ruff: noqa: S608 - names are quoted by the server
