@@ -8,6 +8,7 @@ link to this file in `exec_wrapper`. It runs in guests too, on Python 3.9.
 """
 
 import importlib.util
+import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
@@ -17,7 +18,7 @@ from typing import Any, Optional
 
 
 def install_on_demand(package: str) -> None:
-    """Call `install` with the tables in `package.moved_names` once an import finds no such module in `package`."""
+    """Like `install`, but load the tables from `package.moved_names` once an import finds no module in `package`."""
     sys.meta_path.insert(0, _MissWatcher(package))
 
 
@@ -56,24 +57,23 @@ def keep_former_names(owner: type, **current: str) -> None:
 
 
 class _MissWatcher:
-    """A finder that replaces itself with an `_AliasImporter` at the first import that has no source file."""
+    """A finder that delegates to an `_AliasImporter` from the first import that has no source file."""
 
     def __init__(self, package: str) -> None:
         self._package = package
+        self._importer: Optional[_AliasImporter] = None
 
     def find_spec(
         self, name: str, path: Optional[Sequence[str]], target: Optional[ModuleType] = None
     ) -> Optional[ModuleSpec]:
         if not name.startswith(f"{self._package}."):
             return None
-        found = PathFinder.find_spec(name, path)
-        # A directory that an upgrade left behind with only `__pycache__` in it is found too, but has no origin.
-        if found is not None and found.origin is not None:
-            return None
-        tables = importlib.import_module(f"{self._package}.moved_names")
-        sys.meta_path.remove(self)
-        install(self._package, tables.MODULES, tables.NAMES)
-        return sys.meta_path[0].find_spec(name, path)
+        if self._importer is None:
+            if _has_source(name, path):
+                return None
+            tables = importlib.import_module(f"{self._package}.moved_names")
+            self._importer = _AliasImporter(self._package, tables.MODULES, tables.NAMES)
+        return self._importer.find_spec(name, path)
 
 
 class _AliasImporter:
@@ -104,6 +104,7 @@ class _AliasImporter:
                 *owners, last = attribute.split(".")
                 setattr(reduce(getattr, owners, module), last, _resolve(current_name, self._package))
         sys.modules[former] = module
+        vars(placeholder).update(vars(module))  # A thread that waits for this import already holds the placeholder.
 
     def get_code(self, former: str) -> Optional[CodeType]:
         """Return the code that `python -m` runs for a former path."""
@@ -117,7 +118,21 @@ class _AliasImporter:
         package, _, module = name.rpartition(".")
         pattern = self._modules.get(package, "")
         path = pattern.replace("*", module)
-        return path if pattern.endswith("*") and importlib.util.find_spec(path, self._package) else None
+        return path if pattern.endswith("*") and self._exists(path) else None
+
+    def _exists(self, path: str) -> bool:
+        """Look for a module without importing its packages. Finders hold the global import lock, and could deadlock."""
+        name = importlib.util.resolve_name(path, self._package)
+        top, *packages, module = name.split(".")
+        spec: Any = importlib.util.find_spec(top)
+        directories = [os.path.join(root, *packages) for root in spec.submodule_search_locations]
+        return _has_source(module, directories) or self._current_path(name) is not None
+
+
+def _has_source(name: str, directories: Optional[Sequence[str]]) -> bool:
+    found = PathFinder.find_spec(name, directories)
+    # A directory that an upgrade left behind with only `__pycache__` in it is found too, but has no origin.
+    return found is not None and found.origin is not None
 
 
 def _resolve(name: str, package: str) -> object:
