@@ -3,8 +3,7 @@
 The user id does not tell: root in a container usually may neither mount nor create networks. Each attempt runs in a
 thread with namespaces of its own, which end with the thread.
 
-`python3 -m replica_manager.system.abilities` prints the best driver for which it is worth installing packages. Set-up
-runs it before anything is installed, so this module uses only the standard library.
+Set-up imports this module before anything is installed, so it uses only the standard library.
 """
 
 import ctypes
@@ -97,12 +96,10 @@ def _create_network() -> None:
     _call("unshare", _CLONE_NEWNET)
     with socket.socket() as handle:
         fcntl.ioctl(handle, _SIOCBRADDBR, b"probe".ljust(_INTERFACE_NAME_BYTES, b"\0"))
+    # A cell changes such settings. Docker and Podman mount them read-only unless the container is privileged.
+    os.close(os.open("/proc/sys/net/ipv4/ip_forward", os.O_WRONLY))
 
 
 def _call(function: str, *arguments: object) -> None:
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments) != 0:
         raise OSError(code := ctypes.get_errno(), os.strerror(code))
-
-
-if __name__ == "__main__":
-    print("subprocess" if image_obstacle() else "libvirt")  # noqa: T201

@@ -8,17 +8,17 @@ import pytest
 
 from tests.unprivileged import unprivileged_user
 
-MODULE = "replica_manager.system.abilities"
+PROGRAM = "from replica_manager.system.abilities import Ability, lacking; print(lacking(*Ability))"
 
 
-def python(prefix, *arguments):
-    command = [*prefix, sys.executable, "-S", *arguments]
+def obstacle(*prefix):
+    command = [*prefix, sys.executable, "-S", "-c", PROGRAM]
     return subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True).strip()
 
 
-def test_without_privileges_only_child_processes_are_possible():
+def test_an_ordinary_user_is_told_to_be_root():
     with unprivileged_user() as user:
-        assert python(user.prefix, "-m", MODULE) == "subprocess"
+        assert "run as root" in obstacle(*user.prefix)
 
 
 @pytest.mark.needs("mounts", "networks")
@@ -31,5 +31,11 @@ def test_without_privileges_only_child_processes_are_possible():
     ],
 )
 def test_root_is_told_the_capabilities_that_it_lacks(dropped, expected):
-    program = f"from {MODULE} import Ability, lacking; print(lacking(*Ability))"
-    assert expected in python(["setpriv", f"--bounding-set={dropped}"], "-c", program)
+    assert expected in obstacle("setpriv", f"--bounding-set={dropped}")
+
+
+@pytest.mark.needs("mounts", "networks")
+def test_capabilities_are_not_enough_in_a_container_that_protects_the_kernel_settings():
+    script = 'mount --bind --read-only /proc/sys /proc/sys && exec "$@"'
+
+    assert "cannot create networks (Read-only file system)" in obstacle("unshare", "--mount", "sh", "-c", script, "sh")
