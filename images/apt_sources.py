@@ -52,9 +52,11 @@ def sources_for(release: str) -> tuple[AptSource, ...]:
         BuildFailed: apt cannot read its configuration.
     """
     query = ("apt-get", "indextargets", "--format", _FIELDS, "Identifier: Packages")
-    # The first form knows the vendor of each source, but lists nothing before the first `apt-get update`.
-    targets = _ask(*query) or _ask(*query, "--no-release-info")
-    return select_sources(parse_index_targets(targets), release) or public_sources(release, DEBIAN_KEYRING)
+    if targets := _ask(*query):
+        configured = parse_index_targets(targets)
+    else:  # Before the first `apt-get update`, only its key shows the vendor of a source.
+        configured = filter(_accepts_debian_keys, parse_index_targets(_ask(*query, "--no-release-info")))
+    return select_sources(configured, release) or public_sources(release, DEBIAN_KEYRING)
 
 
 def public_sources(release: str, keyring: Path) -> tuple[AptSource, ...]:
@@ -110,16 +112,26 @@ def proxy_options() -> tuple[str, ...]:
     return tuple(line for line in text.splitlines() if re.match(r'Acquire::https?::Proxy\S* ".+";', line))
 
 
+def _accepts_debian_keys(source: AptSource) -> bool:
+    return source.keyring is None or source.keyring.name.startswith("debian-archive-")
+
+
 def _base_suite(suite: str) -> str:
     return re.sub(r"[-/](updates|security)$", "", suite)
 
 
 def _keyring_of(sources_entry: str) -> Path | None:
-    """Return the first key file that a source's file mentions. `sources_entry` is apt's `FILE:NUMBER`."""
-    path = Path(sources_entry.rpartition(":")[0])
+    """Return the first key file of a source. `sources_entry` is apt's `FILE:NUMBER`, which counts lines or stanzas."""
+    file, _, number = sources_entry.rpartition(":")
+    path = Path(file)
     if not path.is_file():
         return None
-    match = _SIGNED_BY.search(path.read_text(encoding="utf-8", errors="replace"))
+    text = path.read_text(encoding="utf-8", errors="replace")
+    if path.suffix == ".sources":
+        entries = re.split(r"\n\n\s*", re.sub(r"(?m)^#.*\n?", "", text).strip())
+    else:
+        entries = [line.partition("#")[0] for line in text.split("\n")]
+    match = _SIGNED_BY.search(entries[int(number) - 1])
     return Path(match[1]) if match else None
 
 

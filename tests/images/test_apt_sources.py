@@ -103,6 +103,26 @@ def test_a_configured_mirror_is_used_even_before_apt_has_fetched_from_it(sources
     assert sources_for("bookworm") == (MAIN,)
 
 
+@pytest.mark.parametrize(
+    ("file", "content"),
+    [
+        ("all.list", "# signed-by=/old.gpg\ndeb [signed-by=/vendor.gpg] {0} bookworm main\n\n{line}\n"),
+        (
+            "all.sources",
+            "## Signed-By: /old.gpg\n\n{stanza}{0}\nSigned-By: /vendor.gpg\n\n\n{stanza}{1}\nSigned-By: {2}\n",
+        ),
+    ],
+    ids=["lines", "stanzas"],
+)
+def test_before_apt_has_fetched_anything_another_vendor_is_known_by_its_key(sources_list, file, content):
+    debian = AptSource(MAIN.uri, "bookworm", "main", DEBIAN_KEYRING)
+    parts = {"line": debian.as_line(), "stanza": "Types: deb\nSuites: bookworm\nComponents: main\nURIs: "}
+    (directory := sources_list.with_suffix(".list.d")).mkdir()
+    (directory / file).write_text(content.format("http://vendor.example", MAIN.uri, DEBIAN_KEYRING, **parts))
+
+    assert sources_for("bookworm") == (debian,)
+
+
 def test_missing_keys_are_an_error_that_names_their_package(tmp_path):
     with pytest.raises(BuildToolMissing) as raised:
         public_sources("bookworm", tmp_path / "keys.gpg")
