@@ -12,9 +12,16 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 class CompileHook(BuildHookInterface):  # type: ignore[type-arg]  # the number of parameters differs by version
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        self._restore_link()
         if version != "editable":
             self._add_manual(build_data)
             self._add_compiled_modules(build_data)
+
+    def _restore_link(self) -> None:
+        """pip unpacks a symbolic link from a zip archive as a file that contains the target's path."""
+        link, target = Path(self.root, "agreement/import_aliases.py"), "../exec_wrapper/import_aliases.py"
+        if link.read_bytes() == target.encode():
+            link.write_bytes((link.parent / target).read_bytes())
 
     def _add_manual(self, build_data: dict[str, Any]) -> None:
         docs = Path(self.root, "docs")

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -58,6 +59,28 @@ def test_the_wheel_has_every_file_of_its_packages(installed: Path) -> None:
     manual = Path("replica_manager/manual")
     assert {path for path in files(installed) if manual not in path.parents} == files(ROOT)
     assert (installed / manual / "operate/runbook.md").is_file()
+
+
+@pytest.mark.slow
+def test_a_wheel_from_a_zip_archive_has_the_module_behind_the_symbolic_link(tmp_path: Path) -> None:
+    link, target = "agreement/import_aliases.py", "exec_wrapper/import_aliases.py"
+    for name in (
+        "pyproject.toml",
+        "README.md",
+        "packaging/wheel_hook.py",
+        "replica_manager/system/release.py",
+        link,
+        target,
+    ):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / link).write_text(f"../{target}")  # as pip unpacks it
+
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel"]
+    subprocess.run(build, cwd=tmp_path, env=os.environ | {"SPARE_PURE_PYTHON": "1"}, check=True)
+
+    with zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))) as wheel:
+        assert wheel.read(link) == (ROOT / target).read_bytes()
 
 
 @pytest.mark.slow
