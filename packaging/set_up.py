@@ -98,6 +98,10 @@ def set_up_tests() -> None:
 
 
 def _install_debian(purpose: str, wanted: Sequence[str]) -> None:
+    occupied = system_packages.occupied_directories(system_packages.missing(wanted), Path("/")) if CAN_INSTALL else {}
+    for package, directory in occupied.items():
+        _leave_out(package, f"it would move or take over the data in {directory}; install it yourself if that is safe")
+    wanted = [package for package in wanted if package not in occupied]
     missing = system_packages.missing(wanted)
     if missing and CAN_INSTALL:
         _say(f"looking up the missing Debian packages for the {purpose}")

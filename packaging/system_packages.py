@@ -18,6 +18,10 @@ from typing import NamedTuple
 LOG = Path("var/setup.log")
 _INSTALL = ("apt-get", "install", "--quiet", "--yes", "--no-install-recommends", "--no-remove")
 _POLICY = b"#!/bin/sh\n# Only while SPARE's set-up installs packages: start and stop no service.\nexit 101\n"
+_SCOPES = ("system", "user")
+_CLUSTERS = "etc/postgresql/*/*/start.conf"
+_DATA_DIRECTORIES = {"mariadb-server": "var/lib/mysql"}
+"""A package's installer renames or takes over this directory, even while another server uses it."""
 _ENVIRONMENT = os.environ | {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
     "LC_ALL": "C.UTF-8",
@@ -33,7 +37,7 @@ class Plan(NamedTuple):
     packages: list[str]
     """The requested packages that apt has, and can install without removing another."""
     summary: str
-    """apt's lines about the number and the size of the packages, with their dependencies."""
+    """apt's lines about the packages that it must upgrade, and about the number and size of all packages."""
 
 
 def has_apt() -> bool:
@@ -47,6 +51,12 @@ def missing(packages: Sequence[str]) -> list[str]:
     return [package for package in dict.fromkeys(packages) if f"{package} installed" not in states]
 
 
+def occupied_directories(packages: Sequence[str], root: Path) -> dict[str, Path]:
+    """Return those of the missing `packages` whose installation would touch existing data, with its directory."""
+    directories = {package: root / path for package, path in _DATA_DIRECTORIES.items() if package in packages}
+    return {package: directory for package, directory in directories.items() if any(directory.glob("*"))}
+
+
 def update() -> None:
     """Fetch the package lists."""
     _run("apt-get", "update", "--quiet")
@@ -58,7 +68,8 @@ def plan(wanted: Sequence[str]) -> Plan:
     if not _is_installable(packages):
         _run("apt-get", "check")  # a broken installation is an error, not a reason to leave everything out
         packages = [package for package in wanted if _is_installable([package])]
-    lines = re.findall(r"(?m)^(?:\d+ upgraded|Need to get|After this).*", _ask(*_INSTALL, "--print-uris", *packages))
+    answer = _ask(*_INSTALL, "--print-uris", *packages)
+    lines = re.findall(r"(?m)^(?:.* will be upgraded:(?:\n .*)+|\d+ upgraded|Need to get|After this).*", answer)
     return Plan(packages, "\n".join(lines))
 
 
@@ -94,6 +105,7 @@ def services_unchanged(root: Path) -> Iterator[None]:
     """Keep the packages that are installed in this block from starting, stopping or enabling services."""
     policy, saved = root / "usr/sbin/policy-rc.d", root / "usr/sbin/policy-rc.d.before-spare"
     enabled = set(_boot_links(root).values())
+    clusters = set(root.glob(_CLUSTERS))
     is_left_over = policy.exists() and policy.read_bytes() == _POLICY  # by a set-up that was killed
     if os.path.lexists(policy) and not is_left_over:
         policy.rename(saved)
@@ -104,7 +116,10 @@ def services_unchanged(root: Path) -> Iterator[None]:
     finally:
         for link, service in _boot_links(root).items():
             if service not in enabled:
-                _disable(link)
+                _disable(root, link)
+        if enabled & {"postgresql", "system/postgresql.service"}:  # this service starts the clusters of all versions
+            for file in set(root.glob(_CLUSTERS)) - clusters:
+                file.write_text(re.sub(r"(?m)^auto$", "manual", file.read_text()))
         policy.unlink(missing_ok=True)
         if os.path.lexists(saved):
             saved.rename(policy)
@@ -132,20 +147,29 @@ def signals_deferred() -> Iterator[None]:
 
 
 def _boot_links(root: Path) -> dict[Path, str]:
-    """Return each link that enables a service, with the service's name, which stays if an upgrade moves the link."""
-    links = {link: link.name[len("S01") :] for link in root.glob("etc/rc?.d/S[0-9][0-9]*")}
-    for scope in ("system", "user"):
+    """Return each link that enables a service, with the service's name, which stays if an upgrade moves the link.
+
+    `apt-get remove` keeps a package's links. They enable nothing, because it deletes the unit and makes the script
+    non-executable, until the package is installed again.
+    """
+    links = {link: link.name[len("S01") :] for link in root.glob("etc/rc?.d/S[0-9][0-9]*") if os.access(link, os.X_OK)}
+    for scope in _SCOPES:
         for link in (root / "etc/systemd" / scope).rglob("*"):
-            if link.is_symlink() and os.readlink(link) != os.devnull:
+            if link.is_symlink() and (link.is_file() or _is_packaged(root, link)):
                 links[link] = f"{scope}/{link.name}"
     return links
 
 
-def _disable(link: Path) -> None:
+def _is_packaged(root: Path, link: Path) -> bool:
+    """Return whether a package provides a unit with the name of the link's target."""
+    return any((root / "lib/systemd" / scope / link.readlink().name).exists() for scope in _SCOPES)
+
+
+def _disable(root: Path, link: Path) -> None:
     """Do what `update-rc.d disable` or `systemctl disable` does. Later upgrades of the package respect both."""
     if link.parent.match("rc?.d"):
         link.rename(link.with_name(f"K{link.name[1:]}"))
-    else:
+    elif _is_packaged(root, link):  # another program, such as snapd, may have enabled its own units meanwhile
         link.unlink()
 
 

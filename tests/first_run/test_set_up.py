@@ -19,10 +19,20 @@ def policy(tmp_path):
     return tmp_path / "usr/sbin/policy-rc.d"
 
 
-def link(root, *names, target="/lib/unit"):
-    for path in (root / "etc" / name for name in names):
+def write(path, text=""):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return path
+
+
+def link(root, *names, target=None):
+    """Enable services. Without `target`, also install their files as a package does."""
+    for name in names:
+        path = root / "etc" / name
+        file = f"etc/init.d/{path.name[3:]}" if name[:2] == "rc" else f"lib/systemd/{name.split('/')[1]}/{path.name}"
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.symlink_to(target)
+        path.symlink_to(target or write(root / file))
 
 
 def links(root):
@@ -40,6 +50,51 @@ def test_new_services_are_disabled_and_those_of_the_user_stay_even_if_an_upgrade
 
     assert links(tmp_path) == {f"{WANTS}/own.service", "rc2.d/S02own", "rc2.d/K01new", "systemd/system/masked.service"}
     assert not policy.exists()
+
+
+def test_the_links_that_a_removed_package_has_left_do_not_enable_it_again(tmp_path, policy):
+    link(tmp_path, f"{WANTS}/removed.service", "rc2.d/S01removed")
+    (unit := tmp_path / "lib/systemd/system/removed.service").unlink()
+    (script := tmp_path / "etc/init.d/removed").chmod(0o644)
+
+    with system_packages.services_unchanged(tmp_path):
+        write(unit)
+        write(script)
+
+    assert links(tmp_path) == {"rc2.d/K01removed"}
+
+
+def test_units_that_are_not_from_a_package_stay_enabled(tmp_path, policy):
+    link(tmp_path, f"{WANTS}/etcd.service", target=write(tmp_path / "etc/systemd/system/etcd.service"))
+
+    with system_packages.services_unchanged(tmp_path):
+        write(tmp_path / "lib/systemd/system/etcd.service")
+        link(tmp_path, f"{WANTS}/snap-core-2.mount", target=write(tmp_path / "etc/systemd/system/snap-core-2.mount"))
+
+    assert links(tmp_path) == {f"{WANTS}/etcd.service", f"{WANTS}/snap-core-2.mount"}
+
+
+def test_the_postgresql_service_of_the_user_does_not_start_a_new_cluster(tmp_path, policy):
+    link(tmp_path, f"{WANTS}/postgresql.service")
+    own = write(tmp_path / "etc/postgresql/13/main/start.conf", "auto\n")
+
+    with system_packages.services_unchanged(tmp_path):
+        new = write(tmp_path / "etc/postgresql/15/main/start.conf", "# auto: start\nauto\n")
+
+    assert (own.read_text(), new.read_text()) == ("auto\n", "# auto: start\nmanual\n")
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_mariadb_is_not_installed_over_the_data_of_another_server(tmp_path, has_data):
+    (tmp_path / "var/lib/mysql").mkdir(parents=True)
+    if has_data:
+        write(tmp_path / "var/lib/mysql/ibdata1")
+
+    assert (
+        list(system_packages.occupied_directories(["curl", "mariadb-server"], tmp_path))
+        == ["mariadb-server"] * has_data
+    )
+    assert not system_packages.occupied_directories(["curl"], tmp_path)
 
 
 def test_a_failed_installation_enables_nothing_and_restores_the_policy_of_the_user(tmp_path, policy):
