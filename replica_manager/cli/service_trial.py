@@ -199,7 +199,7 @@ def rehearse(
 ) -> int:
     """Test a service for nondeterminism.
 
-    Replays requests on three instances and reports where they diverge; the exit code is 1 if they do. No cell is
+    Replays requests on several instances and reports where they diverge; the exit code is 1 if they do. No cell is
     involved, and the image is built if necessary. Mail and outside calls are listed, and never sent.
 
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
