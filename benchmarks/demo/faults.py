@@ -69,7 +69,8 @@ class Scenario(NamedTuple):
 
 
 def _cell_text(settings: DemoSettings, image: str) -> str:
-    document = cell_document(settings, image, servers=2, witnesses=1) | {"drills": {"enabled": True}}
+    document = cell_document(settings, image, servers=2, witnesses=1)
+    document |= {"drills": {"enabled": True}}
     document["server"][0]["publish"] = settings.publish
     if settings.service == RUBIS:
         document["drills"]["probe_path"] = f"{SERVLETS}ViewItem?itemId=1"  # a page with a price to lie about
