@@ -15,12 +15,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ROTTING = "tests.operations.rotting_service"
 DAY_S = 86_400
-SETTLES_SOON = """\
-import sys
-if "server" in sys.orig_argv:
-    from replica_manager.server.control import scrubs
-    scrubs.SETTLE_S = 3
-"""
 
 
 def started(cell: LiveCell) -> LiveCell:
@@ -116,9 +110,7 @@ def test_a_daily_scrub_and_recovery_that_were_missed_follow_soon_after_a_start(
     cell.ok("cell", "down", "--yes")
     (cell.paths.state("server", 0) / FILE).write_bytes(msgspec.json.encode(Timetable(since_s - DAY_S)))
     (cell.paths.state("server", 1) / FILE).write_bytes(b"\xff")
-    (cell.directory / "sitecustomize.py").write_text(SETTLES_SOON)
-    cell.launcher = ("env", f"PYTHONPATH={cell.directory}:{cell.program}")
     cell.ok("cell", "up")
     keys = ("last_scrub_s", "last_recovery_s")
-    cell.wait("both", lambda: all(cell.ask(one).get(key) for one in cell.servers for key in keys))
+    cell.wait("both", lambda: all(cell.ask(one).get(key) for one in cell.servers for key in keys), 600)
     assert len(cell.events("scrub_file_failed")) == 1
