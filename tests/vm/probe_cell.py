@@ -8,7 +8,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -155,7 +156,9 @@ class Writers:
         self.acknowledged = {store: {"genuine", *cell.fetch(f"/tokens?store={store}")[1].split()} for store in STORES}
         self._undecided = {store: set() for store in STORES}
         self.errors: list[tuple[int, str]] = []
-        self.actions = [lambda store=store: self._work(store) for store in STORES]
+
+    def running(self, pause_s: float = 0.2) -> AbstractContextManager[None]:
+        return repeating(*(partial(self._work, store) for store in STORES), pause_s=pause_s)
 
     def _work(self, store: str) -> None:
         token = f"t{next(self._numbers)}"

@@ -15,7 +15,7 @@ from replica_manager.lab.cell import LocalCell, kill_and_wait
 from replica_manager.services.site import open_site
 from tests.tiers import release
 from tests.vm.examples import Example, running_example
-from tests.vm.probe_cell import PROBE_SITE, Writers, repeating
+from tests.vm.probe_cell import PROBE_SITE, Writers
 from tests.vm.site_cell import require_undisturbed, site_cell
 from tests.vm.vm_cell import require_equal_states
 from tests.waiting import BOOT_TIMEOUT_S, until
@@ -89,7 +89,7 @@ def test_dokuwiki_keeps_its_pages_through_a_recovery_and_a_crash(dokuwiki: Examp
 def test_nondeterministic_pages_harm_no_other_client(directory: Path, catalog: Catalog, mode: str) -> None:
     with site_cell(directory, catalog, open_site(PROBE_SITE, catalog), mode) as cell:
         writers = Writers(cell)
-        with repeating(*writers.actions):
+        with writers.running():
             for page, text in [("/noise", "executed; the replicas disagree"), ("/write-noise", "not executed")] * 3:
                 status, body = cell.fetch(page)
                 assert (status, text in body) == (502, True), body

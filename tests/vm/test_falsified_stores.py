@@ -4,7 +4,7 @@ import pytest
 
 from replica_manager.protocol.reasons import DISSENT
 from tests.power_loss.cell import BOOT_S
-from tests.vm.probe_cell import Writers, probe_cell, repeating
+from tests.vm.probe_cell import Writers, probe_cell
 from tests.waiting import until
 
 pytestmark = [pytest.mark.vm, pytest.mark.disk, pytest.mark.long]
@@ -37,7 +37,7 @@ def test_a_falsified_file_is_restored_and_an_alarm_names_it(cell):
     for store, role, name in (("files", "active", "tokens"), ("sqlite", "passive", "site.db")):
         victim = cell.domains(role)[0]
         cell.intrude(victim, FALSIFY[store])
-        with repeating(*writers.actions):
+        with writers.running():
             writers.wait_for_more()
         cell.require_whole_and_equal()
         alarms = [event["data"] for event in cell.events("stray_change")]
@@ -50,7 +50,7 @@ def test_a_falsified_row_is_found_and_repaired(cell):
     writers = Writers(cell)
     for store in ("mariadb", "postgresql"):
         for role in ("active", "passive"):
-            with repeating(*writers.actions):
+            with writers.running():
                 victim = cell.domains(role)[0]
                 cell.intrude(victim, FALSIFY[store])
                 writers.wait_for_more()

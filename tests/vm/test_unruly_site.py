@@ -32,6 +32,7 @@ def cell(request: pytest.FixtureRequest, directory: Path, catalog: Catalog, site
         yield cell
 
 
+@pytest.mark.alone  # Both replicas must fill their stores within the request timeout.
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("rounds", [5, release(200)])
 def test_the_other_clients_notice_nothing(cell: ProbeCell, rounds: int) -> None:

@@ -61,7 +61,7 @@ def require_only_dissenters_are_replaced(cell: ProbeCell, faulty=()) -> None:
 @pytest.mark.parametrize(("requests", "cuts"), [(5, 2), release(200, 10)])
 def test_hostile_pages_and_power_cuts_lose_nothing(cell, requests, cuts):
     writers, first_domains, before = Writers(cell), cell.in_use(), Counter(cell.status(0)["counters"])
-    with repeating(*writers.actions):
+    with writers.running():
         for page, text in HOSTILE_PAGES.items():
             replies = Counter(cell.fetch(page) for _ in range(requests))
             assert all(status == 502 and text in body for status, body in replies), (page, replies)
@@ -75,7 +75,7 @@ def test_hostile_pages_and_power_cuts_lose_nothing(cell, requests, cuts):
     assert (counters["disputes_reply_disputed"], counters["disputes_void"]) == (requests, requests)
 
     chance = random.Random(1)
-    with repeating(*writers.actions):
+    with writers.running(pause_s=0.02):  # so that writes are under way at each cut
         for _ in range(cuts):
             writers.wait_for_more(chance.randint(1, 30))
             cut_power(cell, chance)
@@ -87,7 +87,7 @@ def test_hostile_pages_and_power_cuts_lose_nothing(cell, requests, cuts):
 
 def test_a_request_that_hangs_is_undone_and_a_server_crash_is_invisible(cell):
     writers = Writers(cell)
-    with repeating(*writers.actions):
+    with writers.running():
         assert cell.fetch("/hang")[0] == 504
         for server in (0, 1):
             writers.wait_for_more()
