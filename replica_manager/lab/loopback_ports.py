@@ -10,6 +10,9 @@ import tempfile
 from pathlib import Path
 
 LOWEST = 10_000
+HIGHEST = 65_535
+PORTS_MIN = 32
+"""Enough for one cell."""
 ATTEMPTS_MAX = 10_000
 _RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _handed_out: set[int] = set()
@@ -18,18 +21,28 @@ _handed_out: set[int] = set()
 def free_port() -> int:
     """Return an unused port, and reserve it until this process exits.
 
-    The port is below the ephemeral range. Otherwise an outgoing connection, even one to the killed server itself, could
-    take it while the server restarts. The reservation keeps this user's other processes from allocating the port before
-    it is opened.
+    The reservation keeps this user's other processes from allocating the port before it is opened.
     """
-    first_outgoing = int(_RANGE_FILE.read_text().split()[0])
+    candidates = _candidates()
     for _ in range(ATTEMPTS_MAX):
         # A test may have seeded the global generator, and parallel tests would then draw the same ports.
-        port = random.SystemRandom().randrange(LOWEST, first_outgoing)
+        port = random.SystemRandom().choice(candidates)
         if port not in _handed_out and _reserve(port) and _is_free(port):
             _handed_out.add(port)
             return port
     raise OSError(errno.EADDRNOTAVAIL, "no port on 127.0.0.1 can be opened; check that the loopback device is up")
+
+
+def _candidates() -> range:
+    """Return the ports to choose from. They are outside the ephemeral range, unless that range leaves too few.
+
+    An outgoing connection, even one to a killed server itself, could take an ephemeral port while the server restarts.
+    """
+    first_outgoing, last_outgoing = map(int, _RANGE_FILE.read_text().split())
+    for ports in (range(LOWEST, first_outgoing), range(last_outgoing + 1, HIGHEST + 1)):
+        if len(ports) >= PORTS_MIN:
+            return ports
+    return range(LOWEST, HIGHEST + 1)
 
 
 def _reserve(port: int) -> bool:

@@ -41,3 +41,13 @@ def test_two_processes_are_never_given_the_same_port(monkeypatch: pytest.MonkeyP
         others = {int(word) for word in done.stdout.split()}
         assert len(others) == 10
         assert not own & others
+
+
+@pytest.mark.parametrize(
+    ("ephemeral", "expected"),
+    [("32768 60999", range(10000, 32768)), ("1024 65000", range(65001, 65536)), ("1024 65535", range(10000, 65536))],
+)
+def test_a_port_is_found_however_wide_the_ephemeral_range_is(tmp_path, monkeypatch, ephemeral, expected):
+    (file := tmp_path / "range").write_text(ephemeral)
+    monkeypatch.setattr(loopback_ports, "_RANGE_FILE", file)
+    assert loopback_ports.free_port() in expected
