@@ -1,6 +1,7 @@
 """Lists the resources that a cell could leave behind on a machine, to compare them before and after a run."""
 
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -66,11 +67,11 @@ def _processes(mark: str) -> list[str]:
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            command = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+            command = path.read_bytes().replace(b"\0", b" ")
         except OSError:
             continue
-        if mark in command:
-            found.append(command[:200])
+        if os.fsencode(mark) in command:
+            found.append(command.decode(errors="replace")[:200])
     return sorted(found)
 
 

@@ -115,7 +115,7 @@ def write_config(file: Path, text: str) -> Config:
         ConfigError: the text is not a valid configuration.
     """
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(text)
+    file.write_text(text, encoding="utf-8")
     return load(file)
 
 

@@ -17,6 +17,8 @@ from rubis_adapter.tiers.tier_process import Account, TierProcess, TierServer, a
 
 APPLICATION: Final = "rubis_adapter.auction.wsgi:application"
 START_TIMEOUT_SECONDS: Final = 180.0
+_INHERITED: Final = ("LD_LIBRARY_PATH", "LANG", "LC_ALL", "LC_CTYPE", "LOCPATH", "PYTHONUTF8")
+"""With these variables, the server's Python loads the same libraries as this one, and encodes file names alike."""
 
 
 def lane_sockets(socket: Path, lanes: int) -> Sequence[Path]:
@@ -36,6 +38,7 @@ class ApplicationServer(TierServer, ABC):
         self.socket = run_dir / "application.sock"
         self._sockets = lane_sockets(self.socket, lanes)
         self._environment = {
+            **{name: os.environ[name] for name in _INHERITED if name in os.environ},
             "PATH": os.environ.get("PATH", "/usr/bin:/bin"),
             "PYTHONPATH": os.pathsep.join(path for path in (str(_code_root()), *sys.path) if path),
             "PYTHONDONTWRITEBYTECODE": "1",
