@@ -70,7 +70,7 @@ def demo(
     With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. This
     demo does not run in virtual machines.
     """
-    from benchmarks.demo.drivers import choose_driver
+    from benchmarks.demo.drivers import choose_driver, require_launcher
     from benchmarks.demo.postgresql import run_postgresql_demo
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
     from benchmarks.demo.settings import POSTGRESQL
@@ -81,6 +81,8 @@ def demo(
     _require_writable(directory.absolute())
     report = progress(_write_wrapped)
     choices["driver"], lines = choose_driver(service, choices["driver"])
+    if choices["driver"] == "subprocess":
+        require_launcher()
     for line in lines:
         report(line)
     settings = DemoSettings(

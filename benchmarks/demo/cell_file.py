@@ -1,16 +1,21 @@
 """The part of the demo's cell file that is the same in every mode: what the domains run, and where."""
 
+import os
 import shutil
 import tomllib
 from typing import Any
 
 from benchmarks.demo.settings import RUBIS, DemoSettings
-from benchmarks.harness.cell import DATA_SET_START_US, build_image, hypervisor_section
+from benchmarks.harness.cell import DATA_SET_START_US, build_image, directory_mark, hypervisor_section
 from benchmarks.harness.environment import python_command
 from benchmarks.harness.native_rubis import NativeRubis
 from benchmarks.harness.report import Report
+from benchmarks.harness.run_directory import CELL_FILE, replace_cell
 from benchmarks.sites import demo_site
-from replica_manager.lab.cell import loopback_members
+from replica_manager.config.loader import load
+from replica_manager.lab.cell import LocalCell, loopback_members
+from replica_manager.lab.directories import require_unmoved
+from replica_manager.protocol.control_errors import ForeignDirectory
 from rubis_adapter.tiers.service_processes import DatabaseKind
 
 IMAGE = "rubis-mariadb"
@@ -46,6 +51,9 @@ def cell_document(settings: DemoSettings, image: str, servers: int, witnesses: i
         document["service"]["image"], document["hypervisor"]["image_dir"] = image, settings.images
         return document | {"server": [{"id": server} for server in range(servers)]}
     document["cell"]["network"] = "loopback"
+    # The default depends on the cell's name, which the demo of another checkout or of root may also have.
+    mark = directory_mark(settings.directory)
+    document["cell"]["runtime_dir"] = f"/dev/shm/spare-{os.geteuid()}/demo-{mark}"  # noqa: S108
     document["hypervisor"]["cpu_weight_background"] = 1.0  # other weights need CAP_SYS_NICE
     document["service"]["command"] = python_command(
         *("rubis_adapter.guest", "--link", "unix:{channel}", "--database", DatabaseKind.SQLITE),
@@ -53,6 +61,24 @@ def cell_document(settings: DemoSettings, image: str, servers: int, witnesses: i
         *("--run-dir", "{channel}.d"),  # The path of the disk may be too long for a socket.
     )
     return document | tomllib.loads(loopback_members(servers, witnesses, is_http=True))
+
+
+def new_cell(settings: DemoSettings, text: str, report: Report) -> LocalCell:
+    """Replace the previous cell in the demo's directory by the one that `text` describes, without starting it.
+
+    Raises:
+        ForeignDirectory: that would stop the running demo of another directory.
+    """
+    file = settings.directory / CELL_FILE
+    if file.exists() and file.stat().st_size:
+        require_unmoved(load(file))
+    config = replace_cell(settings.directory, text, report)
+    try:
+        require_unmoved(config)
+    except ForeignDirectory:
+        file.unlink()  # It would also block the next attempt, with another --cell-name.
+        raise
+    return LocalCell(config)
 
 
 def _on_sqlite(settings: DemoSettings) -> NativeRubis:

@@ -1,6 +1,7 @@
 """Chooses how the demo runs its domains: as virtual machines, as containers, or as child processes."""
 
 import importlib.util
+import subprocess
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -55,6 +56,18 @@ def obstacle_here(driver: Driver, is_named: bool) -> Obstacle | None:
     if driver != "subprocess" and importlib.util.find_spec("libvirt") is None:
         return Obstacle("the Python module libvirt is missing", install_command("libvirt"))
     return None
+
+
+def require_launcher() -> None:
+    """Raise `DemoRefused` unless `env` and `setpriv` can start a child process as a domain. Those of BusyBox cannot."""
+    command = ("env", "--chdir=/", "setpriv", "--pdeathsig", "KILL", "--", "env")
+    probe = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if probe.returncode != 0:
+        reason = probe.stderr.partition("\n")[0]
+        raise DemoRefused(
+            f"the demo cannot start its replicas: {reason}",
+            "install `env` from coreutils, and `setpriv` from util-linux 2.33 or later",
+        )
 
 
 def choose_driver(

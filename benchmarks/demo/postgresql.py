@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from benchmarks.demo.cell_file import new_cell
 from benchmarks.demo.faults import POLL_S, REQUEST_WAIT_S, Document, difference_lines, sentence_of
 from benchmarks.demo.load import await_event
 from benchmarks.demo.run import compare_states, dashboard_of
@@ -20,7 +21,7 @@ from benchmarks.demo.settings import POSTGRESQL, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import publish
 from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.report import Report
-from benchmarks.harness.run_directory import alone_in, replace_cell
+from benchmarks.harness.run_directory import alone_in
 from benchmarks.sql.cell import cell_document, running_front, tamper
 from benchmarks.sql.client import OWNER, SEARCH_PATH
 from images.catalog import Catalog
@@ -67,7 +68,7 @@ def run_postgresql_demo(settings: DemoSettings, report: Report) -> Document:
         site = open_site(POSTGRESQL, catalog := Catalog(settings.images))
         report(f"image {POSTGRESQL}: building it, unless the catalog has it")
         image = site.build(catalog, ProgressLine().show).image_id
-        cell = LocalCell(replace_cell(settings.directory, _cell_text(settings, image), report))
+        cell = new_cell(settings, _cell_text(settings, image), report)
         try:
             with dashboard_of(cell, settings) as (_, how_to_open):
                 report(f"dashboard: {how_to_open}")

@@ -26,7 +26,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.demo.cell_file import prepare_service
+from benchmarks.demo.cell_file import new_cell, prepare_service
 from benchmarks.demo.faults import Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures, sized_clients
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
@@ -35,7 +35,7 @@ from benchmarks.demo.waiting import cell_progress, waiting_for
 from benchmarks.harness.environment import environment, now_us
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
-from benchmarks.harness.run_directory import alone_in, replace_cell
+from benchmarks.harness.run_directory import alone_in
 from replica_manager.admin.commands import Checkpoint
 from replica_manager.admin.operations import take_checkpoint
 from replica_manager.api.process import running_dashboard
@@ -80,9 +80,9 @@ def run_demo(settings: DemoSettings, report: Report) -> dict[str, Any]:
 
 def _run(settings: DemoSettings, image: str, milestones: Milestones, report: Report) -> dict[str, Any]:
     text = _HEADER + scenario_of(settings.mode).cell_text(settings, image)
-    cell = LocalCell(replace_cell(settings.directory, text, report))
+    cell = new_cell(settings, text, report)
     traces = partial(
-        machine_traces, str(settings.directory), settings.cell_name, is_on_loopback=settings.is_on_loopback
+        machine_traces, f"{settings.directory}/", settings.cell_name, is_on_loopback=settings.is_on_loopback
     )
     traces_before = traces()
     try:
