@@ -54,6 +54,7 @@ def install(lock: str, *options: str) -> None:
 
 def install_checkout() -> None:
     """Install this checkout as editable, with the locked build tools."""
+    refuse_moved_environment()
     files = (Path("pyproject.toml"), Path("replica_manager/system/release.py"))
     stamp = Stamp("checkout", Path.cwd(), *map(Path.read_bytes, files))
     if not stamp.is_current():
@@ -61,6 +62,15 @@ def install_checkout() -> None:
             _pip("uninstall", "--yes", "spare")
         _pip("install", *_ONLY_LOCKED, "--editable", ".")
         stamp.write()
+
+
+def refuse_moved_environment() -> None:
+    """Exit if the environment was set up in another place. Its scripts would run the programs there."""
+    record, here = VENV / "setup-place", os.fsencode(VENV.resolve())
+    if not record.exists():
+        record.write_bytes(here)
+    elif (former := record.read_bytes()) != here:
+        sys.exit(f"error: .venv was moved or copied from {os.fsdecode(former)}; delete .venv and run make again")
 
 
 def link_system_libvirt() -> bool:
@@ -123,4 +133,6 @@ def _fetch(url: str) -> bytes:
 
 
 def _pip(*arguments: str) -> None:
-    subprocess.run([PYTHON, "-Im", "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)
+    # pip and the build tools write paths into files as UTF-8, so they must read them as UTF-8 in every locale.
+    pip = (PYTHON, "-Xutf8", "-Im", "pip", "--quiet", "--disable-pip-version-check")
+    subprocess.run([*pip, *arguments], env=os.environ | {"PYTHONUTF8": "1"}, check=True)

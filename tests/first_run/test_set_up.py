@@ -1,4 +1,4 @@
-"""Set-up leaves the machine's services as they were."""
+"""Set-up leaves the machine's services as they were, and refuses an environment that cannot work."""
 
 import os
 import runpy
@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 system_packages = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "packaging/system_packages.py")))
+python_packages = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "packaging/python_packages.py")))
 WANTS = "systemd/system/multi-user.target.wants"
 
 
@@ -122,3 +123,14 @@ def test_ctrl_c_takes_effect_after_the_installation():
         signal.signal(signal.SIGINT, previous)
 
     assert steps == ["installed", "interrupted"]
+
+
+def test_a_moved_checkout_is_told_to_delete_its_environment(tmp_path, monkeypatch):
+    (tmp_path / "former/.venv").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "former")
+    for _ in range(2):
+        python_packages.refuse_moved_environment()
+    (tmp_path / "former").rename(tmp_path / "current")
+
+    with pytest.raises(SystemExit, match=r"former/\.venv; delete \.venv"):
+        python_packages.install_checkout()
