@@ -21,6 +21,8 @@ from replica_manager.system.processes import ProcessIdentity, end_all, send, wai
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""
+FORMER_PREFIX = "former-"
+"""Begins the names of the logs and disks that `former_state` keeps while a new cell loads a state file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,11 +117,11 @@ def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, p
         signal.signal(signal.SIGINT, former)
 
 
-def plan_fresh(config: Config) -> Sequence[Path]:
+def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
     """Return the paths that `--fresh` deletes: agreement logs and domain disks, but not keys, process logs or events.
 
     The served marker comes first. If the deletion is interrupted, the next start then treats the cell as new and
-    deletes the rest.
+    deletes the rest. With `prefix`, return the paths that have it before such a name.
 
     Raises:
         ProcessError: the owner of the state cannot be determined.
@@ -127,9 +129,9 @@ def plan_fresh(config: Config) -> Sequence[Path]:
     paths = CellPaths.of(config)
     if not is_marked(paths.state_dir):
         return []
-    members = sorted(path for pattern in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(pattern))
-    served = [mark for mark in (paths.state_dir / SERVED_MARK,) if mark.exists()]
-    return [*served, *members, *_domain_disks(config)]
+    members = sorted(path for name in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(prefix + name))
+    served = [mark for mark in (paths.state_dir / (prefix + SERVED_MARK),) if mark.exists()]
+    return [*served, *members, *_domain_disks(config, prefix)]
 
 
 def discard(directories: Sequence[Path]) -> None:
@@ -160,7 +162,7 @@ def _delete_contents(directory: Path) -> None:
 
 def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     """Return the paths that `--purge` deletes. It deletes only what the cell created."""
-    disks = [*_domain_disks(config), *_storage_marks(config)]
+    disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX), *_storage_marks(config)]
     if is_marked(paths.state_dir):
         return [*disks, paths.state_dir]  # last, because the lock is on it
     if paths.state_dir.exists() and any(paths.state_dir.iterdir()):
@@ -183,6 +185,7 @@ def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
                 yield server.id, storage
 
 
-def _domain_disks(config: Config) -> Sequence[Path]:
+def _domain_disks(config: Config, prefix: str = "") -> Sequence[Path]:
     """Return the domain disks that are outside `state_dir`."""
-    return [disk for number, storage in _own_storages(config) for disk in sorted(storage.glob(f"s{number}.g[0-9]*"))]
+    storages = dict.fromkeys(_own_storages(config))  # a server may name one directory twice
+    return [disk for number, storage in storages for disk in sorted(storage.glob(f"{prefix}s{number}.g[0-9]*"))]

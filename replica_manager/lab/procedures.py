@@ -14,6 +14,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own, require_unmoved
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
+from replica_manager.lab.former_state import kept_until_replaced, settle
 from replica_manager.lab.import_state import read_import
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.network.cell_network import network_of
@@ -64,7 +65,8 @@ def start_cell(
 ) -> bool:
     """Start a cell, or what a running one lacks. Return False if it is still degraded.
 
-    `fresh` deletes its state first. A new cell loads `import_file`, which must have the `digest` unless that is empty.
+    A new cell loads `import_file`, which must have the `digest` unless that is empty. `fresh` deletes the former state,
+    but not before the new cell has loaded that file.
     """
     require_own(config)  # before locking: another cell's lock may be held by a command that waits at a prompt
     with _cell_lock(config, operator):
@@ -116,7 +118,11 @@ def _up(
             raise _running_error(config, operator)
     elif (is_healthy := _maintain_running(config, operator, restart)) is not None:
         return is_healthy
+    if not operator.dry_run:
+        settle(config, operator.progress())
     old_state = plan_fresh(config) if fresh else ()
+    if imported is not None:
+        require_outside(imported.path, old_state, operator)
     if operator.dry_run:
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
         for line in (*deletion_lines(old_state), *_risk_lines(config, restart), *_up_lines(config), *loading):
@@ -125,7 +131,11 @@ def _up(
     if risks := _risk_lines(config, restart):
         operator.confirm(risks)
     if old_state:
-        _delete_old_state(config, operator, old_state)
+        _prepare_deletion(config, operator, old_state)
+        if imported is not None and has_served(CellPaths.of(config)):
+            with kept_until_replaced(config, operator.progress()):
+                return _start(config, operator, restart, imported)
+        discard(old_state)
     return _start(config, operator, restart, imported)
 
 
@@ -150,13 +160,18 @@ def deletion_lines(old_state: Sequence[Path]) -> list[str]:
     return [f"delete {path} with everything in it" for path in old_state]
 
 
-def _delete_old_state(config: Config, operator: Operator, old_state: Sequence[Path]) -> None:
+def require_outside(file: Path, old_state: Sequence[Path], operator: Operator) -> None:
+    """Refuse a state file that would be deleted with the state that it replaces."""
+    if any(file.resolve().is_relative_to(path.resolve()) for path in old_state):
+        raise operator.usage_error(f"--fresh would delete {file}; move it out of the cell's directories")
+
+
+def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Path]) -> None:
     operator.confirm(deletion_lines(old_state))
     if is_running(config):  # the supervisor may have restarted members during the prompt
         raise _running_error(config, operator)
     # Clean up first: a killed cell may still have processes and mounts in these directories.
     clear_leftovers(config, network_of(config), operator.progress())
-    discard(old_state)
 
 
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:

@@ -13,7 +13,14 @@ from replica_manager.lab.directories import require_own
 from replica_manager.lab.down import plan_fresh
 from replica_manager.lab.migration import Migration
 from replica_manager.lab.paused_cell import paused, require_still_paused
-from replica_manager.lab.procedures import Operator, deletion_lines, start_cell, started_config, stop_cell
+from replica_manager.lab.procedures import (
+    Operator,
+    deletion_lines,
+    require_outside,
+    start_cell,
+    started_config,
+    stop_cell,
+)
 from replica_manager.lab.restart_plan import Restart
 from replica_manager.lab.up import has_running_member, has_served
 from replica_manager.records.state_files.fitting import ImportedState
@@ -33,8 +40,7 @@ def restore_cell(
     """
     if replaces_state(config, operator, fresh=fresh):
         doomed = plan_fresh(config)
-        if any(state.path.resolve().is_relative_to(path.resolve()) for path in doomed):
-            raise operator.usage_error(f"--fresh would delete {state.path}; move it out of the cell's directories")
+        require_outside(state.path, doomed, operator)
         operator.checked_config()  # Do not stop a cell that could not start again.
         stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
         if not prepare_stop([*stop, *deletion_lines(doomed)]):

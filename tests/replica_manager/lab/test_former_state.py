@@ -1,0 +1,99 @@
+"""The former state of a cell outlasts a replacement that fails or is interrupted."""
+
+import itertools
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from replica_manager.cli.root import spare
+from replica_manager.config.paths import mark_served
+from replica_manager.lab import former_state
+from replica_manager.lab.directories import claim
+from replica_manager.lab.former_state import kept_until_replaced, settle
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.state_files.state_file import StateHead
+from tests.replica_manager.lab.fake_members import FILE, Cell
+from tests.replica_manager.records.state_files.memory_file import file_of
+
+SERVERS = '[[server]]\nid = 0\nstorage = ["a", "b"]\n[[server]]\nid = 1\n'
+STATE = ("state/s0/log", "state/w0/log", "a/s0.g1/data", "state/keys/membership.json", "state/keys/signing/s0/a.key")
+
+
+@pytest.fixture
+def cell(tmp_path: Path) -> Cell:
+    cell = Cell(tmp_path)
+    cell.config = cell.load(FILE + SERVERS)
+    claim(cell.config)
+    shutil.rmtree(cell.paths.runtime_dir)
+    write_state(cell, "old")
+    mark_served(cell.paths.state_dir)
+    return cell
+
+
+def write_state(cell: Cell, text: str) -> None:
+    for name in STATE:
+        (cell.directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (cell.directory / name).write_text(text)
+
+
+def files(cell: Cell) -> dict[str, str]:
+    paths = filter(Path.is_file, cell.directory.rglob("*"))
+    return {str(path.relative_to(cell.directory)): path.read_text() for path in paths}
+
+
+def replace(cell: Cell, *, serves: bool, fails: bool) -> None:
+    with kept_until_replaced(cell.config, cell.lines.append):
+        assert {name for name in STATE if name in files(cell)} == {name for name in STATE if "keys" in name}
+        write_state(cell, "new")
+        if serves:
+            mark_served(cell.paths.state_dir)
+        if fails:
+            raise ProcessError("the start has failed")
+
+
+def test_a_replacement_that_succeeds_leaves_only_the_new_state(cell: Cell) -> None:
+    before = files(cell)
+    replace(cell, serves=True, fails=False)
+    assert files(cell) == before | dict.fromkeys(STATE, "new")
+
+
+def test_both_states_are_kept_if_the_new_cell_has_answered_before_it_fails(cell: Cell) -> None:
+    with pytest.raises(ProcessError):
+        replace(cell, serves=True, fails=True)
+    settle(cell.config, print)
+    found = files(cell)
+    assert {found[name] for name in STATE} == {"new"}
+    assert sum(text == "old" and ".former-cell-" in name for name, text in found.items()) == len(STATE)
+
+
+def test_the_state_returns_wherever_a_failing_replacement_is_killed(cell: Cell) -> None:
+    before, rename, renames_left = files(cell), former_state._rename, 0
+
+    def rename_until_killed(path: Path, target: Path) -> None:
+        nonlocal renames_left
+        if not renames_left:
+            raise SystemExit
+        renames_left -= 1
+        rename(path, target)
+
+    for count in itertools.count():
+        renames_left = count
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(former_state, "_rename", rename_until_killed)
+            with pytest.raises((SystemExit, ProcessError)) as raised:
+                replace(cell, serves=False, fails=True)
+        settle(cell.config, print)
+        assert files(cell) == before, count
+        if raised.type is ProcessError:
+            break
+    assert count > 2 * len(STATE)
+
+
+def test_an_import_refuses_a_file_that_it_would_delete(cell: Cell) -> None:
+    file = cell.paths.state_dir / "s0.state"
+    file.write_bytes(file_of([b"data"], StateHead("proc", "", 1, 256 * 1024, 7, 0, 0)))
+    result = CliRunner().invoke(spare, ["state", "import", str(file), "--fresh", "--yes", "-c", str(cell.config.path)])
+    assert "--fresh would delete" in result.stderr
+    assert file.exists()
