@@ -56,7 +56,7 @@ _image_option = click.option("--image", metavar="NAME", default="", help="Image 
 @click.option("--redis", multiple=True, metavar="FILE", help="RDB file to import as the content of Redis.")
 @_run_option
 @click.option("--to", "state", type=_FILE, help="Write this state file instead of starting a cell.")
-@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
+@click.option("--fresh", is_flag=True, help="Replace the cell's existing state.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @config_option
 @click.pass_context

@@ -83,7 +83,7 @@ def export_command(
 @state.command("import")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--digest", metavar="HEX", default="", help="Expected digest of the state, as printed by `export`.")
-@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
+@click.option("--fresh", is_flag=True, help="Replace the cell's existing state.")
 @config_option
 @plan_options
 @click.pass_obj
