@@ -42,6 +42,7 @@ from replica_manager.api.process import running_dashboard
 from replica_manager.cli.streams import silence
 from replica_manager.lab.cell import LocalCell, ignore, own_domains
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.lab.up import has_running_member
 from replica_manager.protocol.control_errors import ProcessError
 
 __all__ = ["POLL_S", "RUBIS", "USERS_TIMEOUT_S", "DemoFailed", "DemoSettings", "needs_longer_session", "run_demo"]
@@ -247,6 +248,8 @@ def _stay_up(settings: DemoSettings, cell: LocalCell, urls: list[str], report: R
                     report(line)
                 with silence():
                     await_event(threading.Event())
+        if not has_running_member(cell.config):
+            raise ProcessError("the cell was stopped, so there is no report", "to get one, end the demo with Ctrl-C")
         with waiting_for("the cell to come to rest", partial(cell_progress, cell), report):
             scenario_of(settings.mode).await_rest(cell)
         return failure_figures(load.result(stop=True))

@@ -3,12 +3,14 @@
 import queue
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
-from benchmarks.demo import waiting
+from benchmarks.demo import run, waiting
 from benchmarks.harness.cell import MeasuredPlan, cell_text
 from replica_manager.lab.cell import LocalCell, write_config
+from replica_manager.protocol.control_errors import ProcessError
 
 
 def test_a_silent_wait_says_what_it_waits_for_and_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,3 +39,10 @@ def test_each_server_speaks_only_for_its_own_domains(tmp_path: Path, monkeypatch
     assert waiting.cell_progress(cell) == "3 of 4 domains are ready; s1.g3 is booting; the cell is at position 89"
     statuses[1] = {}
     assert "server 1 does not answer" in waiting.cell_progress(cell)
+
+
+def test_the_demo_does_not_wait_for_a_cell_that_was_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "_background_users", MagicMock())
+    cell = LocalCell(write_config(tmp_path / "cell.toml", cell_text(MeasuredPlan(tmp_path))))
+    with pytest.raises(ProcessError, match="the cell was stopped"):
+        run._stay_up(run.DemoSettings(tmp_path, tmp_path), cell, [], print)
