@@ -8,7 +8,6 @@ link to this file in `exec_wrapper`. It runs in guests too, on Python 3.9.
 """
 
 import importlib.util
-import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
@@ -125,7 +124,7 @@ class _AliasImporter:
         name = importlib.util.resolve_name(path, self._package)
         top, *packages, module = name.split(".")
         spec: Any = importlib.util.find_spec(top)
-        directories = [os.path.join(root, *packages) for root in spec.submodule_search_locations]
+        directories = ["/".join([root, *packages]) for root in spec.submodule_search_locations]
         return _has_source(module, directories) or self._current_path(name) is not None
 
 
