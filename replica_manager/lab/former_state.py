@@ -6,12 +6,12 @@ markers show how far an interrupted command has come:
 | Served markers | Meaning | `settle` |
 | --- | --- | --- |
 | Only the usual one | The state was being renamed | Puts it back |
-| Only the former one | The new cell has answered no client | Deletes the new state, and puts the former one back |
+| Only the former one | The new cell has answered no client | Deletes that cell, and puts the former state back |
 | Both | The new cell may have acknowledged writes | Keeps both states |
 """
 
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.lab.down import FORMER_PREFIX, discard, plan_fresh
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.up import clear_leftovers, has_served
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.server.storage.clean_stop import FORMER_CELL, aside_path
 from replica_manager.system.durable_files import replace_file, sync_directory
@@ -42,9 +43,13 @@ def kept_until_replaced(config: Config, report: Reporter) -> Iterator[None]:
     except BaseException:
         settle(config, report)
         raise
-    for path in reversed(_former_files(config)):
-        discard([path])
-        sync_directory(path.parent)
+    _delete(reversed(_former_files(config)))
+
+
+def has_state(config: Config) -> bool:
+    """Return whether the cell has served, even if an interrupted replacement has left its state hidden."""
+    paths = CellPaths.of(config)
+    return has_served(paths) or _hidden(paths.state_dir / SERVED_MARK).exists()
 
 
 def settle(config: Config, report: Reporter) -> None:
@@ -53,16 +58,23 @@ def settle(config: Config, report: Reporter) -> None:
     if not former:
         return
     if _hidden(paths.state_dir / SERVED_MARK) in former:
+        if not has_served(paths):
+            # The new cell may answer its first client until it is stopped, so read the marker again afterwards.
+            clear_leftovers(config, network_of(config), report)
         if has_served(paths):
             for path in reversed(former):
                 _rename(path, aside_path(_original(path), FORMER_CELL))
             report(f"the new state is in use; the former logs and disks are kept as *.{FORMER_CELL}-*")
             return
-        clear_leftovers(config, network_of(config), report)
-        discard([*plan_fresh(config), *_signing_files(config)])
+        _delete([*plan_fresh(config), *_signing_files(config)])
     for path in former:
+        if _original(path).exists():  # for example, a server was started by hand in the meantime
+            raise ProcessError(
+                f"an interrupted restore, import or upgrade has left {path}, but {_original(path)} exists too",
+                "with the cell stopped, move the one that you do not want to another directory, and try again",
+            )
         _rename(path, _original(path))
-    report("the state was not replaced; `spare cell up` starts the cell with its former state")
+    report("the state was not replaced; `spare cell up` with the former cell file starts the former state")
 
 
 def _former_files(config: Config) -> Sequence[Path]:
@@ -80,6 +92,12 @@ def _hidden(path: Path) -> Path:
 
 def _original(path: Path) -> Path:
     return path.with_name(path.name.removeprefix(FORMER_PREFIX))
+
+
+def _delete(paths: Iterable[Path]) -> None:
+    for path in paths:
+        discard([path])
+        sync_directory(path.parent)
 
 
 def _rename(path: Path, target: Path) -> None:

@@ -14,7 +14,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own, require_unmoved
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
-from replica_manager.lab.former_state import kept_until_replaced, settle
+from replica_manager.lab.former_state import has_state, kept_until_replaced, settle
 from replica_manager.lab.import_state import read_import
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.network.cell_network import network_of
@@ -69,20 +69,25 @@ def start_cell(
     but not before the new cell has loaded that file.
     """
     require_own(config)  # before locking: another cell's lock may be held by a command that waits at a prompt
-    with _cell_lock(config, operator):
-        return _up(config, operator, restart, import_file, digest, fresh=fresh)
+    with cell_lock(config, operator):
+        return start_locked(config, operator, restart, import_file, digest, fresh=fresh)
 
 
 def stop_cell(config: Config, operator: Operator, *, purge: bool) -> None:
     """Stop the cell that was started with `config`. `purge` also deletes its persistent state."""
-    with _cell_lock(config, operator, is_required=purge):
-        plan = plan_down(config, purge=purge)
-        is_question = bool(plan.members or plan.removed or operator.dry_run)
-        if is_question and not operator.confirm(plan.lines, needs_answer=purge):
-            return
-        report = operator.progress()
-        take_down(config, network_of(config), plan, report)
-        report(f"cell {config.cell.name} is down")
+    with cell_lock(config, operator, is_required=purge):
+        stop_locked(config, operator, purge=purge)
+
+
+def stop_locked(config: Config, operator: Operator, *, purge: bool) -> None:
+    """Like `stop_cell`, for a caller that holds the lock."""
+    plan = plan_down(config, purge=purge)
+    is_question = bool(plan.members or plan.removed or operator.dry_run)
+    if is_question and not operator.confirm(plan.lines, needs_answer=purge):
+        return
+    report = operator.progress()
+    take_down(config, network_of(config), plan, report)
+    report(f"cell {config.cell.name} is down")
 
 
 def started_config(config: Config, *, purge: bool) -> Config:
@@ -106,20 +111,20 @@ def started_config(config: Config, *, purge: bool) -> Config:
     return stored
 
 
-def _up(
+def start_locked(
     config: Config, operator: Operator, restart: Restart, import_file: Path | None, digest: str, *, fresh: bool
 ) -> bool:
     """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
+    if not operator.dry_run:
+        settle(config, operator.progress())  # first, because the members of a killed restore keep running
     imported = _checked_import(config, operator, import_file, digest, fresh=fresh)
     if fresh:
         if is_running(config):
             raise _running_error(config, operator)
     elif (is_healthy := _maintain_running(config, operator, restart)) is not None:
         return is_healthy
-    if not operator.dry_run:
-        settle(config, operator.progress())
     old_state = plan_fresh(config) if fresh else ()
     if imported is not None:
         require_outside(imported.path, old_state, operator)
@@ -183,7 +188,7 @@ def _start(config: Config, operator: Operator, restart: Restart, imported: Impor
     return state == "serving"
 
 
-def _cell_lock(config: Config, operator: Operator, *, is_required: bool = True) -> AbstractContextManager[object]:
+def cell_lock(config: Config, operator: Operator, *, is_required: bool = True) -> AbstractContextManager[object]:
     """Acquire the lock that keeps other commands from starting or stopping members.
 
     The lock is also held during confirmation prompts, so that the plan shown stays valid. A dry run takes none.
@@ -247,7 +252,7 @@ def _checked_import(
         if digest:
             raise operator.usage_error("--digest needs --import")
         return None
-    if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
+    if is_running(config) or (has_state(config) and not fresh):
         raise operator.usage_error(
             f"the cell {config.cell.name} already has a state; to replace it, run `spare cell down` and add --fresh"
         )

@@ -1,28 +1,32 @@
-"""Gives a one-machine cell the state in a file. An import, a restore and an upgrade all end in `start_from_file`.
+"""Gives a one-machine cell the state in a file, for an import, a restore or an upgrade.
 
 A restore and an upgrade first stop the old cell. They check the file and the configuration before that, so that a
-refusal leaves the cell serving. On hosts, `hosts.deployment` and `hosts.service_upgrade` do this work.
+refusal leaves the cell serving. They hold the lock from the stop to the start, so that no other command starts the
+cell in between. On hosts, `hosts.deployment` and `hosts.service_upgrade` do this work.
 """
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
-from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own
-from replica_manager.lab.down import plan_fresh
+from replica_manager.lab.down import FORMER_PREFIX, plan_fresh
+from replica_manager.lab.former_state import has_state
 from replica_manager.lab.migration import Migration
 from replica_manager.lab.paused_cell import paused, require_still_paused
 from replica_manager.lab.procedures import (
     Operator,
+    cell_lock,
     deletion_lines,
     require_outside,
     start_cell,
+    start_locked,
     started_config,
-    stop_cell,
+    stop_locked,
 )
 from replica_manager.lab.restart_plan import Restart
-from replica_manager.lab.up import has_running_member, has_served
+from replica_manager.lab.up import has_running_member
 from replica_manager.records.state_files.fitting import ImportedState
 
 
@@ -38,16 +42,19 @@ def restore_cell(
 
     Before anything is stopped or deleted, `prepare_stop` gets these steps, and returns whether to take them.
     """
-    if replaces_state(config, operator, fresh=fresh):
-        doomed = plan_fresh(config)
-        require_outside(state.path, doomed, operator)
-        operator.checked_config()  # Do not stop a cell that could not start again.
-        stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
-        if not prepare_stop([*stop, *deletion_lines(doomed)]):
-            return True
-        operator = operator.confirmed()
-        _stop(config, operator)
-    return start_from_file(operator, state.path, state.digest, fresh=fresh)
+    require_own(config)  # before locking, as in `start_cell`
+    with cell_lock(config, operator):
+        is_replacement = replaces_state(config, operator, fresh=fresh)
+        checked = operator.checked_config()  # Do not stop a cell that could not start again.
+        if is_replacement:
+            doomed = [*plan_fresh(config), *plan_fresh(config, FORMER_PREFIX)]
+            require_outside(state.path, doomed, operator)
+            stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
+            if not prepare_stop([*stop, *deletion_lines(doomed)]):
+                return True
+            operator = operator.confirmed()
+            _stop(config, operator)
+        return start_locked(checked, operator, Restart(), state.path, state.digest, fresh=fresh)
 
 
 def upgrade_cell(config: Config, operator: Operator, migration: Migration, before_stop: Callable[[], None]) -> bool:
@@ -57,22 +64,24 @@ def upgrade_cell(config: Config, operator: Operator, migration: Migration, befor
         return True
     operator = operator.confirmed()
     migration.archive()
-    with paused(config):
-        digest = migration.run()
-        require_still_paused(config)
-        before_stop()
-        _stop(config, operator)
-    return start_from_file(operator, migration.new, digest, fresh=True)
+    with ExitStack() as lock:
+        with paused(config):
+            digest = migration.run()
+            lock.enter_context(cell_lock(config, operator))  # not earlier: a migration must not block `cell down`
+            require_still_paused(config)
+            before_stop()
+            _stop(config, operator)
+        return start_locked(operator.checked_config(), operator, Restart(), migration.new, digest, fresh=True)
 
 
 def replaces_state(config: Config, operator: Operator, *, fresh: bool) -> bool:
     """Return whether a one-machine cell runs or has served. Without `fresh`, that is a usage error."""
     require_own(config)
-    has_state = has_running_member(config) or has_served(CellPaths.of(config))
-    if has_state and not fresh:
+    is_in_use = has_running_member(config) or has_state(config)
+    if is_in_use and not fresh:
         raise operator.usage_error(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
-    return has_state
+    return is_in_use
 
 
 def _stop(config: Config, operator: Operator) -> None:
-    stop_cell(started_config(config, purge=False), operator, purge=False)
+    stop_locked(started_config(config, purge=False), operator, purge=False)

@@ -3,13 +3,14 @@
 import itertools
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from replica_manager.cli.root import spare
-from replica_manager.config.paths import mark_served
-from replica_manager.lab import former_state
+from replica_manager.config.paths import SERVED_MARK, mark_served
+from replica_manager.lab import former_state, lock, procedures
 from replica_manager.lab.directories import claim
 from replica_manager.lab.former_state import kept_until_replaced, settle
 from replica_manager.protocol.control_errors import ProcessError
@@ -89,6 +90,62 @@ def test_the_state_returns_wherever_a_failing_replacement_is_killed(cell: Cell) 
         if raised.type is ProcessError:
             break
     assert count > 2 * len(STATE)
+
+
+def kill_replacement(cell: Cell) -> None:
+    """Leave the files of a replacement that was killed while the new cell started."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(former_state, "settle", lambda *_: None)
+        with pytest.raises(ProcessError):
+            replace(cell, serves=False, fails=True)
+
+
+def restore(cell: Cell, *options: str) -> Result:
+    file = cell.directory / "backup.state"
+    file.write_bytes(file_of([b"data"], StateHead("proc", "", 1, 256 * 1024, 7, 0, 0)))
+    return CliRunner().invoke(spare, ["restore", str(file), *options, "-c", str(cell.config.path)])
+
+
+def test_up_stops_the_members_of_a_killed_replacement(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    kill_replacement(cell)
+    cell.up()
+    try:
+        (cell.paths.state_dir / SERVED_MARK).unlink()  # The command was killed before it wrote the marker.
+        monkeypatch.setattr(procedures, "_start", lambda *_: True)
+        assert CliRunner().invoke(spare, ["cell", "up", "-c", str(cell.config.path)]).exit_code == 0
+        assert not cell.pids
+        assert {files(cell)[name] for name in STATE} == {"old"}
+    finally:
+        cell.down()
+
+
+def test_a_write_is_kept_that_the_new_cell_answers_while_it_stops(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    kill_replacement(cell)
+    monkeypatch.setattr(former_state, "clear_leftovers", lambda *_: mark_served(cell.paths.state_dir))
+    settle(cell.config, print)
+    assert {files(cell)[name] for name in STATE} == {"new"}
+
+
+def test_a_hidden_disk_never_overwrites_another(cell: Cell) -> None:
+    for name in ("former-s0.g2.qcow2", "s0.g2.qcow2"):
+        (cell.directory / "a" / name).write_text(name)
+    before = files(cell)
+    with pytest.raises(ProcessError, match="exists too"):
+        settle(cell.config, print)
+    assert files(cell) == before
+
+
+def test_the_plan_of_a_restore_includes_a_hidden_state(cell: Cell) -> None:
+    kill_replacement(cell)
+    assert "add --fresh" in restore(cell, "--dry-run").output
+    assert "former-s0 " in restore(cell, "--dry-run", "--fresh").output
+
+
+def test_a_restore_keeps_the_lock_between_the_stop_and_the_start(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(procedures, "at_work", at_work := Mock(wraps=lock.at_work))
+    monkeypatch.setattr(procedures, "_start", lambda *_: True)
+    assert restore(cell, "--fresh", "--yes").exit_code == 0
+    at_work.assert_called_once()
 
 
 def test_an_import_refuses_a_file_that_it_would_delete(cell: Cell) -> None:
