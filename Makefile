@@ -3,6 +3,8 @@ SHELL := /bin/bash
 PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.
 unexport PYTHONDONTWRITEBYTECODE
+# With these, modules of other projects would hide the checkout and the locked packages in .venv.
+unexport PYTHONPATH PYTHONHOME
 
 TEST_IMAGES := key-value key-value+treacherous dokuwiki postgresql
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb rubis-mariadb+treacherous rubis-mariadb+rounded-bids \

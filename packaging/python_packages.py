@@ -4,6 +4,7 @@ import hashlib
 import importlib.util
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -18,6 +19,8 @@ LOCKS = Path("packaging/locks")
 _BUILD_TOOLS = "build.txt"
 _ONLY_LOCKED = ("--no-deps", "--no-build-isolation", "--use-pep517")
 """In an isolated build, pip would fetch the newest build tools."""
+_INTO_VENV = ("--no-user", "--target=", f"--prefix={VENV.absolute()}", "--root=/")
+"""Overrides a destination in the user's pip configuration. The rest of it, such as the index, still applies."""
 _LIBRARIES = Path(sysconfig.get_path("purelib", "venv", {"base": str(VENV)}))
 
 
@@ -45,10 +48,11 @@ def is_installed(lock: str) -> bool:
 
 def install(lock: str, *options: str) -> None:
     """Install the packages of a lock file, with their hashes checked. `options` are for pip."""
+    _forget_partial_packages()
     _create()
     if lock != _BUILD_TOOLS and not is_installed(_BUILD_TOOLS):
         install(_BUILD_TOOLS, *options)
-    _pip("install", *_ONLY_LOCKED, "--require-hashes", *options, f"--requirement={LOCKS / lock}")
+    _pip("install", *_INTO_VENV, *_ONLY_LOCKED, "--require-hashes", *options, f"--requirement={LOCKS / lock}")
     _stamp(lock).write()
 
 
@@ -58,9 +62,10 @@ def install_checkout() -> None:
     files = (Path("pyproject.toml"), Path("replica_manager/system/release.py"))
     stamp = Stamp("checkout", Path.cwd(), *map(Path.read_bytes, files))
     if not stamp.is_current():
+        _forget_partial_packages()
         if any(_LIBRARIES.glob("spare-*.dist-info")):  # release 0.1.0, which owns the same command
             _pip("uninstall", "--yes", "spare")
-        _pip("install", *_ONLY_LOCKED, "--editable", ".")
+        _pip("install", *_INTO_VENV, *_ONLY_LOCKED, "--editable", ".")
         stamp.write()
 
 
@@ -95,6 +100,13 @@ def _stamp(lock: str) -> Stamp:
     return Stamp(lock, (LOCKS / lock).read_bytes())
 
 
+def _forget_partial_packages() -> None:
+    """Make pip install a package again if it was interrupted. It writes `INSTALLER` after the package's files."""
+    for metadata in _LIBRARIES.glob("*.dist-info"):
+        if not (metadata / "INSTALLER").exists():
+            shutil.rmtree(metadata)
+
+
 def _create() -> None:
     if not PYTHON.exists():
         for dangling in VENV.glob("bin/python*"):
@@ -107,7 +119,7 @@ def _create() -> None:
         return
     with tempfile.TemporaryDirectory() as directory:
         wheel = _download_pip(Path(directory))
-        subprocess.run([PYTHON, wheel / "pip", "install", "--quiet", "--no-index", wheel], check=True)
+        subprocess.run([PYTHON, wheel / "pip", "install", *_INTO_VENV, "--quiet", "--no-index", wheel], check=True)
 
 
 def _download_pip(directory: Path) -> Path:
