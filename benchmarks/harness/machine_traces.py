@@ -6,6 +6,8 @@ import re
 import subprocess
 from pathlib import Path
 
+from replica_manager.hypervisor.domain_process import stat_fields
+
 TRACES = ("processes", "namespaces", "links", "nftables", "mounts", "loop_devices", "control_groups")
 PLACE_OF_CELL = re.compile(r"spare-(.+)-(?:switch|clients|[sw][0-9]+)$")
 """Matches the names of a cell's network namespaces and of their mounts."""
@@ -70,9 +72,17 @@ def _processes(mark: str) -> list[str]:
             command = path.read_bytes().replace(b"\0", b" ")
         except OSError:
             continue
-        if os.fsencode(mark) in command:
+        if os.fsencode(mark) in command and not _is_other_terminal_job(int(path.parent.name)):
             found.append(command.decode(errors="replace")[:200])
     return sorted(found)
+
+
+def _is_other_terminal_job(pid: int) -> bool:
+    """Return whether a user runs this process, such as `tail -f` on a log. A cell's members have no terminal."""
+    if not (fields := stat_fields(pid)):
+        return False
+    group, _session, terminal = map(int, fields[2:5])
+    return terminal != 0 and group != os.getpgrp()
 
 
 def _run(*command: str) -> str:

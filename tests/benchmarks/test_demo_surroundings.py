@@ -102,3 +102,12 @@ def test_a_leftover_process_is_found_by_a_path_that_is_not_utf_8(tmp_path):
     mark = str(tmp_path / os.fsdecode("João".encode("latin-1")))
     with subprocess.Popen(["sh", "-c", "read line", mark], stdin=subprocess.PIPE):
         until(lambda: machine_traces(mark, "", is_on_loopback=True)["processes"], "the process is listed")
+
+
+@pytest.mark.parametrize(("options", "leftovers"), [(["--ctty"], 0), ([], 1)])
+def test_a_process_that_names_a_log_is_a_leftover_unless_it_runs_on_a_terminal(tmp_path, options, leftovers):
+    keyboard, terminal = os.openpty()
+    command = ["setsid", *options, "sh", "-c", "echo; read line", tmp_path / "server.log"]
+    with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE) as viewer, open(keyboard), open(terminal):
+        assert viewer.stdout.readline()
+        assert len(machine_traces(str(tmp_path), "", is_on_loopback=True)["processes"]) == leftovers
