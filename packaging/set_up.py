@@ -48,9 +48,8 @@ TESTS = (
     *("python3-rq", "python3-celery", "ruby-sidekiq", "ruby-activejob", "ruby-railties"),  # job queues
     *("curl", "procps", "iproute2"),
     "restic",  # backups to a repository
-    *("libdb5.3", "libicu72", "libnsl2", "libsasl2-2"),  # the libraries of Postfix
     "spin",  # the model checker
-    "openjdk-17-jdk-headless",  # runs the test of the JDBC driver
+    *(() if shutil.which("javac") else ("default-jdk-headless",)),  # runs the test of the JDBC driver
 )
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
@@ -147,17 +146,20 @@ def _unpack_clients() -> None:
     if not system_packages.has_apt() or system_packages.missing(["postgresql"]):
         _leave_out(what, "they need the Debian packages of the tests")
         return
-    _say(f"unpacking {what} into .venv/clients")
     if CAN_INSTALL:
         _update_once()
+    libraries = system_packages.libraries_of("postfix")
+    _install_debian("tests with Postfix", libraries)
+    usable = [package for package in UNPACKED if package != "postfix" or not system_packages.missing(libraries)]
+    _say(f"unpacking {what} into .venv/clients")
     try:
-        unknown = system_packages.unpack(UNPACKED, VENV / "clients")
+        unknown = system_packages.unpack(usable, VENV / "clients")
     except subprocess.CalledProcessError:
         _leave_out(what, "the download has failed; run apt-get update as root")
         return
     if unknown:
         _leave_out(f"the Debian packages {' '.join(unknown)}", "apt lacks them")
-    else:
+    elif "postfix" in usable:
         stamp.write()
 
 

@@ -51,6 +51,11 @@ def missing(packages: Sequence[str]) -> list[str]:
     return [package for package in dict.fromkeys(packages) if f"{package} installed" not in states]
 
 
+def libraries_of(package: str) -> list[str]:
+    """Return the libraries that a package depends on. Their names differ between releases of a distribution."""
+    return re.findall(r"(?m)^  Depends: (lib\S+)$", _ask("apt-cache", "depends", package))
+
+
 def occupied_directories(packages: Sequence[str], root: Path) -> dict[str, Path]:
     """Return those of the missing `packages` whose installation would touch existing data, with its directory."""
     directories = {package: root / path for package, path in _DATA_DIRECTORIES.items() if package in packages}

@@ -134,3 +134,12 @@ def test_a_moved_checkout_is_told_to_delete_its_environment(tmp_path, monkeypatc
 
     with pytest.raises(SystemExit, match=r"former/\.venv; delete \.venv"):
         python_packages.install_checkout()
+
+
+@pytest.mark.slow
+@pytest.mark.needs("apt-cache")
+def test_libraries_have_the_names_of_this_distribution():
+    libraries = system_packages.libraries_of("apt")
+
+    assert any(name.startswith("libapt-pkg") for name in libraries)
+    assert not system_packages.missing(libraries)
