@@ -5,6 +5,8 @@ is valid only between sessions that ran back to back. An interrupted loop resume
 A finished loop deletes its journal, so that the next run measures again.
 """
 
+import os
+import platform
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import product
 from pathlib import Path
@@ -12,7 +14,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from benchmarks.harness.environment import commit
+from benchmarks.harness.environment import commit, server_form
 from benchmarks.harness.journal import NAME, Journal
 from benchmarks.harness.report import Report
 from benchmarks.harness.statistics import grouped
@@ -45,14 +47,16 @@ def measure_rounds(
         measure: runs one session.
         sample_type: restores a sample from the journal.
         directory: that of the run. The journal is in its subdirectory `rounds`.
-        settings: whatever else the samples depend on. Only a loop with the same `repr` of it and commit is resumed.
+        settings: whatever else the samples depend on. Only a loop with the same `repr` of it is resumed, and only
+            with the same commit, form of the server, Python, kernel and processors.
         report: is told if the loop resumes.
 
     Raises:
         JournalDamaged: the journal of an interrupted loop cannot be read.
     """
     comparisons = list(grouped(turns, lambda turn: turn[:2]).items())
-    header = {"commit": commit(), "settings": repr(settings), "comparisons": repr(comparisons)}
+    machine = [server_form(), platform.python_version(), platform.release(), sorted(os.sched_getaffinity(0))]
+    header = {"commit": commit(), "machine": machine, "settings": repr(settings), "comparisons": repr(comparisons)}
     found: list[tuple[LoadT, str, SampleT]] = []
     with Journal(directory / "rounds", header) as journal:
         if journal.samples:

@@ -47,3 +47,14 @@ def test_a_finished_loop_is_measured_again(run):
 @pytest.mark.parametrize("change", [{"settings": 2}, {"commit": "def"}])
 def test_other_settings_or_code_start_anew(run, change):
     assert run("second", **change) == (TURNS, ["second"] * 4)
+
+
+@pytest.mark.parametrize("probe", ["benchmarks.harness.environment.compiled.objection", "platform.python_version"])
+def test_another_form_of_the_server_starts_anew(run, monkeypatch, probe):
+    monkeypatch.setattr(probe, lambda: "other")
+    assert run("second") == (TURNS, ["second"] * 4)
+
+
+def test_other_processors_start_anew(run, monkeypatch):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {9999})
+    assert run("second") == (TURNS, ["second"] * 4)
