@@ -75,8 +75,11 @@ def pytest_runtest_makereport():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report():
-    return _fail_if_required((yield))
+def pytest_make_collect_report(collector: pytest.Collector):
+    report = yield
+    if report.skipped:  # xdist drops a report whose place and text equal another's, and the place would be `need`.
+        report.longrepr = (str(collector.path), 1, report.longrepr[2])
+    return _fail_if_required(report)
 
 
 def pytest_terminal_summary(terminalreporter) -> None:
@@ -95,7 +98,8 @@ def pytest_terminal_summary(terminalreporter) -> None:
 
 def _fail_if_required(report):
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get(EVERYTHING) == "1":
-        report.outcome, report.longrepr = "failed", f"{_reason(report)}, and {EVERYTHING}=1 forbids leaving it out"
+        report.longrepr = f"{_reason(report)}, and {EVERYTHING}=1 forbids leaving out {report.nodeid}"
+        report.outcome = "failed"
     return report
 
 
