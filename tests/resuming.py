@@ -2,9 +2,13 @@
 
 FILE gets a line when a test begins, and another when it has passed. A later run leaves out each test file whose
 selected tests have all passed. Other files run whole, because their tests may build on each other.
+
+pytest reports the failed teardown of a shared fixture for the last test before it, whichever test is at fault. A failed
+teardown therefore cancels what its worker has passed in this run.
 """
 
 import json
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -25,7 +29,7 @@ class Results:
     def __init__(self, path: Path, from_controller: list[str] | None) -> None:
         self._path, self._is_worker = path, from_controller is not None
         self._passed = read_passed(path) if from_controller is None else set(from_controller)
-        self._called: set[str] = set()
+        self._called_by_worker: defaultdict[str, set[str]] = defaultdict(set)
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node) -> None:
@@ -41,10 +45,14 @@ class Results:
         self._record(nodeid, has_passed=False)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        called = self._called_by_worker[getattr(report, "worker_id", "")]
         if report.passed and report.when == "call":
-            self._called.add(report.nodeid)
-        elif report.passed and report.when == "teardown" and report.nodeid in self._called:
+            called.add(report.nodeid)
+        elif report.passed and report.when == "teardown" and report.nodeid in called:
             self._record(report.nodeid, has_passed=True)
+        elif report.failed and report.when == "teardown":
+            while called:
+                self._record(called.pop(), has_passed=False)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._passed:
