@@ -31,7 +31,7 @@ from benchmarks.demo.faults import Milestones
 from benchmarks.demo.load import POLL_S, USERS_TIMEOUT_S, Load, await_event, failure_figures, sized_clients
 from benchmarks.demo.settings import RUBIS, DemoFailed, DemoSettings
 from benchmarks.demo.verdict import FULL_SESSION_S, WRITES_MIN, conclude, has_enough_refreshes, scenario_of
-from benchmarks.demo.waiting import cell_progress, waiting_for
+from benchmarks.demo.waiting import cell_progress, noticing_suspension, waiting_for
 from benchmarks.harness.environment import environment, now_us
 from benchmarks.harness.machine_traces import left_behind, machine_traces
 from benchmarks.harness.report import Report
@@ -222,7 +222,7 @@ def needs_longer_session(settings: DemoSettings, figures: dict[str, Any]) -> boo
 
 def _run_session(settings: DemoSettings, cell: LocalCell, report: Report) -> tuple[dict[str, Any], bool]:
     began, is_interrupted = look_now(cell), False
-    with Load(settings, cell, report).running() as load:
+    with noticing_suspension() as was_suspended, Load(settings, cell, report).running() as load:
         try:
             await_event(load.session_began)
             began = look_now(cell)
@@ -236,6 +236,7 @@ def _run_session(settings: DemoSettings, cell: LocalCell, report: Report) -> tup
             users = load.result(stop=is_interrupted)
     # A visitor may cut the session short, or replace domains from the dashboard. It is then not representative.
     is_disturbed = settings.stays_up and (is_interrupted or began.domains.keys() != ended.domains.keys())
+    is_disturbed |= was_suspended.is_set()  # the users count that time as latency
     return users | window_figures(began, ended) | {"is_session_disturbed": is_disturbed}, is_interrupted
 
 

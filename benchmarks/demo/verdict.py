@@ -141,5 +141,5 @@ def _summary_lines(document: dict[str, Any]) -> list[str]:
     for server, count in sorted(document["refreshes"].items()):
         lines.append(f"    {server} refreshed its passive replica {count} times")
     if document["is_session_disturbed"]:
-        lines.append("  Not representative: the session was cut short, or domains were replaced in it.")
+        lines.append("  Not representative: the session was cut short or suspended, or domains were replaced in it.")
     return lines

@@ -4,7 +4,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from benchmarks.harness.report import Report
@@ -40,6 +40,17 @@ def waiting_for(what: str, how_far: Callable[[], str], report: Report) -> Iterat
     finally:
         is_over.set()
         thread.join()
+
+
+@contextmanager
+def noticing_suspension() -> Iterator[threading.Event]:
+    """Yield an event that is set when this process continues after a stop, as with Ctrl-Z and `fg`."""
+    was_suspended = threading.Event()
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():  # no other thread can handle signals
+            previous = signal.signal(signal.SIGCONT, lambda *_: was_suspended.set())
+            stack.callback(signal.signal, signal.SIGCONT, previous)
+        yield was_suspended
 
 
 def cell_progress(cell: LocalCell) -> str:

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from sqlalchemy import URL
 from benchmarks.demo.cell_file import cell_document, new_cell
 from benchmarks.demo.drivers import DemoRefused, require_launcher
 from benchmarks.demo.settings import DemoSettings
+from benchmarks.demo.waiting import noticing_suspension
 from benchmarks.harness.machine_traces import machine_traces
 from replica_manager.config.loader import load
 from replica_manager.lab.cell import config_text, ignore
@@ -111,3 +113,10 @@ def test_a_process_that_names_a_log_is_a_leftover_unless_it_runs_on_a_terminal(t
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE) as viewer, open(keyboard), open(terminal):
         assert viewer.stdout.readline()
         assert len(machine_traces(str(tmp_path), "", is_on_loopback=True)["processes"]) == leftovers
+
+
+def test_continuing_after_ctrl_z_is_noticed():
+    with noticing_suspension() as was_suspended:
+        assert not was_suspended.is_set()
+        signal.raise_signal(signal.SIGCONT)
+    assert was_suspended.is_set()
