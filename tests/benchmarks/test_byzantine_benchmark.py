@@ -47,6 +47,7 @@ def test_a_weighted_quorum_does_not_wait_for_the_distant_servers() -> None:
     assert min(plain) > max(weighted)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_rebft_sends_a_request_to_two_of_its_three_backups(tmp_path: Path) -> None:

@@ -156,7 +156,8 @@ print(campaign.run(pathlib.Path("{tmp_path}/progress"), 0, 1, lambda *_: None, s
     assert python("-c", ACTIVATE + code) == "{'True': 1}"
 
 
-@pytest.mark.parametrize("tests", [HOSTILE_INPUT, long(SHELLS)], ids=["few", "all"])
+@pytest.mark.long
+@pytest.mark.parametrize("tests", [HOSTILE_INPUT, SHELLS], ids=["hostile input", "shells"])
 def test_type_checks_do_not_turn_bad_input_into_a_crash(tests: tuple[str, ...]) -> None:
     options = ("-p", "tests.compiled.active", "-p", "no:cacheprovider", "--hypothesis-profile=quick")
     python("-m", "pytest", "-q", *options, "--tier=check", "-m", "not plain", *tests)

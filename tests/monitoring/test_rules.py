@@ -14,6 +14,7 @@ from tests.monitoring.shipped import MONITORING, ROOT, alert_rules, panel_querie
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_promtool_accepts_every_case() -> None:
     code, output = promtool("test", "rules", MONITORING / "rules_test.yml")
     assert code == 0, output

@@ -13,7 +13,6 @@ from tests.mutation.mutants import ROOT, mutants_of
 from tests.mutation.reach import Reach
 from tests.mutation.sandbox import Sandbox
 from tests.mutation.trial import Attempt, seed_name
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +53,7 @@ def warm(tmp_path: Path) -> Iterator[Sandbox]:
         yield sandbox
 
 
-@pytest.fixture(params=[long("cold"), "warm"])
+@pytest.fixture(params=["cold", "warm"])
 def sandbox(request: pytest.FixtureRequest) -> Sandbox:
     """Both ways."""
     found = request.getfixturevalue(request.param)
@@ -62,6 +61,7 @@ def sandbox(request: pytest.FixtureRequest) -> Sandbox:
     return found
 
 
+@pytest.mark.long
 def test_a_mutant_is_killed_by_the_test_that_notices_and_survives_where_none_does(sandbox: Sandbox) -> None:
     before = (ROOT / MODULE).read_bytes()
     sandbox.plant(MUTANT)

@@ -16,7 +16,6 @@ from replica_manager.protocol.modes import ModeName, mode_of
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
 from tests.operations.command_line import run_forked
 from tests.operations.live_cell import LiveCell
-from tests.tiers import long
 from tests.waiting import TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
@@ -46,7 +45,8 @@ def kill_domain(cell: MeasuredCell) -> None:
     os.kill(cell.domain_pid("s1.g1"), signal.SIGKILL)
 
 
-@pytest.mark.parametrize("mode", ["crash", long("appbft")])
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["crash", "appbft"])
 def test_a_server_is_killed_under_load_and_every_request_is_answered_once(tmp_path: Path, mode: ModeName) -> None:
     """What clients see is linearizable. A recovery is refused, because no passive domain could take over."""
     path = tmp_path / "history.jsonl"

@@ -24,6 +24,7 @@ from tests.operations.rolling import SERVICE, put_version
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@pytest.mark.long
 def test_status_checkpoint_export_recovery_and_new_keys(make_cell: Callable[..., LiveCell]) -> None:
     cell = make_cell(mode="rebft")
     cell.ok("cell", "up")

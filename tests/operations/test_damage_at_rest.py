@@ -43,6 +43,7 @@ def _in_use(cell: LocalCell) -> set[str]:
     return {name for name, row in cell.rows().items() if row["role"] in ("active", "passive")}
 
 
+@pytest.mark.long
 def test_a_byte_in_the_log_of_the_key_value_store(make_cell: Callable[..., LiveCell]) -> None:
     """The values are in memory, so no comparison of snapshots would show this."""
     cell = make_cell(rest="[recovery]\nscrub_interval_s = 2\n")

@@ -46,6 +46,7 @@ def wait_for_layout(cell: LiveCell, *layout: tuple[str, str]) -> None:
     cell.wait(f"the images {layout}", lambda: bool(cell.put_and_get()) and cell.serves() and is_there())
 
 
+@pytest.mark.long
 def test_with_two_images_a_defect_gives_an_error_and_an_alarm(make_cell: Callable[..., LiveCell]) -> None:
     layout = ("flawed", "flawed"), ("shop", "shop")
     cell = start(make_cell, *layout)

@@ -90,6 +90,7 @@ def test_a_request_that_kills_is_skipped_however_often_it_is_sent(make_cell: Cal
     assert len(cell.events("request_skipped")) >= 3
 
 
+@pytest.mark.long
 def test_a_read_that_kills_is_skipped_and_spares_the_passive_replicas(make_cell: Callable[..., LiveCell]) -> None:
     cell = make_cell(service="tests.operations.poisonous_service", cell='repair = "next-recovery"', crash_ms=10_000)
     start(cell)

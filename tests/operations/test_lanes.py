@@ -11,13 +11,13 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_get, encode_set
 from tests.exec_wrapper.reading_service import BLOCKED
 from tests.operations.live_cell import GATED, REPOSITORY, TIMEOUT_S, UNSUPERVISED, LiveCell, SteadyClient
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 ACTIVE_DOMAINS = 2
 
 
-@pytest.mark.parametrize("is_unordered", [True, long(False)])
+@pytest.mark.long
+@pytest.mark.parametrize("is_unordered", [True, False])
 def test_a_blocked_read_does_not_delay_the_execution_of_other_reads(
     make_cell: Callable[..., LiveCell], tmp_path: Path, is_unordered: bool
 ) -> None:

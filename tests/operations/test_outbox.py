@@ -17,7 +17,6 @@ from tests.exec_wrapper.conftest import shim_library
 from tests.operations.live_cell import LiveCell
 from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules
 from tests.outside.servers import MailServer
-from tests.tiers import long
 
 __all__ = ["shim_library"]
 pytestmark = [pytest.mark.slow, pytest.mark.netns]
@@ -63,7 +62,8 @@ class Shop:
         self.cell.wait(f"{waiting} waiting and {failed} failed with {kinds}", is_so, 60)
 
 
-@pytest.mark.parametrize("mode", ["spare", *(long(one) for one in ("pbft", "rebft"))])
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
 def test_mail_waits_for_a_relay_and_failed_mail_for_the_operator(
     make_cell: Callable[..., LiveCell], tmp_path: Path, shim_library: str, relay: MailServer, mode: str
 ) -> None:

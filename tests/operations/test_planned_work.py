@@ -120,6 +120,7 @@ def test_a_rolling_restart_is_quiet(make_cell: Callable[..., LiveCell], options:
     print(f"slowest reply: {planned_s:.3f} s during the change, {crashed_s:.3f} s with a killed leader")
 
 
+@pytest.mark.long
 def test_a_stopped_leader_leaves_quietly_and_raises_the_alarm_when_it_stays_away(
     make_cell: Callable[..., LiveCell],
 ) -> None:

@@ -18,7 +18,6 @@ from replica_manager.server.storage.clean_stop import CLEAN, LOG
 from replica_manager.server.storage.stable_log import read_tail
 from tests.operations.live_cell import REPOSITORY, LiveCell, Writers, write
 from tests.operations.runbook import commands
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 MakeCell = Callable[..., LiveCell]
@@ -107,7 +106,8 @@ def by_hand(cell: LiveCell, *words: str) -> Iterator[None]:
             process.terminate()
 
 
-@pytest.mark.parametrize("witnesses", [1, long(0)])
+@pytest.mark.long
+@pytest.mark.parametrize("witnesses", [1, 0])
 def test_a_majority_is_lost(make_cell: MakeCell, witnesses: int) -> None:
     cell, writers = started(make_cell, witnesses=witnesses)
     cell.kill(*MEMBERS[: 2 + witnesses])

@@ -15,6 +15,7 @@ from tests.operations.live_cell import LiveCell, write
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_a_cell_killed_as_a_whole_restarts_with_every_acknowledged_write(make_cell: Callable[..., LiveCell]) -> None:
     """`kill -9` of everything, then `cell up`; the last words on the way say what it waits for."""
     cell = make_cell(cell='restart = "never"')

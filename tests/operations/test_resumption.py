@@ -35,6 +35,7 @@ def bring_back(cell: LiveCell, server: int) -> list[str]:
     return [one["kind"] for one in cell.events(*kinds) if one["server"] == server and one not in before]
 
 
+@pytest.mark.long
 def test_a_stopped_server_resumes_with_its_own_disks(make_cell: Callable[..., LiveCell]) -> None:
     cell = started(make_cell)
     stop(cell, 1)

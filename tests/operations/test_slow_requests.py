@@ -12,17 +12,17 @@ import pytest
 from replica_manager.protocol.addresses import parse_address
 from tests.operations.live_cell import GATED, REPOSITORY, UNSUPERVISED, LiveCell
 from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "methods", "slow_ms"),
     [
         ("spare", ["GET"], 3000),
         # These outlast every timeout after which a client sends a request again or hangs up.
-        *(long(mode, ["GET", "POST"], 13_000) for mode in ("spare", "pbft", "rebft")),
+        *((mode, ["GET", "POST"], 13_000) for mode in ("spare", "pbft", "rebft")),
     ],
 )
 def test_a_slow_request_runs_once_and_is_named(

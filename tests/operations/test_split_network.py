@@ -16,7 +16,6 @@ from replica_manager.lab.network import namespaces
 from replica_manager.lab.network import partitions as cuts
 from replica_manager.protocol.requests import Outcome
 from tests.operations.live_cell import COMMAND, SERVICE
-from tests.tiers import long
 from tests.vm.framed_users import Answer, framed_users
 from tests.vm.vm_cell import OperatedCell, running
 from tests.waiting import until
@@ -59,13 +58,14 @@ def is_answered(answer: "Future[Answer]") -> bool:
     return answer.done() and answer.exception() is None and answer.result()[0] is Outcome.ANSWERED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("assumption", "cut_off", "answering"),
     [
         pytest.param("witnesses = 1", 0, {1}, id="the side of the witness, without the leader"),
-        long("witnesses = 1", 1, {0}, id="the side of the witness, with the leader"),
-        long('witnesses = 0\nfencing = "local"', 0, {0}, id="who fences first"),
-        long('witnesses = 0\nfencing = "none"', 0, {0, 1}, id="both without either, as cell check warns"),
+        pytest.param("witnesses = 1", 1, {0}, id="the side of the witness, with the leader"),
+        pytest.param('witnesses = 0\nfencing = "local"', 0, {0}, id="who fences first"),
+        pytest.param('witnesses = 0\nfencing = "none"', 0, {0, 1}, id="both without either, as cell check warns"),
     ],
 )
 def test_who_answers_after_a_split(cell: OperatedCell, cut_off: int, answering: set[int]) -> None:

@@ -40,6 +40,7 @@ def make(make_cell: Callable[..., LiveCell]) -> LiveCell:
     return cell
 
 
+@pytest.mark.long
 def test_clocks_that_were_ahead_raise_an_alarm_and_the_operator_releases_the_time(
     make_cell: Callable[..., LiveCell],
 ) -> None:

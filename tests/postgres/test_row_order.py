@@ -177,6 +177,7 @@ TIED_VIEWS = {
 }
 
 
+@pytest.mark.long
 def test_replicas_whose_files_differ_agree_on_the_ties_of_a_key_that_a_view_does_not_store(replicas, db):
     db.execute(SCHEMA + "INSERT INTO scores VALUES ('eve', 7), ('bob', 7)")
     replicas.do(replicas.rotate)

@@ -40,12 +40,14 @@ def test_a_rollback_and_on_commit_drop_leave_no_schema(db):
     assert (sqlstate(db, "TABLE a"), value(db, "TABLE b")) == ("42P01", 1)
 
 
+@pytest.mark.long
 def test_a_function_creates_its_temporary_table_again_and_again(db):
     body = "CREATE TEMP TABLE s AS SELECT n; n := (TABLE s) + 1; DROP TABLE s; CREATE TEMP TABLE IF NOT EXISTS kept ();"
     db.execute(f"CREATE FUNCTION f(INOUT n int) LANGUAGE plpgsql AS $$BEGIN {body} END$$")
     assert (value(db, "SELECT f(f(1))"), value(db, "SELECT f(7)"), rows(db, "TABLE kept")) == (3, 8, [])
 
 
+@pytest.mark.long
 def test_uses_that_would_outlive_or_leave_the_session_are_refused(db):
     db.execute("CREATE TABLE p (a int PRIMARY KEY); CREATE TEMP TABLE t (a int PRIMARY KEY)")
     db.execute("CREATE FUNCTION PG_TEMP.f(int) RETURNS int IMMUTABLE RETURN $1")
@@ -100,6 +102,7 @@ def test_the_search_path_decides_whether_a_table_is_temporary(replicas, db):
         assert (value(other, "TABLE p"), sqlstate(other, "TABLE t")) == (1, "42P01")
 
 
+@pytest.mark.long
 def test_a_read_only_transaction_writes_to_temporary_objects_and_to_no_others(replicas, db):
     db.execute("CREATE TABLE p (id serial); CREATE TEMP TABLE t (id int GENERATED ALWAYS AS IDENTITY, a text)")
     db.execute("CREATE TEMP SEQUENCE s; CREATE FUNCTION pg_temp.draw() RETURNS bigint RETURN nextval('s')")

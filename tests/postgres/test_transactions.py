@@ -43,6 +43,7 @@ def test_only_the_end_of_a_writing_transaction_is_ordered(replicas, db):
     assert [is_ordered for _, is_ordered in replicas.log] == [False] * 5 + [True]
 
 
+@pytest.mark.long
 def test_a_long_transaction_sends_and_executes_each_statement_a_bounded_number_of_times(replicas, db, monkeypatch):
     runs, run = [], Backend.run
     monkeypatch.setattr(Backend, "run", lambda *arguments: runs.append(1) or run(*arguments))
@@ -131,6 +132,7 @@ def test_a_tentative_step_cannot_commit_and_a_request_needs_the_key(replicas, db
     assert value(db, "SELECT count(*) FROM t") == 1
 
 
+@pytest.mark.long
 def test_a_canceled_or_late_statement_leaves_savepoints_usable(replicas, db):
     db.execute("BEGIN; UPDATE t SET n = 1; SAVEPOINT s")
     is_running = threading.Event()

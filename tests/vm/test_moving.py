@@ -174,7 +174,8 @@ def test_wordpress_moves_in_and_out_with_equal_content(catalog: Catalog) -> None
         assert uploads.items() < files_of(here / f"out/files{UPLOADS}").items()
 
 
-def test_bad_input_is_refused_and_files_move_in_and_out(catalog: Catalog) -> None:
+@pytest.mark.long
+def test_bad_input_is_refused_and_leaves_no_file(catalog: Catalog) -> None:
     with new_site() as site:
         here = site.directory
         site.use(open_site("dokuwiki", catalog).build(catalog))
@@ -187,12 +188,18 @@ def test_bad_input_is_refused_and_files_move_in_and_out(catalog: Catalog) -> Non
         assert "has no command 'typo'" in site.spare(*importing, "--run", "typo", code=1)
         assert sorted(path.name for path in here.iterdir()) == ["empty", "spare.toml"]
 
-        (here / "empty/acl.auth.php").write_text("* @ALL 1\n")
-        (here / "empty/users.auth.php").write_text("# no users\n")
-        site.spare(*importing)
+
+def test_files_move_in_and_out(catalog: Catalog) -> None:
+    with new_site() as site:
+        here = site.directory
+        site.use(open_site("dokuwiki", catalog).build(catalog))
+        (here / "rules").mkdir()
+        (here / "rules/acl.auth.php").write_text("* @ALL 1\n")
+        (here / "rules/users.auth.php").write_text("# no users\n")
+        site.spare("service", "import", "--files", "acl=rules", "--to", "a.state")
         site.spare("service", "migrate", "a.state", "b.state")
         site.spare("service", "dump", "out", "--from", "b.state")
-        assert files_of(here / "out/files/var/lib/dokuwiki/acl") == files_of(here / "empty")
+        assert files_of(here / "out/files/var/lib/dokuwiki/acl") == files_of(here / "rules")
         assert files_of(here / "out/files/var/lib/dokuwiki/data")
 
 

@@ -1,7 +1,4 @@
-"""`spare chaos quick` on a real cell of child processes: every kind of fault that needs no machine, under load.
-
-`make test` runs three of its faults, and `make test-long` the whole schedule, as an operator runs it.
-"""
+"""`spare chaos quick` on a real cell of child processes: every kind of fault that needs no machine, under load."""
 
 import json
 import signal
@@ -16,11 +13,9 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.lab.network import namespaces
 from replica_manager.system.processes import find_processes
 from tests.benchmarks.chaos.command import chaos
-from tests.tiers import long
 
 pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
 
-SCHEDULE = Path(__file__).parents[3] / "benchmarks/chaos/schedules/quick.toml"
 TIMEOUT_S = 120.0
 
 
@@ -30,24 +25,14 @@ def report_in(directory: Path) -> dict[str, Any]:
     return document
 
 
-def excerpt(directory: Path, kinds: list[str]) -> str:
-    """Write a schedule with the steps of `quick` that have one of these faults; return its path."""
-    head, *steps = SCHEDULE.read_text().split("[[step]]")
-    chosen = [step for step in steps if any(f'kind = "{kind}"' in step for kind in kinds)]
-    path = directory / "excerpt.toml"
-    path.write_text("[[step]]".join([head, *chosen]))
-    return str(path)
-
-
-@pytest.mark.parametrize("kind_count", [3, long(18)])
-def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path, kind_count: int) -> None:
+@pytest.mark.long
+def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path) -> None:
     """No request fails, no write is lost or duplicated, no correct domain is accused, and all states are equal."""
-    schedule = excerpt(tmp_path, ["wrong-update", "hang", "crash-server"]) if kind_count == 3 else "quick"
-    done = chaos(tmp_path, schedule, "-o", "json")
+    done = chaos(tmp_path, "quick", "-o", "json")
     assert done.returncode == 0, done.stderr[-8000:]
     document = report_in(tmp_path)
     assert json.loads(done.stdout)["problems"] == document["problems"] == []
-    assert len({fault["kind"] for fault in document["faults"]}) == kind_count
+    assert len({fault["kind"] for fault in document["faults"]}) == 18
     assert document["linearizable"] is True
     assert document["unordered_reads"] > 0
     assert sum(document["throughput_rps"]) == document["requests"] - document["failed_requests"]
@@ -55,7 +40,7 @@ def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path, k
     events = {json.loads(line)["name"] for line in lines}
     assert all(set(fault["evidence"]) <= events for fault in document["faults"])
     assert not [name for name in namespaces.names() if "chaos-quick" in name]
-    again = chaos(tmp_path, schedule, "--skip-passed", "-o", "json")
+    again = chaos(tmp_path, "quick", "--skip-passed", "-o", "json")
     assert json.loads(again.stdout) == json.loads(done.stdout)
 
 

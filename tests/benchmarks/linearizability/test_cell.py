@@ -9,18 +9,18 @@ import pytest
 
 from benchmarks.harness.cell import MeasuredCell, null_cell
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
-from tests.tiers import long
 
 pytestmark = pytest.mark.slow
 
 CLIENTS = 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("victim_of", "has_lost_connections"),
     [
-        long(lambda cell: cell.domain_pid("s0.g1"), False, id="a-domain"),
-        long(lambda cell: cell.manager_pid(1 - cell.leader()), True, id="a-following-server"),
+        pytest.param(lambda cell: cell.domain_pid("s0.g1"), False, id="a-domain"),
+        pytest.param(lambda cell: cell.manager_pid(1 - cell.leader()), True, id="a-following-server"),
         pytest.param(lambda cell: cell.manager_pid(cell.leader()), True, id="the-leading-server"),
     ],
 )

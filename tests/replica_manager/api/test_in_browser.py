@@ -145,6 +145,7 @@ def tab_to(page: Page, name: str) -> None:
     raise AssertionError(f"Tab does not reach {name!r}")
 
 
+@pytest.mark.long
 def test_an_admin_logs_in_and_runs_a_recovery_and_a_drill_by_keyboard(page: Page, dashboard: Dashboard) -> None:
     page.goto(dashboard.url)
     page.get_by_label("Login token").press_sequentially(dashboard.token("admin") + "\n")
@@ -173,6 +174,7 @@ def test_an_admin_logs_in_and_runs_a_recovery_and_a_drill_by_keyboard(page: Page
     expect(page.locator("#throughput .tip")).to_contain_text(re.compile(r"\d\d:\d\d:\d\d"))
 
 
+@pytest.mark.long
 def test_a_viewer_gets_no_controls_and_a_lost_connection_withdraws_the_guarantee(
     page: Page, dashboard: Dashboard, errors: list[str]
 ) -> None:

@@ -41,10 +41,9 @@ EXPECTED = {
 """For each situation a command that meets it, with its exit code and words of its message."""
 
 
+@pytest.mark.long
 @pytest.mark.netns
-@pytest.mark.parametrize(
-    "situation", [pytest.param(name, marks=() if name == "full disk" else pytest.mark.long) for name in SITUATIONS]
-)
+@pytest.mark.parametrize("situation", SITUATIONS)
 def test_every_command_ends_with_a_sentence_and_a_documented_exit_code(situation: str) -> None:
     namespaces = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", ISOLATED, "sh"]
     program = [sys.executable, "-m", "tests.replica_manager.cli.broken_machine", situation]

@@ -22,7 +22,6 @@ from replica_manager.protocol.framed_messages import ClientOpened, Reply, Reques
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome
 from tests.replica_manager.client.unreliable_cell import UnreliableCell
-from tests.tiers import long
 
 SETTINGS = FailoverSettings()
 PATIENT = FailoverSettings(deadline_ms=600_000)
@@ -193,9 +192,8 @@ class NumbersAnew(FailoverCore):
         super()._attempt(operation, avoid, now_ms)
 
 
-@pytest.mark.parametrize(
-    "kind", [ForgetsLostAttempts, *map(long, (BelievesRefusals, ForgetsWhatIsUnderWay, NumbersAnew))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [ForgetsLostAttempts, BelievesRefusals, ForgetsWhatIsUnderWay, NumbersAnew])
 @pytest.mark.slow
 def test_each_rule_that_is_taken_out_is_missed(kind: type[FailoverCore]) -> None:
     """The search above finds what it is made for."""

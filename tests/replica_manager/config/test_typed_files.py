@@ -183,6 +183,7 @@ def test_an_unprivileged_user_has_a_separate_runtime_directory(tmp_path: Path, m
     assert load(path).cell.runtime_dir.endswith("/spare/not-running")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_development_cell_starts_without_an_activated_environment() -> None:
     members = "".join(

@@ -144,6 +144,7 @@ def test_a_form_with_only_the_methods_of_release_0_1_0_starts_domains(implementa
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_suspended_machine_uses_no_cpu_time_and_its_guest_stands_still() -> None:
     """SPARE §4.3.2: while it is suspended libvirt reports it so, and neither processor nor guest moves."""
 

@@ -264,6 +264,7 @@ def test_a_directory_without_a_disk_is_refused(tmp_path: Path, fault: object) ->
         fault(tmp_path)
 
 
+@pytest.mark.long
 def test_a_cell_goes_up_on_its_disks_and_down_without_a_trace(cell: Cell) -> None:
     """The disk images keep the state, and the cell restarts from them."""
     said = cell.spare("cell", "up")

@@ -16,6 +16,7 @@ async def status_of(address: tuple[str, int]) -> int:
         return (await browser.ask(b"POST", b"/token"))[0]
 
 
+@pytest.mark.long
 def test_a_proxy_serves_this_machine_or_the_clients_of_the_cell() -> None:
     """It listens here, or inside; in both cases it connects from inside."""
     with web_cell("namespaces") as cell:

@@ -69,6 +69,7 @@ def test_a_defect_that_has_passed_its_proof_on_one_server_halts_the_roll_out() -
     assert server.core.cell.roll_outs.ended[-1].outcome == "rolled back"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_a_cell_in_which_one_image_decides_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ImageVote, "spans_images", lambda *_: True)

@@ -128,6 +128,7 @@ def test_a_job_commits_once(jobs: Jobs, kind: str) -> None:
         assert jobs.ask(f"{kind}-result", job_id) == [{"rq": "finished", "celery": "SUCCESS"}[kind], "hello"]
 
 
+@pytest.mark.long
 def test_a_crashing_job_blocks_no_other_and_dies(jobs: Jobs) -> None:
     for text in ("crash", "ignored", "good"):
         jobs.enqueue("custom", text)

@@ -78,6 +78,7 @@ def replicate(pair: Pair, *requests: str) -> None:
     assert content(passive.sql) == content(active.sql)
 
 
+@long
 def test_columns_change_between_writes_in_tables_that_fit_in_no_update(pair: Pair) -> None:
     replicate(
         pair,
@@ -118,7 +119,7 @@ def test_a_schema_change_is_applied_and_replayed(pair: Pair, name: str) -> None:
     replicate(pair, *CHANGES[name])
 
 
-@pytest.mark.long
+@long
 def test_a_sync_compacts_a_migration_away_and_the_next_update_does_not_depend_on_that(pair: Pair) -> None:
     active, passive = pair
     passive.apply(active.execute("ALTER TABLE t DROP n; DELETE FROM t WHERE id < 9"))
@@ -196,7 +197,7 @@ def test_nothing_is_derived_from_a_journal_that_deletes_a_row_that_it_lacks(
         assert [unpack_fields(record)[0] for record in records] == [b"migration", kind]
 
 
-@pytest.mark.long
+@long
 def test_a_row_that_release_0_2_0_computed_again_and_then_rewrote_survives_a_migration(pair: Pair) -> None:
     """The journal deletes `(1,99)`, which it lacks, and then inserts it. Only the order shows that `(1,1)` is gone."""
     table = "CREATE TABLE g (a int, b int GENERATED ALWAYS AS (a) STORED)"

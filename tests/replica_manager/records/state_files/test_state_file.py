@@ -169,6 +169,7 @@ def test_a_part_that_is_longer_than_the_head_allows_is_refused() -> None:
         read(file_of([b"", bytes(4097)]))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_more_parts_than_a_state_can_have_are_refused() -> None:
     """Their digests would not fit into a message."""

@@ -110,6 +110,7 @@ def test_seven_servers_serve_without_two_leaders_in_a_row_but_not_without_three(
     require_equal_states(cell)
 
 
+@pytest.mark.long
 def test_reads_are_not_ordered_even_without_a_server_and_a_large_request_crosses_each_link_once(
     new_cell: NewCell,
 ) -> None:
