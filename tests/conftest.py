@@ -10,6 +10,8 @@ from typing import TextIO
 import pytest
 from hypothesis import settings
 
+from tests.scratch import run_directory
+
 pytest_plugins = ["pytester", "tests.needs", "tests.tiers"]
 
 settings.register_profile("default", deadline=None, print_blob=True)
@@ -17,7 +19,7 @@ settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True
 settings.load_profile("ci" if os.environ.get("CI") else "default")
 settings.register_profile("quick", max_examples=25)  # for `make check`; otherwise like the loaded profile
 
-# The collected tests are half a million objects. At the default threshold, the collector would scan them too often.
+# Simulations create many objects. At the default threshold, the garbage collector would scan them too often.
 gc.set_threshold(10_000)
 
 # A run in the background of a shell ignores SIGINT, and every process that a test starts would inherit that.
@@ -29,6 +31,23 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # The variables of libpq would lead the tests to another database than their own.
 for _name in [name for name in os.environ if name.startswith("PG")]:
     del os.environ[_name]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """The collected tests are half a million objects that live until the end, so the garbage collector skips them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes() -> None:
+    """Create the run's directory before the workers start, so that they share it."""
+    run_directory()
 
 
 @pytest.fixture

@@ -12,10 +12,12 @@ import click
 import pytest
 
 from replica_manager.cli.root import COMMANDS, spare
+from tests.hosts.layers import CURRENT, package_of
 from tests.hosts.package import BUILD, build_package
 from tests.needs import need
 
 pytestmark = pytest.mark.slow
+BUILD_TOOLS = ("dpkg-deb", "cc", "strip", "/usr/include/python3*/Python.h")
 UNITS = BUILD.parent / "systemd"
 SERVICES = sorted(path.name for path in UNITS.glob("*.service"))
 # These two units start programs of Debian. A drop-in of HAProxy's unit runs a command of SPARE first.
@@ -29,15 +31,16 @@ def output(*command: str | Path, **variables: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    need("dpkg-deb", "cc", "strip", "/usr/include/python3*/Python.h")
-    return build_package(tmp_path_factory.mktemp("package"), "7.1rc2")
+def package() -> Path:
+    need(*BUILD_TOOLS)
+    return package_of(CURRENT)
 
 
 @pytest.fixture(scope="module")
-def root(package: Path) -> Path:
-    output("dpkg-deb", "--extract", package, package.parent / "root")
-    return package.parent / "root"
+def root(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("package") / "root"
+    output("dpkg-deb", "--extract", package, directory)
+    return directory
 
 
 @pytest.mark.long
@@ -50,8 +53,8 @@ def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_pa
     package: Path, root: Path
 ) -> None:
     python = root / "usr/lib/spare/package/bin/python3"
-    assert output(python, "-IB", "-m", "replica_manager", "version") == "spare 7.1rc2\n"
-    assert output("dpkg-deb", "--field", package, "Version") == "7.1~rc2\n"
+    assert output(python, "-IB", "-m", "replica_manager", "version") == f"spare {CURRENT}\n"
+    assert output("dpkg-deb", "--field", package, "Version") == f"{CURRENT}\n"
     program = "import click, cryptography.x509, fastapi, uvicorn, uvloop, sys; print(click.__file__, uvloop.__file__)"
     assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
 
@@ -120,6 +123,16 @@ def test_the_package_has_the_role_the_monitoring_files_and_the_licences(root: Pa
         for name, version in libraries
         if not re.search(rf"(?i)^{name.replace('_', '.')} {version}$", notices, re.M)
     ] == []
+
+
+@pytest.mark.long
+@pytest.mark.needs(*BUILD_TOOLS)
+def test_a_release_candidate_has_a_tilde_only_in_its_debian_version(tmp_path: Path) -> None:
+    package = build_package(tmp_path, "7.1rc2")
+    assert output("dpkg-deb", "--field", package, "Version") == "7.1~rc2\n"
+    output("dpkg-deb", "--extract", package, tmp_path / "root")
+    python = tmp_path / "root/usr/lib/spare/package/bin/python3"
+    assert output(python, "-IB", "-m", "replica_manager", "version") == "spare 7.1rc2\n"
 
 
 def test_a_version_that_debian_would_misorder_is_refused(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ NOT_QUICK = frozenset({"slow", "vm", "netns", "disk", "db", "browser"})
 """The markers that keep a test of `make test` out of `make check`."""
 WHOLE_SYSTEMS = ("tests/hosts/", "tests/vm/")
 """Each of these directories gets one worker, so that its tests do not starve each other."""
+SHARED_DATABASES = "tests/postgres/"
+"""In `make test`, this directory gets one worker too, because each worker would start three databases for it."""
 TIMEOUT_S = 1800
 """For a test of `long` or `release` without a timeout of its own."""
 
@@ -78,4 +80,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log):
 
 class _Scheduler(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
+        if nodeid.startswith(SHARED_DATABASES) and self.config.getoption("--tier") == "test":
+            return SHARED_DATABASES
         return next(filter(nodeid.startswith, WHOLE_SYSTEMS), None) or super()._split_scope(nodeid)

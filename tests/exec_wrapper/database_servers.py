@@ -1,7 +1,6 @@
 """Private MariaDB and PostgreSQL servers, started as the generic adapter starts them."""
 
-import atexit
-import functools
+import hashlib
 import os
 import shutil
 import signal
@@ -9,13 +8,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process, StoreSpec
 from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS, mariadb_server, postgresql_server
 from tests.needs import need
-from tests.scratch import scratch_directory
+from tests.scratch import fill_once, run_directory, scratch_directory
 from tests.waiting import until
 
 DATABASE = "site"
@@ -62,26 +61,23 @@ def installed_server(
     for place in process.directories:
         Path(place.path).mkdir(place.mode, parents=True)
         shutil.chown(place.path, place.user)
-    template, kept = directory / "template", _template(kind, frozenset(settings.items()))
-    if kept.exists():
-        subprocess.run(["cp", "-a", kept, template], check=True)
-    else:
+    template = directory / "template"
+
+    def initialize(shared: Path) -> None:
         _prepare(process, {**os.environ, KEEPS_DATA_VARIABLE: "1"})  # Creates only the template.
-        subprocess.run(["cp", "-a", template, kept], check=True)
+        subprocess.run(["cp", "-a", template, shared], check=True)
+
+    # Initializing a server takes seconds, so a test run does it once for each kind and its settings.
+    digest = hashlib.sha256(repr(sorted(settings.items())).encode()).hexdigest()[:12]
+    shared = fill_once(run_directory() / f"{kind}-{digest}", initialize)
+    if not template.exists():
+        subprocess.run(["cp", "-a", shared / "template", template], check=True)
     return process, store
 
 
 def _prepare(process: Process, environment: Mapping[str, str] | None = None) -> None:
     done = subprocess.run(process.prepare_command, user=process.user, cwd="/", env=environment, capture_output=True)
     assert done.returncode == 0, done.stderr.decode()
-
-
-@functools.cache
-def _template(kind: str, settings: frozenset[tuple[str, str]]) -> Path:
-    """Initializing a server takes seconds, so it is done once for each kind and its settings."""
-    stack = ExitStack()
-    atexit.register(stack.close)
-    return stack.enter_context(scratch_directory()) / kind
 
 
 def _is_ready(process: Process) -> bool:

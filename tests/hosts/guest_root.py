@@ -1,8 +1,6 @@
 """The root file system of a fresh Debian 12 host, and an apt repository for it. Both are built once and cached."""
 
-import fcntl
 import hashlib
-import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +8,7 @@ from pathlib import Path
 from images.apt_sources import proxy_options, sources_for
 from replica_manager.system.directories import data_directory
 from tests.needs import need
+from tests.scratch import fill_once
 
 RELEASE = "bookworm"
 INSTALLED = ("systemd-sysv", "dbus", "openssh-server", "python3", "iproute2", "procps")
@@ -49,18 +48,7 @@ def cache_directory() -> Path:
 
 
 def cached(name: str, fill: Callable[[Path], object]) -> Path:
-    """Return a directory of the cache. If it is missing, one process calls `fill` on it while the others wait."""
-    directory = cache_directory() / name
-    directory.parent.mkdir(parents=True, exist_ok=True)
-    with open(f"{directory}.lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not directory.exists():
-            unfinished = Path(f"{directory}.unfinished")
-            shutil.rmtree(unfinished, ignore_errors=True)
-            unfinished.mkdir()
-            fill(unfinished)
-            unfinished.rename(directory)
-    return directory
+    return fill_once(cache_directory() / name, fill)
 
 
 def _build(root: Path, release: str, packages: tuple[str, ...], customize: str) -> None:

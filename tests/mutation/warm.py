@@ -67,6 +67,7 @@ class WarmParent(FirstFailure):
         sys.setprofile(None)
         for file in self._sources:
             require_own_tree(str(Path(file).relative_to(self._root)))
+        gc.unfreeze()  # `tests/conftest.py` has frozen the functions, which hides them from the orchard
         orchard = Orchard(self._sources, self._called)
         items = {item.nodeid: item for item in session.items}
         gc.collect()

@@ -131,7 +131,9 @@ def test_without_a_valid_certificate_no_method_runs(hosts: HostsCell, strangers:
     assert methods > RENEWAL | {"status"}
     before, size = admitted(hosts, member), len(commands(hosts, member))
     for case, (context, name, expected) in strangers.items():
-        assert {outcome(hosts, member, context, method, name) for method in methods} == {expected}, case
+        # A failed handshake ends the connection before the member reads a method, so a few methods suffice there.
+        tried = RENEWAL | {"status"} if expected == "closed" else methods
+        assert {outcome(hosts, member, context, method, name) for method in tried} == {expected}, case
     assert admitted(hosts, member) == before
     assert {one.by for one in commands(hosts, member) if one.refusal} >= {"", "revoked"}
     assert len(commands(hosts, member)) <= size + 2, "repeated refusals must not grow the log"
