@@ -180,13 +180,25 @@ def _build_images(images: Sequence[str]) -> None:
         subprocess.run([VENV / "bin/spare", "image", "build", image], check=True)
 
 
+def _build_test_hosts() -> None:
+    """Build the file systems of the guests in tests/hosts. Their package includes the compiled modules."""
+    needed = (*PRIVILEGED_TESTS, *COMPILER, "dpkg-dev")
+    if image_obstacle() or not system_packages.has_apt() or system_packages.missing(needed):
+        return  # `set_up_tests` has said so
+    _say("updating the file systems of the test hosts; the first build takes about two minutes")
+    if subprocess.run([PYTHON, "-m", "tests.hosts.layers"], check=False).returncode:
+        _leave_out("the test hosts", "their build has failed; the tests that need them will try again")
+
+
 def _set_up_and_build(images: Sequence[str]) -> None:
     start = time.monotonic()
     packages_s = _seconds(set_up_tests)
     with ThreadPoolExecutor(1) as thread:
         compiling = thread.submit(_seconds, _compile)
         images_s = _seconds(lambda: _build_images(images))
-    parts = f"packages {packages_s} s, then compiling {compiling.result()} s alongside images {images_s} s"
+    builds = f"compiling {compiling.result()} s alongside images {images_s} s"
+    hosts_s = _seconds(_build_test_hosts)
+    parts = f"packages {packages_s} s, then {builds}, then test hosts {hosts_s} s"
     _say(f"set-up took {time.monotonic() - start:.0f} s: {parts}")
 
 
@@ -212,7 +224,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog=".ci/setup", description=__doc__)
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--demo", action="store_true", help="install only what the demo needs")
-    choice.add_argument("--build", nargs="+", metavar="IMAGE", help="also compile the server and build these images")
+    choice.add_argument("--build", nargs="+", metavar="IMAGE", help="also build the server, hosts and these images")
     options = parser.parse_args()
     try:
         if options.demo:
