@@ -4,13 +4,17 @@ import json
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 from replica_manager.hypervisor.domain_process import stat_fields
+from replica_manager.lab.network.cell_network import CELL_MARK
+from replica_manager.system.processes import variable_of
 
 TRACES = ("processes", "namespaces", "links", "nftables", "mounts", "loop_devices", "control_groups")
 PLACE_OF_CELL = re.compile(r"spare-(.+)-(?:switch|clients|[sw][0-9]+)$")
 """Matches the names of a cell's network namespaces and of their mounts."""
+TEXT_SUFFIXES = (".log", ".json", ".jsonl", ".toml", ".txt")
 
 
 def machine_traces(mark: str, cell: str, *, is_on_loopback: bool = False) -> dict[str, list[str]]:
@@ -22,6 +26,7 @@ def machine_traces(mark: str, cell: str, *, is_on_loopback: bool = False) -> dic
         cell: the cell's name. It also selects mounts whose path contains a directory of that name.
         is_on_loopback: the cell consists only of processes. The programs that list the other kinds are not needed.
     """
+    mark = os.path.realpath(mark) + ("/" if mark.endswith("/") else "")  # A cell resolves the links in its paths.
     if is_on_loopback:
         return {kind: _processes(mark) if kind == "processes" else [] for kind in TRACES}
 
@@ -67,14 +72,22 @@ def left_behind(before: dict[str, list[str]], after: dict[str, list[str]]) -> di
 
 def _processes(mark: str) -> list[str]:
     found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         try:
-            command = path.read_bytes().replace(b"\0", b" ")
+            command = Path(f"/proc/{pid}/cmdline").read_bytes()
         except OSError:
             continue
-        if os.fsencode(mark) in command and not _is_other_terminal_job(int(path.parent.name)):
-            found.append(command.decode(errors="replace")[:200])
+        if os.fsencode(mark) in command and not _is_viewer(pid, command, mark) and not _is_other_terminal_job(pid):
+            found.append(command.replace(b"\0", b" ").decode(errors="replace")[:200])
     return sorted(found)
+
+
+def _is_viewer(pid: int, command: bytes, mark: str) -> bool:
+    """Return whether this is another program, such as an editor, that names only text files of the cell."""
+    words = os.fsdecode(command).split("\0")
+    if words[0] == sys.executable or variable_of(pid, CELL_MARK) is not None:
+        return False
+    return all(word.endswith(TEXT_SUFFIXES) for word in words if mark in word)
 
 
 def _is_other_terminal_job(pid: int) -> bool:

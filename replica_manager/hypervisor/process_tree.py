@@ -35,8 +35,9 @@ class ProcessTable:
         present = {int(name) for name in os.listdir("/proc") if name.isdigit()}
         parents = {pid: parent for pid, parent in self._parents.items() if pid in present and parent in present}
         for pid in present - parents.keys():
-            if (parent := parent_of(pid)) is not None:
-                parents[pid] = parent
+            with contextlib.suppress(PermissionError):  # With hidepid=1, other users' processes are unreadable.
+                if (parent := parent_of(pid)) is not None:
+                    parents[pid] = parent
         self._parents = parents
         children = defaultdict(list)
         for pid, parent in parents.items():

@@ -17,6 +17,7 @@ from benchmarks.demo.settings import DemoSettings
 from benchmarks.demo.waiting import noticing_suspension
 from benchmarks.harness.machine_traces import machine_traces
 from replica_manager.config.loader import load
+from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.lab.cell import config_text, ignore
 from replica_manager.lab.directories import claim
 from replica_manager.lab.network.cell_network import CELL_MARK
@@ -107,12 +108,53 @@ def test_a_leftover_process_is_found_by_a_path_that_is_not_utf_8(tmp_path):
 
 
 @pytest.mark.parametrize(("options", "leftovers"), [(["--ctty"], 0), ([], 1)])
-def test_a_process_that_names_a_log_is_a_leftover_unless_it_runs_on_a_terminal(tmp_path, options, leftovers):
+def test_a_process_that_names_a_disk_is_a_leftover_unless_it_runs_on_a_terminal(tmp_path, options, leftovers):
     keyboard, terminal = os.openpty()
-    command = ["setsid", *options, "sh", "-c", "echo; read line", tmp_path / "server.log"]
+    command = ["setsid", *options, "sh", "-c", "echo; read line", tmp_path / "disk"]
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE) as viewer, open(keyboard), open(terminal):
         assert viewer.stdout.readline()
         assert len(machine_traces(str(tmp_path), "", is_on_loopback=True)["processes"]) == leftovers
+
+
+@contextmanager
+def process_naming(path, program="sh", environment=None):
+    command = [program, "-c", "echo; read line", path]
+    with subprocess.Popen(
+        command, executable="/bin/sh", env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline()
+        yield
+
+
+@pytest.mark.parametrize(
+    ("program", "file", "environment", "leftovers"),
+    [
+        ("editor", "server.log", {}, 0),
+        ("editor", "cell.toml", {}, 0),
+        ("helper", "server.log", {CELL_MARK: "/run/demo"}, 1),
+        ("qemu", "disk.qcow2", {}, 1),
+        pytest.param(sys.executable, "cell.toml", {}, 1, id="dashboard"),
+    ],
+)
+def test_an_editor_is_no_leftover_but_the_programs_of_the_cell_are(tmp_path, program, file, environment, leftovers):
+    with process_naming(tmp_path / file, program, environment):
+        assert len(machine_traces(str(tmp_path), "", is_on_loopback=True)["processes"]) == leftovers
+
+
+def test_a_leftover_is_found_in_a_directory_behind_a_symbolic_link(tmp_path):
+    (tmp_path / "link").symlink_to("demo")
+    with process_naming(tmp_path / "demo/disk"), process_naming(tmp_path / "demo-2/disk"):
+        assert len(machine_traces(f"{tmp_path}/link/", "", is_on_loopback=True)["processes"]) == 1
+
+
+def test_own_processes_are_found_if_those_of_other_users_are_unreadable(monkeypatch):
+    def parent_with_hidepid(pid):
+        if pid != os.getpid():
+            raise PermissionError
+        return os.getppid()
+
+    monkeypatch.setattr("replica_manager.hypervisor.process_tree.parent_of", parent_with_hidepid)
+    assert read_children() == {os.getppid(): [os.getpid()]}
 
 
 def test_continuing_after_ctrl_z_is_noticed():
