@@ -255,7 +255,8 @@ class Guard:
     def _refusal(self, scope: Scope) -> JSONResponse | None:
         headers = Headers(scope=scope)
         if not self._is_own_host(headers.get("host", "")):
-            return problem(421, "the dashboard does not serve this host name", "allow the name with --host-name")
+            hint = "allow the name with --host-name; for `spare demo`, set SPARE_DASHBOARD_HOST_NAMES to it"
+            return problem(421, "the dashboard does not serve this host name", hint)
         if _is_from_other_site(headers, is_page=scope["path"] == "/" and scope["method"] == "GET"):
             return problem(403, "the dashboard refuses requests from other sites")
         if "transfer-encoding" in headers or int(headers.get("content-length", 0)) > BODY_BYTES_MAX:

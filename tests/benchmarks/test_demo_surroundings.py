@@ -5,8 +5,10 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from sqlalchemy import URL
@@ -16,6 +18,7 @@ from benchmarks.demo.drivers import DemoRefused, require_launcher
 from benchmarks.demo.settings import DemoSettings
 from benchmarks.demo.waiting import noticing_suspension
 from benchmarks.harness.machine_traces import machine_traces
+from replica_manager.api.process import running_dashboard
 from replica_manager.config.loader import load
 from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.lab.cell import config_text, ignore
@@ -162,3 +165,13 @@ def test_continuing_after_ctrl_z_is_noticed():
         assert not was_suspended.is_set()
         signal.raise_signal(signal.SIGCONT)
     assert was_suspended.is_set()
+
+
+@pytest.mark.slow
+def test_the_dashboard_names_the_variable_that_allows_a_forwarded_host_name(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPARE_DASHBOARD_HOST_NAMES", "localhost allowed.test")
+    with running_dashboard(cell_in(tmp_path).config) as url:
+        for host, text in (("allowed.test:9000", b"<html"), ("other.test", b"SPARE_DASHBOARD_HOST_NAMES")):
+            with closing(HTTPConnection("127.0.0.1", urlsplit(url).port)) as connection:
+                connection.request("GET", "/", headers={"Host": host})
+                assert text in connection.getresponse().read()
