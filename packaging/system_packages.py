@@ -63,8 +63,11 @@ def occupied_directories(packages: Sequence[str], root: Path) -> dict[str, Path]
 
 
 def update() -> None:
-    """Fetch the package lists."""
-    _run("apt-get", "update", "--quiet")
+    """Fetch the package lists. apt fails if any source is broken, even one that set-up does not need."""
+    try:
+        _run("apt-get", "update", "--quiet")
+    except subprocess.CalledProcessError:
+        sys.stderr.write("[setup] apt-get update has failed, as shown above; continuing with the lists that apt has\n")
 
 
 def plan(wanted: Sequence[str]) -> Plan:

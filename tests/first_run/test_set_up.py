@@ -143,3 +143,21 @@ def test_libraries_have_the_names_of_this_distribution():
 
     assert any(name.startswith("libapt-pkg") for name in libraries)
     assert not system_packages.missing(libraries)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("apt-get")
+def test_a_broken_source_is_reported_and_the_others_are_used(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path / "good/Packages", "Package: sample\nVersion: 1\nArchitecture: all\n\n")
+    write(tmp_path / "etc/apt/sources.list", f"deb file:{tmp_path}/gone ./\ndeb [trusted=yes] file:{tmp_path}/good ./")
+    write(tmp_path / "var/lib/dpkg/status")
+    for directory in ("var/lib/apt/lists/partial", "var/cache/apt", "etc/apt/apt.conf.d"):
+        (tmp_path / directory).mkdir(parents=True)
+    settings = write(tmp_path / "apt.conf", f'Dir "{tmp_path}";')
+    monkeypatch.setitem(system_packages._ENVIRONMENT, "APT_CONFIG", str(settings))
+
+    system_packages.update()
+
+    assert "gone ./ Release' does not have a Release file" in capsys.readouterr().err
+    assert "Package: sample" in system_packages._ask("apt-cache", "show", "sample")
