@@ -5,6 +5,10 @@ PYTHON_BIN := .venv/bin
 unexport PYTHONDONTWRITEBYTECODE
 # With these, modules of other projects would hide the checkout and the locked packages in .venv.
 unexport PYTHONPATH PYTHONHOME
+# Debian's `su` keeps the user's PATH, which lacks programs such as nft, tune2fs and libvirtd.
+ifeq ($(shell id -u),0)
+export PATH := $(PATH):/usr/sbin:/sbin
+endif
 
 TEST_IMAGES := key-value key-value+treacherous dokuwiki postgresql
 IMAGES := $(TEST_IMAGES) key-value+next rubis-mariadb rubis-mariadb+treacherous rubis-mariadb+rounded-bids \

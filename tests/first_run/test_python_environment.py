@@ -44,3 +44,9 @@ def test_make_does_not_pass_on_the_module_paths_of_other_projects():
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": "/other", "PYTHONHOME": "/other", "PIP_CERT": "/own"}
     command = ["make", "--eval=probe: ; @echo $$PYTHONPATH $$PYTHONHOME $$PIP_CERT", "probe"]
     assert subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True) == "/own\n"
+
+
+@pytest.mark.needs("root")
+def test_make_finds_the_programs_of_root_with_the_path_of_an_ordinary_user():
+    command = ["make", "--eval=probe: ; @command -v chroot", "probe"]
+    assert subprocess.check_output(command, cwd=CHECKOUT, env={"PATH": "/usr/bin:/bin"}).endswith(b"/chroot\n")
