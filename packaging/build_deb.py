@@ -33,6 +33,7 @@ ENVIRONMENT = "usr/lib/spare/package"
 """A virtual environment. `debian/add-release` explains why processes run from a copy of it."""
 LIBRARIES = f"lib/python{PYTHON}/site-packages"
 DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
+WHEEL_MANUAL = "replica_manager/manual/"
 ROLE = "replica_manager/hosts/ansible/roles/spare"
 PER_SLOT = ("spare-renew", "spare-backup")
 COMPLETIONS = {
@@ -83,7 +84,7 @@ def build(version: str, output: Path) -> Path:
     with tempfile.TemporaryDirectory(prefix="spare-deb-") as directory:
         tree = Tree(Path(directory) / "root")
         bundled = _bundled()
-        _add_code(tree, version, Path(directory))
+        _add_wheel(tree, version, Path(directory))
         tree.write(f"{ENVIRONMENT}/version", f"{debian_version}\n")  # `spare deploy` compares the releases of cells
         _add_libraries(tree, bundled)
         _add_integration(tree, epoch)
@@ -95,14 +96,15 @@ def build(version: str, output: Path) -> Path:
     return target
 
 
-def _add_code(tree: Tree, version: str, scratch: Path) -> None:
+def _add_wheel(tree: Tree, version: str, scratch: Path) -> None:
     _run(sys.executable, "-P", str(HERE / "compile_server.py"))  # unlike the wheel's hook, it fails without a compiler
     _run(sys.executable, "-P", "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch))
     with zipfile.ZipFile(next(scratch.glob("*.whl"))) as wheel:
         for member in wheel.infolist():
-            if member.filename.startswith("replica_manager/manual/"):
-                continue  # the package has it in `DOCUMENTS`
             content = wheel.read(member)
+            if member.filename.startswith(WHEEL_MANUAL):
+                tree.write(f"{DOCUMENTS}/{member.filename.removeprefix(WHEEL_MANUAL)}", content)
+                continue
             if member.filename.endswith(("/system/release.py", ".dist-info/METADATA")):
                 content = content.replace(release().encode(), version.encode(), 1)
             # Image recipes copy files with their modes.
@@ -172,9 +174,6 @@ def _add_integration(tree: Tree, epoch: int) -> None:
 
 
 def _add_documents(tree: Tree, bundled: list[metadata.Distribution], version: str, epoch: int) -> None:
-    for path in (ROOT / "docs").rglob("*"):
-        if path.is_file() and path.suffix not in (".py", ".pyc"):
-            tree.write(DOCUMENTS / path.relative_to(ROOT / "docs"), path.read_bytes())
     # Operators have copies of the alert rules of earlier releases, which link to this path.
     tree.link(f"{DOCUMENTS}/runbook.md", f"{DOCUMENTS}/operate/runbook.md")
     tree.write(f"{DOCUMENTS}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())

@@ -135,6 +135,12 @@ def test_a_release_candidate_has_a_tilde_only_in_its_debian_version(tmp_path: Pa
     assert output(python, "-IB", "-m", "replica_manager", "version") == "spare 7.1rc2\n"
 
 
+def test_the_manual_has_the_programs_of_the_tutorial(root: Path) -> None:
+    manual = root / "usr/share/doc/spare-replication"
+    assert (manual / "runbook.md").is_file()
+    assert {path.name for path in manual.rglob("*.py")} == {"client.py", "notes.py"}
+
+
 def test_a_version_that_debian_would_misorder_is_refused(tmp_path: Path) -> None:
     command = [sys.executable, BUILD, "--version", "1.0-beta", "--output", tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
