@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.http_listener import HttpListener
 from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
@@ -90,6 +91,18 @@ class BaseProxy:
         )
         for kind, settings in chosen:
             self._parts.append(kind.create(settings, replace(context, entrance=self._entrance)))
+
+    @property
+    def listener(self) -> HttpListener:
+        """The listener for HTTP clients."""
+        return self._http.listener
+
+    @property
+    def _http(self) -> HttpPart:
+        for part in self._parts:
+            if isinstance(part, HttpPart):
+                return part
+        raise AttributeError("this proxy has no HTTP listener")
 
     def _links(self) -> tuple[int, str]:
         """Return the number of connected servers, and why requests cannot be answered through them, if that is so."""

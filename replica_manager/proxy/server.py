@@ -51,7 +51,6 @@ class FailoverProxy(BaseProxy):
     def __init__(self, settings: ProxySettings, tell: Callable[[str], None]) -> None:
         """Create the proxy. `tell` receives log lines for the operator."""
         super().__init__(settings.door, tell, settings.monitor)
-        self._settings = settings
         self._finder, self._server_count = settings.finder, len(settings.addresses)
         self._client = FailoverClient(
             settings.addresses,
@@ -64,12 +63,12 @@ class FailoverProxy(BaseProxy):
         )
         sender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
         self.port = ProxyPort(sender, self._loop.call_soon)
+        wanted = [HttpSettings(None), settings.gateway, settings.postgres, *settings.parts]
+        self._create_parts(wanted, settings.request_bytes_max, settings.connections_max)
 
     async def serve(self, listening: socket.socket | None) -> None:
         """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
-        settings = self._settings
-        wanted = [HttpSettings(listening), settings.gateway, settings.postgres, *settings.parts]
-        self._create_parts(wanted, settings.request_bytes_max, settings.connections_max)
+        self._http.listen_on(listening)
         self._confine(*([] if self._finder is None else [self._finder.path]))
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]

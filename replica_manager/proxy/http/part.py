@@ -29,25 +29,28 @@ class HttpPart(Part):
 
     def __init__(self, settings: HttpSettings, context: Context) -> None:
         limits = context.request_bytes_max, context.connections_max
-        self._listener = HttpListener(context.entrance, *limits, context.on_rejected, monotonic_ms, context.door)
-        self._listener.observer = context.observer
-        if settings.listening is not None:
-            scheme = "HTTP" if context.door.certificate is None else "HTTPS"
-            self.endpoint = Endpoint(self._listener, settings.listening, scheme)
+        self.listener = HttpListener(context.entrance, *limits, context.on_rejected, monotonic_ms, context.door)
+        self.listener.observer = context.observer
+        self.listen_on(settings.listening)
+
+    def listen_on(self, listening: socket.socket | None) -> None:
+        """Set the socket, before the proxy serves."""
+        scheme = "HTTP" if self.listener.door.certificate is None else "HTTPS"
+        self.endpoint = None if listening is None else Endpoint(self.listener, listening, scheme)
 
     @property
     def connection_count(self) -> int:
         """See `Part`."""
-        return len(self._listener.connections)
+        return len(self.listener.connections)
 
     @property
     def is_busy(self) -> bool:
         """See `Part`."""
-        return bool(self._listener.connections)
+        return bool(self.listener.connections)
 
     def finish(self) -> None:
         """See `Part`."""
-        self._listener.finish()
+        self.listener.finish()
 
 
 class FramedSettings(NamedTuple):

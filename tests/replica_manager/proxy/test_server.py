@@ -48,6 +48,7 @@ async def stop_under_way(*, is_answered: bool) -> bytes:
             is_listening.set()
 
     proxy = FailoverProxy(ProxySettings([await server.open()], 10_000), tell)
+    assert not proxy.listener.connections
     async with asyncio.timeout(TIMEOUT_S):
         serving = asyncio.create_task(proxy.serve(listening))
         await is_listening.wait()
@@ -55,6 +56,7 @@ async def stop_under_way(*, is_answered: bool) -> bytes:
         (idle, idle_writer), (reader, writer) = [await asyncio.open_connection(*address) for _ in range(2)]
         writer.write(GET)
         await cell.is_executing.wait()
+        assert proxy.listener.connections
         proxy.stop()
         assert await idle.read() == b""
         if is_answered:
