@@ -42,7 +42,12 @@ def disks() -> None:
 @click.pass_obj
 def list_command(settings: Settings, output: str) -> int:
     """List set-aside disks and logs, and why they are kept."""
-    found, unknown = _find(settings.load())
+    from replica_manager.lab.former_state import hidden_state
+
+    config = settings.load()
+    for path in hidden_state(config):
+        click.echo(f"an unfinished restore, import or upgrade keeps {inert(path)}", err=True)
+    found, unknown = _find(config)
     if output == "json":
         print_json({"set_aside": found, "unknown": unknown})
     elif found:

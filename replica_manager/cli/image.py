@@ -284,8 +284,10 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     so do not prune a catalog that is shared with them.
     """
     from replica_manager.hypervisor.boot_image import open_catalog, runs_command
+    from replica_manager.lab.former_state import require_settled
 
     config = settings.load()
+    require_settled(config)
     unused = _unused_programs(config, keep) if runs_command(config) else unused_images(config, keep)
     if not unused:
         click.echo("nothing to delete")

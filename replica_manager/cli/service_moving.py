@@ -161,9 +161,11 @@ def _dump_export(config: "Config", image: str, directory: Path) -> Exception | N
 
 def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
     """Return the disks on this machine. Raise `failure` if there are none."""
+    from replica_manager.lab.former_state import require_settled
     from replica_manager.lab.state_disks import attach_state_disks
     from replica_manager.state.rescue.disks import local_disks
 
+    require_settled(config)
     if config.cell.state_disk_mib:
         attach_state_disks(config, progress())
     disks = local_disks(config)
@@ -346,11 +348,11 @@ def _one_machine(settings: Settings, alternative: str) -> "Config":
 
 def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
     """Return the configuration. Fail now if `cell up` would refuse the state after a long import."""
-    from replica_manager.config.paths import CellPaths
-    from replica_manager.lab.up import has_served, is_running
+    from replica_manager.lab.former_state import has_state
+    from replica_manager.lab.up import is_running
 
     config = _one_machine(settings, "write a state file with --to")
-    if is_running(config) or (has_served(CellPaths.of(config)) and not fresh):
+    if is_running(config) or (has_state(config) and not fresh):
         raise click.UsageError(
             f"The cell {config.cell.name} already has a state. To replace it, run `spare cell down` and add --fresh."
         )

@@ -17,6 +17,8 @@ OWNER_MARK = ".spare-cell"
 """Marks a directory that `spare cell up` created. Cell state is deleted only from marked directories."""
 SERVED_MARK = ".spare-served"
 """Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
+FORMER_PREFIX = "former-"
+"""Begins the names of the logs and disks that `lab.former_state` keeps while a new cell loads a state file."""
 SOCKET_PATH_BYTES_MAX = 107
 """Source: unix(7). `sun_path` holds 108 bytes, including the terminating NUL."""
 
@@ -185,6 +187,30 @@ def is_marked(directory: Path) -> bool:
         hint = "check whether its disk has failed; `spare cell down` without --purge still stops the cell"
         raise ProcessError(f"{mark} cannot be read: {error.strerror}", hint) from error
     return True
+
+
+def is_provisional(config: Config) -> bool:
+    """Return whether the cell's state comes from an unfinished replacement, which the next start would undo."""
+    state_dir = Path(config.cell.state_dir)
+    return (
+        config.cell.kind == "one-machine"
+        and (state_dir / (FORMER_PREFIX + SERVED_MARK)).exists()
+        and not (state_dir / SERVED_MARK).exists()
+    )
+
+
+def require_not_provisional(config: Config) -> None:
+    """Raise `ProcessError` if the state may yet be undone. A backup of it would pass for the cell's newest state."""
+    if is_provisional(config):
+        raise unfinished_replacement(config)
+
+
+def unfinished_replacement(config: Config) -> ProcessError:
+    """Return the error for a command that cannot work while the cell's former state is hidden."""
+    return ProcessError(
+        f"a restore, import or upgrade of cell {config.cell.name} has not finished",
+        "wait for it; if it was interrupted, run `spare cell up` first",
+    )
 
 
 def mark_served(state_dir: Path) -> None:

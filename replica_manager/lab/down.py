@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from replica_manager.config.paths import OWNER_MARK, SERVED_MARK, CellPaths, is_marked
+from replica_manager.config.paths import FORMER_PREFIX, OWNER_MARK, SERVED_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import end_leftovers, find_containers, find_machines, find_mounts
 from replica_manager.lab.directories import require_own
@@ -21,8 +21,6 @@ from replica_manager.system.processes import ProcessIdentity, end_all, send, wai
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""
-FORMER_PREFIX = "former-"
-"""Begins the names of the logs and disks that `former_state` keeps while a new cell loads a state file."""
 
 
 @dataclass(frozen=True, slots=True)

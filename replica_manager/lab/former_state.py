@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
-from replica_manager.config.paths import SERVED_MARK, CellPaths
+from replica_manager.config.paths import FORMER_PREFIX, SERVED_MARK, CellPaths, unfinished_replacement
 from replica_manager.config.schema import Config
-from replica_manager.lab.down import FORMER_PREFIX, discard, plan_fresh
+from replica_manager.lab.down import discard, plan_fresh
 from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.up import clear_leftovers, has_served
 from replica_manager.protocol.control_errors import ProcessError
@@ -50,6 +50,20 @@ def has_state(config: Config) -> bool:
     """Return whether the cell has served, even if an interrupted replacement has left its state hidden."""
     paths = CellPaths.of(config)
     return has_served(paths) or _hidden(paths.state_dir / SERVED_MARK).exists()
+
+
+def hidden_state(config: Config) -> Sequence[Path]:
+    """Return the logs and disks that an unfinished replacement has hidden."""
+    try:
+        return plan_fresh(config, FORMER_PREFIX) if config.cell.kind == "one-machine" else ()
+    except ProcessError:
+        return ()  # The disk of `state_dir` has failed, which must not prevent a rescue from the other disks.
+
+
+def require_settled(config: Config) -> None:
+    """Raise `ProcessError` if a search for the cell's disks would miss hidden ones."""
+    if hidden_state(config):
+        raise unfinished_replacement(config)
 
 
 def settle(config: Config, report: Reporter) -> None:

@@ -10,11 +10,11 @@ from replica_manager.admin.cell_view import look
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.findings import ConfigError
-from replica_manager.config.paths import CellPaths
+from replica_manager.config.paths import CellPaths, is_provisional
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own, require_unmoved
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
-from replica_manager.lab.former_state import has_state, kept_until_replaced, settle
+from replica_manager.lab.former_state import has_state, hidden_state, kept_until_replaced, settle
 from replica_manager.lab.import_state import read_import
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.network.cell_network import network_of
@@ -120,12 +120,14 @@ def start_locked(
     if not operator.dry_run:
         settle(config, operator.progress())  # first, because the members of a killed restore keep running
     imported = _checked_import(config, operator, import_file, digest, fresh=fresh)
-    if fresh:
+    if operator.dry_run and is_provisional(config):
+        operator.show("would undo the unfinished restore, import or upgrade, and put the former state back")
+    elif fresh:
         if is_running(config):
             raise _running_error(config, operator)
     elif (is_healthy := _maintain_running(config, operator, restart)) is not None:
         return is_healthy
-    old_state = plan_fresh(config) if fresh else ()
+    old_state = [*plan_fresh(config), *hidden_state(config)] if fresh else []
     if imported is not None:
         require_outside(imported.path, old_state, operator)
     if operator.dry_run:

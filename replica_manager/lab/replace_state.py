@@ -9,9 +9,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from replica_manager.config.paths import FORMER_PREFIX
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own
-from replica_manager.lab.down import FORMER_PREFIX, plan_fresh
+from replica_manager.lab.down import plan_fresh
 from replica_manager.lab.former_state import has_state
 from replica_manager.lab.migration import Migration
 from replica_manager.lab.paused_cell import paused, require_still_paused

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from replica_manager.config.paths import require_not_provisional
 from replica_manager.config.schema import Config
 from replica_manager.records.archive.chain import Link, first_link
 from replica_manager.records.archive.segment import Segment, encode_segment
@@ -100,6 +101,7 @@ class Archiver:
         """Return the servers and the catalog, once the servers are on a timeline whose archive they continue."""
         found, catalog, problem = compare(self._config, self._repository, RECHECK_S)
         if may_begin and found.serving:
+            require_not_provisional(self._config)
             timeline = found.timeline
             if problem and (isinstance(problem, OtherHistory) or not may_wait or self._is_late(found)):
                 self._report(f"warning: {problem}")

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import connect_as_peer
 from replica_manager.admin.members import in_parallel, servers_of
+from replica_manager.config.paths import require_not_provisional
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
 from replica_manager.records.processes import Reporter
@@ -122,6 +123,7 @@ def export_with_retries(
     server: int | None = serving_server(config)
     for delay_s in retry_delays_s:
         try:
+            require_not_provisional(config)
             return fetch_state(config, path, report, server=server, may_overwrite=True)
         except (ControlUnavailable, RequestRefused) as error:
             if isinstance(error, RequestRefused) and error.code not in TRANSIENT_CODES:
@@ -129,6 +131,7 @@ def export_with_retries(
             report(f"{error}; trying again in {delay_s:g} s")
         time.sleep(delay_s)
         server = None
+    require_not_provisional(config)
     return fetch_state(config, path, report, server=server, may_overwrite=True)
 
 

@@ -15,6 +15,7 @@ from replica_manager.lab.directories import claim
 from replica_manager.lab.former_state import kept_until_replaced, settle
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.state.backups import writing
 from tests.replica_manager.lab.fake_members import FILE, Cell
 from tests.replica_manager.records.state_files.memory_file import file_of
 
@@ -139,6 +140,35 @@ def test_the_plan_of_a_restore_includes_a_hidden_state(cell: Cell) -> None:
     kill_replacement(cell)
     assert "add --fresh" in restore(cell, "--dry-run").output
     assert "former-s0 " in restore(cell, "--dry-run", "--fresh").output
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "text"),
+    [
+        ("cell up --dry-run", 0, "would undo the unfinished restore"),
+        ("cell up --fresh --dry-run", 0, "former-s0 with everything in it"),
+        ("disks list", 0, "former-s0.g1"),
+        ("image prune --yes", 1, "has not finished"),
+        ("service dump rescued", 1, "has not finished"),
+    ],
+)
+def test_commands_notice_a_hidden_state(
+    cell: Cell, monkeypatch: pytest.MonkeyPatch, command: str, code: int, text: str
+) -> None:
+    kill_replacement(cell)
+    monkeypatch.chdir(cell.directory)
+    before = files(cell)
+    result = CliRunner().invoke(spare, [*command.split(), "-c", str(cell.config.path)])
+    assert text in result.output
+    assert result.exit_code == code
+    assert files(cell) == before
+
+
+def test_a_state_that_may_be_undone_is_not_backed_up(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writing, "serving_server", lambda _: 0)
+    kill_replacement(cell)
+    with pytest.raises(ProcessError, match="has not finished"):
+        writing.export_with_retries(cell.config, cell.directory / "backup.state", print, ())
 
 
 def test_a_restore_keeps_the_lock_between_the_stop_and_the_start(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
+from replica_manager.config.paths import FORMER_PREFIX, SERVED_MARK, mark_served
 from replica_manager.config.schema import BackupSection, CellSection, Config, ServerSection, ServiceSection
-from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import ControlUnavailable, ProcessError, RequestRefused
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record, Segment, decode_segment, encode_segment
 from replica_manager.server.control.backup_mark import archive_handlers
 from replica_manager.server.storage.update_archive import UpdateArchive
@@ -64,7 +65,7 @@ class Server:
 
 class Cell:
     def __init__(self, directory: Path, loop: asyncio.AbstractEventLoop, count: int) -> None:
-        section = CellSection("shop", mode="pbft" if count > 2 else "spare")
+        section = CellSection("shop", state_dir=str(directory), mode="pbft" if count > 2 else "spare")
         sections = [ServerSection(number) for number in range(count)]
         self.config = Config(section, ServiceSection(), server=sections, backup=BackupSection(repository="/nowhere"))
         self.servers = [Server(directory / f"s{number}", loop) for number in range(count)]
@@ -250,6 +251,20 @@ def test_a_volume_that_only_the_cache_can_read_replaces_nothing(
         earlier = [one for one in repository.catalog().volumes if one.through == 1]
         assert [one.sequence for one in repository.records(earlier, 0)] == [1]
         assert "cannot be read" in cell.lines[-1]
+
+
+def test_a_restore_that_may_be_undone_begins_no_timeline(make: Callable[[int], Cell], tmp_path: Path) -> None:
+    cell = make(2)
+    former = cell.archiver.push()
+    (tmp_path / (FORMER_PREFIX + SERVED_MARK)).touch()
+    for server in cell.servers:
+        shutil.rmtree(server.directory)
+        server.start()
+    with pytest.raises(ProcessError, match="has not finished"):
+        cell.archiver.push()
+    assert cell.repository.catalog().newest == former
+    mark_served(tmp_path)
+    assert cell.archiver.push() > former
 
 
 def test_updates_that_another_archiver_has_just_stored_are_no_gap(
