@@ -74,7 +74,7 @@ def test_a_lie_is_outvoted_and_the_site_and_dashboard_serve_until_ctrl_c(demo):
             with build_opener(ProxyHandler({})).open(url, timeout=TIMEOUT_S) as page:
                 assert text in page.read()
         process.send_signal(signal.SIGINT)
-    first, second, *_ = demo.output.splitlines()
+    first, second, *_ = (line for line in demo.output.splitlines() if "still working" not in line)
     assert "child processes, which are not isolated" in first
     assert "for virtual machines: " in second
     report = json.loads((demo.directory / "report.json").read_text())
