@@ -45,7 +45,7 @@ def environment() -> dict[str, Any]:
         "commit": commit(),
         "command": " ".join([Path(sys.argv[0]).name, *sys.argv[1:]]),
         "load_average": list(os.getloadavg()),
-        "cpu_count": os.cpu_count(),
+        "cpu_count": len(os.sched_getaffinity(0)),
         "python": platform.python_version(),
         "server_form": server_form(),
         "kernel": platform.release(),
