@@ -14,7 +14,7 @@ from replica_manager.lab.network import namespaces
 from replica_manager.system.processes import find_processes
 from tests.benchmarks.chaos.command import chaos
 
-pytestmark = [pytest.mark.netns, pytest.mark.disk, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 TIMEOUT_S = 120.0
 
@@ -26,6 +26,8 @@ def report_in(directory: Path) -> dict[str, Any]:
 
 
 @pytest.mark.long
+@pytest.mark.netns
+@pytest.mark.disk
 def test_every_kind_of_fault_is_tolerated_and_proven_by_events(tmp_path: Path) -> None:
     """No request fails, no write is lost or duplicated, no correct domain is accused, and all states are equal."""
     done = chaos(tmp_path, "quick", "-o", "json")
@@ -55,6 +57,8 @@ def test_a_schedule_with_mistakes_starts_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.netns
+@pytest.mark.disk
 def test_ctrl_c_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
     """No process, no namespace, no mount; the exit code says why."""
     command = [sys.executable, "-P", "-m", "replica_manager", "chaos", "quick", "--directory", str(tmp_path)]

@@ -5,23 +5,20 @@ from tests.needs import need
 
 need("module:libvirt")
 
-import asyncio
-from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-import msgspec
 import pytest
 
 from replica_manager.config.paths import CellPaths
-from replica_manager.config.schema import Config, TimeoutsSection
-from replica_manager.hypervisor.interface import DomainRefused, HypervisorError
+from replica_manager.config.schema import Config
+from replica_manager.hypervisor.interface import DomainRefused
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_selection import libvirt_options
 from replica_manager.hypervisor.qemu.domain_xml import disk_cache_of
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from tests.replica_manager.hypervisor.benches import child_spec, config
+from tests.replica_manager.hypervisor.benches import config
 
 
 def options(configured: Config, server_id: int = 1) -> tuple[str, str]:
@@ -74,22 +71,3 @@ def test_the_driver_is_the_configured_one() -> None:
     assert isinstance(open_hypervisor(config({"driver": "subprocess", "isolation": "none"}), 0), SubprocessHypervisor)
     with pytest.raises(DomainRefused, match="isolation"):
         open_hypervisor(config({"driver": "subprocess"}), 0)
-
-
-@pytest.mark.slow
-def test_a_child_process_has_the_time_to_boot_that_the_cell_gives(tmp_path: Path) -> None:
-    """A service starts its database before it listens."""
-    processes = config({"driver": "subprocess", "isolation": "none"})
-    hypervisor = open_hypervisor(msgspec.structs.replace(processes, timeouts=TimeoutsSection(boot_ms=1000)), 0)
-    spec = replace(child_spec(tmp_path, 1), command=("sh", "-c", "exec sleep 600", "{channel}"))
-
-    async def boot() -> None:
-        await hypervisor.define(spec)
-        try:
-            await hypervisor.start(spec.domain_id)
-        finally:
-            await hypervisor.destroy(spec.domain_id)
-            await hypervisor.close()
-
-    with pytest.raises(HypervisorError, match=r"did not listen on .* within 1 s"):
-        asyncio.run(boot())

@@ -11,14 +11,17 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from replica_manager.config.schema import TimeoutsSection
 from replica_manager.hypervisor.channel import is_listening
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainEvent, DomainRefused, DomainState, HypervisorError
+from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.hypervisor.subprocess_driver import SubprocessHypervisor
-from tests.replica_manager.hypervisor.benches import Bench, child_spec, subprocesses
+from tests.replica_manager.hypervisor.benches import Bench, child_spec, config, subprocesses
 
 WAIT_TIMEOUT_S = 60.0
 
@@ -271,3 +274,22 @@ def test_destroy_does_not_wait_for_a_boot_that_hangs(tmp_path: Path) -> None:
         await hypervisor.close()
 
     asyncio.run(scenario())
+
+
+@pytest.mark.slow
+def test_a_child_process_has_the_time_to_boot_that_the_cell_gives(tmp_path: Path) -> None:
+    """A service starts its database before it listens."""
+    processes = config({"driver": "subprocess", "isolation": "none"})
+    hypervisor = open_hypervisor(msgspec.structs.replace(processes, timeouts=TimeoutsSection(boot_ms=1000)), 0)
+    spec = dataclasses.replace(child_spec(tmp_path, 1), command=("sh", "-c", "exec sleep 600", "{channel}"))
+
+    async def boot() -> None:
+        await hypervisor.define(spec)
+        try:
+            await hypervisor.start(spec.domain_id)
+        finally:
+            await hypervisor.destroy(spec.domain_id)
+            await hypervisor.close()
+
+    with pytest.raises(HypervisorError, match=r"did not listen on .* within 1 s"):
+        asyncio.run(boot())
