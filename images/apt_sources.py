@@ -6,6 +6,7 @@ It queries apt instead of parsing its configuration, so every syntax for sources
 import os
 import re
 import subprocess
+import tempfile
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +19,6 @@ _COMPONENT: Final = "main"
 DEBIAN_RELEASES: Final = ("bullseye", "bookworm", "trixie")
 """The releases that are supported, both in images and on the build machine."""
 DEBIAN_KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-_PUBLIC_MIRROR: Final = "http://deb.debian.org/debian"
 _SIGNED_BY: Final = re.compile(r"signed-by\s*[:=]\s*(/[^\s\],]+)", re.IGNORECASE)
 
 
@@ -60,21 +60,22 @@ def sources_for(release: str) -> tuple[AptSource, ...]:
 
 
 def public_sources(release: str, keyring: Path) -> tuple[AptSource, ...]:
-    """Return the sources of `release` on Debian's public mirror, to be verified with `keyring`.
+    """Return the sources of `release` that mmdebstrap uses by default, to be verified with `keyring`.
 
     Raises:
-        BuildToolMissing: `keyring` does not exist.
+        BuildToolMissing: `keyring` or mmdebstrap does not exist.
     """
     if not keyring.is_file():
         raise BuildToolMissing(
             f"Debian's packages cannot be verified, because {keyring} is missing.",
             "Run: apt-get install debian-archive-keyring",
         )
-    return (
-        AptSource(_PUBLIC_MIRROR, release, _COMPONENT, keyring),
-        AptSource(_PUBLIC_MIRROR, f"{release}-updates", _COMPONENT, keyring),
-        AptSource(f"{_PUBLIC_MIRROR}-security", f"{release}-security", _COMPONENT, keyring),
-    )
+    with tempfile.TemporaryDirectory() as root:
+        # With these options, mmdebstrap only writes apt's configuration. It needs neither root nor a network.
+        options = ("--mode=chrootless", "--variant=extract", "--skip=check/chrootless,update,cleanup")
+        _ask("mmdebstrap", *options, release, root)
+        entries = [line.split() for line in Path(root, "etc/apt/sources.list").read_text().splitlines()]
+    return tuple(AptSource(uri, suite, component, keyring) for *_, uri, suite, component in entries)
 
 
 def select_sources(configured: Iterable[AptSource], release: str) -> tuple[AptSource, ...]:
@@ -140,7 +141,7 @@ def _ask(*command: str) -> str:
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment, timeout=60)
     except FileNotFoundError as error:
-        raise BuildToolMissing(f"{command[0]} is missing.", "Build images on Debian or Ubuntu.") from error
+        raise BuildToolMissing(f"{command[0]} is missing.", "Use Debian or Ubuntu, with mmdebstrap.") from error
     except subprocess.CalledProcessError as error:
         raise BuildFailed(f"{command[0]} failed: {error.stderr.strip()}", "Check /etc/apt.") from error
     return result.stdout

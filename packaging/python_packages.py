@@ -3,14 +3,10 @@
 import hashlib
 import importlib.util
 import os
-import re
 import shutil
 import subprocess
 import sys
 import sysconfig
-import tempfile
-import urllib.parse
-import urllib.request
 from pathlib import Path
 
 VENV = Path(".venv")
@@ -114,34 +110,11 @@ def _create() -> None:
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", VENV], check=True)
     if any(_LIBRARIES.glob("pip-*.dist-info/RECORD")):
         return
-    if importlib.util.find_spec("ensurepip"):
-        subprocess.run([PYTHON, "-Im", "ensurepip", "--default-pip"], stdout=subprocess.DEVNULL, check=True)
-        return
-    with tempfile.TemporaryDirectory() as directory:
-        wheel = _download_pip(Path(directory))
-        subprocess.run([PYTHON, wheel / "pip", "install", *_INTO_VENV, "--quiet", "--no-index", wheel], check=True)
-
-
-def _download_pip(directory: Path) -> Path:
-    """Fetch the locked wheel of pip. Debian and Ubuntu keep their own copy in a package that only root can install."""
-    ((version, hashes),) = re.findall(r"(?m)^pip==(\S+).*((?:\n .*)+)", (LOCKS / "dev.txt").read_text())
-    wheel = directory / f"pip-{version}-py3-none-any.whl"
-    page = f"{os.environ.get('PIP_INDEX_URL', 'https://pypi.org/simple').rstrip('/')}/pip/"
-    remedy = "install the package python3-venv, or set PIP_INDEX_URL to another index"
-    try:
-        link = re.search(rf'href="([^"]*{re.escape(wheel.name)})', _fetch(page).decode())
-        content = _fetch(urllib.parse.urljoin(page, link[1])) if link else b""
-    except OSError as error:
-        sys.exit(f"error: this Python has no pip, and the download has failed: {error}; {remedy}")
-    if hashlib.sha256(content).hexdigest() not in hashes:
-        sys.exit(f"error: this Python has no pip, and the index has no {wheel.name} with the locked hash; {remedy}")
-    wheel.write_bytes(content)
-    return wheel
-
-
-def _fetch(url: str) -> bytes:
-    with urllib.request.urlopen(url, timeout=60) as response:  # noqa: S310  # the user's own index
-        return bytes(response.read())
+    if not importlib.util.find_spec("ensurepip"):
+        sys.exit(
+            "error: this Python cannot install pip into .venv; install the package python3-venv and run make again"
+        )
+    subprocess.run([PYTHON, "-Im", "ensurepip", "--default-pip"], stdout=subprocess.DEVNULL, check=True)
 
 
 def _pip(*arguments: str) -> None:

@@ -5,6 +5,7 @@ anything is installed, so it uses only the standard library.
 """
 
 import argparse
+import importlib.util
 import os
 import pwd
 import shlex
@@ -63,6 +64,8 @@ _update_once = cache(system_packages.update)
 
 def set_up_demo() -> None:
     """Install what the best form of the demo needs that this machine can run."""
+    if CAN_INSTALL and not importlib.util.find_spec("ensurepip"):
+        _install_debian("demo", ("python3-venv",))
     has_privileges = image_obstacle() is None
     if has_privileges and CAN_INSTALL:
         is_system_python = Path(sys.executable).resolve() == Path("/usr/bin/python3").resolve()

@@ -55,11 +55,8 @@ def test_the_demo_takes_the_best_form_and_installs_only_for_that(new_machine, wa
 
 
 @pytest.mark.long
-def test_the_demo_runs_with_python_3_13_even_without_its_pip(new_machine):
-    machine = new_machine("user", "trixie")
-    shutil.rmtree(machine.root / "usr/lib/python3.13/ensurepip")  # what python3-venv adds
-
-    check(machine, "demo")
+def test_the_demo_runs_with_python_3_13(new_machine):
+    check(new_machine("user", "trixie"), "demo")
 
 
 @pytest.mark.release

@@ -87,13 +87,17 @@ def sources_list(tmp_path, monkeypatch):
     return tmp_path / "etc/apt/sources.list"
 
 
+@pytest.mark.slow
+@pytest.mark.needs("mmdebstrap")
 def test_ubuntu_gets_the_mirror_and_the_keys_of_debian_through_its_own_proxy(sources_list):
     sources_list.write_text("deb http://mirror.example/ubuntu noble main universe\n")
 
     found = sources_for("bookworm")
 
     assert [source.suite for source in found] == ["bookworm", "bookworm-updates", "bookworm-security"]
-    assert all("debian.org" in source.uri and source.keyring == DEBIAN_KEYRING for source in found)
+    assert all(
+        source.uri.endswith(("/debian", "/debian-security")) and source.keyring == DEBIAN_KEYRING for source in found
+    )
     assert proxy_options() == ('Acquire::http::Proxy "http://proxy.example:3142";',)
 
 
