@@ -108,7 +108,8 @@ def test_the_doctor_names_missing_packages_and_extras(installed: Path, tmp_path:
     done = spare(installed, tmp_path, "doctor", "-o", "json", PATH=str(tmp_path), SPARE_DATA_DIR=__file__)
     checks = {check["name"]: check for check in json.loads(done.stdout)["checks"]}
     assert done.returncode == 1
-    assert checks["virtual machines"]["remedy"] == "apt-get install qemu-system-x86 qemu-utils"
+    remedy = checks["virtual machines"]["remedy"]  # the driver is a library, which an empty PATH does not hide
+    assert re.fullmatch("apt-get install (libvirt-daemon-driver-qemu )?qemu-system-x86 qemu-utils", remedy)
     assert checks["extra bench"]["remedy"] == "pip install 'spare-replication[bench]'"
     assert checks[f"data directory {__file__}"]["problem"].endswith("is not a writable directory")
 

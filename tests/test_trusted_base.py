@@ -140,7 +140,7 @@ CLASSES = {
 @cache
 def loaded_files(member: str) -> dict[str, str]:
     """Return the file of each module that a member of this kind loads, apart from the standard library."""
-    if member == "libvirt":
+    if member in ("libvirt", "lxc"):
         need("module:libvirt")
     with tempfile.TemporaryDirectory(prefix="spare-") as name:
         if member == "rebft":
