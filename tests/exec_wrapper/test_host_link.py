@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 
 import pytest
 
@@ -43,6 +44,7 @@ class Gated(RecordingAdapter):
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         if request == b"slow":
             assert self.gate.wait(TIMEOUT_S)
+            time.sleep(10 * SLOW_STEP_S)  # slow even if the gate was already open
         return super().execute(request, context)
 
 
@@ -61,8 +63,8 @@ def test_an_answer_does_not_wait_for_a_slow_request_behind_it() -> None:
     """Once a service has been slow, its answers leave one by one."""
     channel, adapter = MemoryChannel(), Gated()
     with serving(adapter, channel):
+        adapter.gate.set()
         channel.say(HELLO, execute(1, b"slow"))
-        threading.Timer(10 * SLOW_STEP_S, adapter.gate.set).start()
         channel.hear(2)
         adapter.gate.clear()
         channel.say(execute(2, b"a"), execute(3, b"b"), execute(4, b"slow"), execute(5, b"c"))
