@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import signal
 import socket
 import tempfile
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ from replica_manager.byzantine.link_proof import LinkProof, prove
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.signing_files import read_membership, read_secrets
 from replica_manager.lab.cell import kill_and_wait, write_config
+from replica_manager.records.processes import find_supervisor
 from tests.operations.live_cell import TIMEOUT_S, LiveCell
 from tests.replica_manager.server.byzantine.keyed_cell import dial
 from tests.tiers import release
@@ -80,10 +82,15 @@ def test_rebft_keeps_every_write_through_a_killed_leader_and_a_power_cut(new_cel
     journal = Journal(cell)
     journal.write()
     leader = cell.leader()
-    kill(cell, leader)
-    journal.write()
+    supervisor = find_supervisor(cell.paths)
+    os.kill(supervisor.pid, signal.SIGSTOP)  # A leader that is restarted before the others time out keeps its role.
+    try:
+        kill(cell, leader)
+        journal.write()
+        cell.wait("another leader", lambda: cell.status((leader + 1) % 4)["leader"] not in (None, f"s{leader}"))
+    finally:
+        os.kill(supervisor.pid, signal.SIGCONT)
     cell.wait("the supervisor's restart", cell.serves)
-    assert cell.leader() != leader
     for server in cell.servers:
         cut_off(cell.paths.state("server", server))
     kill_and_wait(cell.processes())
