@@ -41,7 +41,7 @@ deb: setup  ## Build the Debian package into dist; make deb VERSION=0.2.1 sets a
 demo: setup-demo  ## Serve RUBiS under load from virtual machines, containers or child processes; report in var/demo
 	$(PYTHON_BIN)/spare demo
 
-test:  ## Lint and test every feature that this machine can run, with real virtual machines and databases
+test:  ## Lint, and run the main tests that this machine can run, with real virtual machines and databases
 	@.ci/setup --build $(TEST_IMAGES)
 	@.ci/test
 
