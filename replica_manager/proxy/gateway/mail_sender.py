@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+import socket
 import ssl
 
 import aiosmtplib
@@ -73,8 +74,9 @@ class Relay:
             tls_context=self._tls,
             timeout=COMMAND_S,
         )
-        with contextlib.closing(smtp):
+        with contextlib.closing(smtp), contextlib.ExitStack() as cleanup:
             await smtp.connect()
+            cleanup.callback(_abort, smtp.transport, connection)
             if settings.user is not None:
                 await smtp.login(settings.user, self._password or "")
             if smtp.is_ehlo_or_helo_needed:
@@ -158,6 +160,12 @@ class _CutOff(Exception):
 
     def __init__(self, failure: Failure, suspects: list[str]) -> None:
         self.failure, self.suspects = failure, suspects
+
+
+def _abort(transport: asyncio.BaseTransport | None, connection: socket.socket) -> None:
+    """Close the socket now. `SMTP.close` keeps it open until the relay has read everything and has ended TLS."""
+    if isinstance(transport, asyncio.WriteTransport) and connection.fileno() >= 0:
+        transport.abort()
 
 
 async def _ask(smtp: aiosmtplib.SMTP, command: str) -> tuple[int, str]:

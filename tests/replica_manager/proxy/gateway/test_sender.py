@@ -8,13 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from exec_wrapper.protocol import outside_messages as m
 from images.services.gateway import GatewaySettings
 from images.services.schema import Mail, Outside
-from replica_manager.proxy.gateway import mail_sender
+from replica_manager.proxy.gateway import connections, mail_sender
 from replica_manager.proxy.gateway.core import Failure, Send
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.gateway.sender import Result, Sender
@@ -203,6 +204,26 @@ def test_a_mail_arrives_with_the_same_id_each_time(tmp_path: Path, tls: str) -> 
     assert [mail.recipients for mail in relay.mails] == [["a@b.test"], ["ä@b.test"]]
     assert {mail.message["Message-ID"] for mail in relay.mails} == {"<key-1@site.test>"}
     assert relay.mails[0].data.endswith(b"Subject: Hello\r\n\r\n.\r\ntext \xc3\xa4\r\n")
+
+
+@pytest.mark.parametrize("tls", ["starttls", "implicit"])
+def test_the_connection_is_closed_although_the_relay_does_not_end_tls(tmp_path: Path, tls: str) -> None:
+    class BusyRelay(MailServer):
+        async def handle_QUIT(self, smtp: Any, session: Any, envelope: Any) -> str:
+            await smtp.push("221 Bye")
+            checked.wait(60)
+            return "221 Bye"
+
+    async def connect(*arguments: Any, **options: Any) -> socket.socket:
+        opened.append(await connections.connect(*arguments, **options))
+        return opened[-1]
+
+    opened, checked = [], threading.Event()
+    with BusyRelay(tmp_path, tls) as relay, patch.object(mail_sender, "connect", connect):
+        result = outlet_for(relay).send(MAIL)
+        descriptors = [connection.fileno() for connection in opened]
+        checked.set()
+    assert (result, descriptors) == (mail_sender.DELIVERED, [-1])
 
 
 def test_a_mail_waits_while_the_settings_are_wrong(tmp_path: Path) -> None:
