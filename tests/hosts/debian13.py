@@ -24,7 +24,7 @@ PACKAGES = (
     *("mariadb-server", "postgresql", "python3-pymysql", "python3-psycopg2"),
 )
 _LIBRARIES = (
-    *("pytest", "pytest-timeout", "hypothesis", "hatchling", "packaging", "mypy", "setuptools"),
+    *("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "hatchling", "packaging", "mypy", "setuptools"),
     *("redis", "psycopg[binary]"),
 )
 """What the tests of stores and the build of the package need, besides SPARE's dependencies."""
