@@ -11,7 +11,7 @@ from replica_manager.hosts.playbook import ANSIBLE
 from tests.hosts.sites import ENVIRONMENT, SPARE, STATE, UNITS, sabotage, token_site
 from tests.hosts.testbed import Bed
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 
 def test_a_first_deployment_survives_failures_and_never_bootstraps_twice(bed: Bed, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from images.build import build
 from images.catalog import Catalog
 from replica_manager.system.directories import data_directory
 from tests.hosts.testbed import Bed, Guest, paced
-from tests.waiting import until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
 
@@ -62,7 +62,7 @@ def bootstrap(host: Guest, sections: str) -> None:
 
 def wait_until_serving(host: Guest) -> None:
     try:
-        until(paced(lambda: host.attempt(f"{SPARE} status").returncode == 0), "the cell to serve")
+        until(paced(lambda: host.attempt(f"{SPARE} status").returncode == 0), "the cell to serve", BOOT_TIMEOUT_S)
     except AssertionError as error:
         error.add_note(host.run(f"journalctl -n 60 -u 'spare-*'; {SPARE} events | tail -n 30"))
         raise

@@ -13,7 +13,7 @@ from tests.hosts.testbed import Bed, paced
 from tests.tiers import release
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 
 def read_the_logs(site: Guestbook) -> None:

@@ -12,7 +12,7 @@ from tests.hosts.sites import token_site, wait_for_status
 from tests.hosts.testbed import Bed, Guest, paced
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.needs("restic")]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.needs("restic"), pytest.mark.timeout(3600)]
 INTERVAL_S = 5
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.hosts.desk import Cell, start_desk
 from tests.hosts.testbed import Bed, Guest
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 WEB = "import urllib.request as web\n"
 OVERLOAD = f"""{WEB}
