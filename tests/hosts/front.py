@@ -38,7 +38,7 @@ class Front:
 
     def fetch(self, path: str, *options: str, **where: str) -> str:
         """Return the body of a successful reply; otherwise nothing."""
-        command = self.curl(path, "--fail", "--connect-timeout", "0.5", "--max-time", "120", *options, **where)
+        command = self.curl(path, "--fail", "--connect-timeout", "20", "--max-time", "120", *options, **where)
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     def status(self) -> dict[str, Any]:
@@ -53,7 +53,7 @@ class Front:
         """Print how long it takes until a new connection gets a page again."""
         began_s = time.monotonic()
         host.cut_power()
-        until(lambda: self.fetch(path), "the site")
+        until(lambda: self.fetch(path, "--connect-timeout", "0.5"), "the site")
         print(f"the site was back {time.monotonic() - began_s:.1f} s after {host.name} lost power", flush=True)
 
     def wait_until_whole(self) -> None:

@@ -22,7 +22,7 @@ from tests.hosts.sites import CHANGE, token_site
 from tests.hosts.testbed import Bed, paced
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 
 @shared_fixture

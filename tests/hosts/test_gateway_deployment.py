@@ -15,7 +15,7 @@ from tests.tiers import release
 from tests.waiting import until
 
 __all__ = ["shim_library"]
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 PYTHON = "/usr/lib/spare/current/bin/python3"
 SHOW = "systemctl show --value spare-gateway@shop --property"

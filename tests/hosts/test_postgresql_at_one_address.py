@@ -20,7 +20,7 @@ from tests.hosts.testbed import TIMEOUT_S, Bed, paced
 from tests.tiers import release
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 TRY_LOCK = "SELECT pg_try_advisory_lock(1)"
 

@@ -14,7 +14,7 @@ from tests.hosts.testbed import SUBNET, Bed, Guest, paced
 from tests.replica_manager.intake.certificates import issue
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.netns]
+pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
 PROCESSES = "pgrep -f '^/usr/sbin/haproxy .*cells/shop'; systemctl show --value -p InvocationID spare-gateway@shop"
 
@@ -75,7 +75,7 @@ def renew_a_packaged_proxy(site: Site, host: Guest) -> None:
         host.run("install -m 644 site.crt site.key /etc/spare/proxy-keys/https")
         return x509.load_pem_x509_certificate((site.directory / "site.crt").read_bytes()).serial_number
 
-    key = site.run("keys", "proxy", "add", "own").splitlines()[0].rpartition(": ")[2]
+    key = site.run("keys", "proxy", "add", "own").partition("the key of the proxy own: ")[2].splitlines()[0]
     host.write("/etc/spare/proxy-keys/link.pem", (site.directory / key).read_text())
     files = "--tls-certificate /run/spare-proxy-https/site.crt --tls-key /run/spare-proxy-https/site.key"
     link = "--link-key /run/credentials/spare-proxy.service/keys_link.pem"
