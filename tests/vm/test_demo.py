@@ -31,6 +31,7 @@ CELL_NAME = cell_name()
 Report = dict[str, Any]
 
 
+@pytest.mark.alone  # On a busy machine, the demo runs too few users to cause a refresh.
 @pytest.mark.parametrize("driver", ["lxc", release("libvirt")])
 def test_a_short_demo_reports_what_a_cell_shows(
     directory: Path, catalog: Catalog, rubis_image: Image, driver: Literal["libvirt", "lxc"]
