@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import socket
 import ssl
 
 import aiosmtplib
@@ -65,7 +64,7 @@ class Relay:
         is_named = settings.address is not None or _NAMES_AN_ADDRESS.fullmatch(self._host) is not None
         async with asyncio.timeout(timeout_s):
             connection = await connect(self._place, timeout_s, must_be_public=not is_named)
-        smtp = aiosmtplib.SMTP(
+        smtp = _Client(
             sock=connection,
             hostname=self._host,
             local_hostname=self._own_name,
@@ -74,9 +73,8 @@ class Relay:
             tls_context=self._tls,
             timeout=COMMAND_S,
         )
-        with contextlib.closing(smtp), contextlib.ExitStack() as cleanup:
+        with contextlib.closing(smtp):
             await smtp.connect()
-            cleanup.callback(_abort, smtp.transport, connection)
             if settings.user is not None:
                 await smtp.login(settings.user, self._password or "")
             if smtp.is_ehlo_or_helo_needed:
@@ -162,10 +160,12 @@ class _CutOff(Exception):
         self.failure, self.suspects = failure, suspects
 
 
-def _abort(transport: asyncio.BaseTransport | None, connection: socket.socket) -> None:
-    """Close the socket now. `SMTP.close` keeps it open until the relay has read everything and has ended TLS."""
-    if isinstance(transport, asyncio.WriteTransport) and connection.fileno() >= 0:
-        transport.abort()
+class _Client(aiosmtplib.SMTP):
+    def close(self) -> None:
+        """Close the socket now. `SMTP.close` keeps it open until the relay has read everything and has ended TLS."""
+        if isinstance(self.transport, asyncio.WriteTransport) and not self.transport.is_closing():
+            self.transport.abort()
+        super().close()
 
 
 async def _ask(smtp: aiosmtplib.SMTP, command: str) -> tuple[int, str]:
