@@ -6,6 +6,7 @@ certificate.
 """
 
 import asyncio
+import contextlib
 import email
 import email.policy
 import json
@@ -16,6 +17,7 @@ import ssl
 import threading
 import urllib.parse
 import warnings
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from email.message import EmailMessage, Message
@@ -27,6 +29,7 @@ from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
 from images.services.outside import authority_of, certificate_for
 from replica_manager.lab.cell import config_text
+from replica_manager.system.event_loop import close_server
 
 
 def _certificate(directory: Path, host: str) -> tuple[Path, ssl.SSLContext]:
@@ -55,6 +58,28 @@ class Mail:
         return str(body.get_content()) if body else ""
 
 
+class _Listener(socket.socket):
+    """A listening socket that can end its connections, including those that asyncio hides during a TLS handshake."""
+
+    def __init__(self, interface: str, port: int) -> None:
+        super().__init__(fileno=socket.create_server((interface, port)).detach())
+        self._accepted: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        connection, address = super().accept()
+        self._accepted.add(connection)
+        return connection, address
+
+    async def end_connections(self) -> None:
+        """Disconnect every client, and wait until the event loop has closed the sockets."""
+        for connection in self._accepted:
+            with contextlib.suppress(OSError):  # It has ended already.
+                connection.shutdown(socket.SHUT_RDWR)
+        async with asyncio.timeout(60):
+            while any(connection.fileno() >= 0 for connection in self._accepted):
+                await asyncio.sleep(0.001)
+
+
 class MailServer:
     """An SMTP relay that demands TLS and a password, unless `tls` is "none"."""
 
@@ -69,7 +94,7 @@ class MailServer:
         self.mails: list[Mail] = []
         self.refusals: dict[str, str] = {}
         """The reply to RCPT for a recipient, such as "550 No such user"."""
-        self._socket = socket.create_server((interface, port))
+        self._socket = _Listener(interface, port)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Otherwise each mail waits for 40 ms.
         self.port: int = self._socket.getsockname()[1]
         self.address = f"{interface}:{self.port}"
@@ -99,8 +124,10 @@ class MailServer:
 
     async def _serve(self) -> None:
         context = self._context if self.tls == "implicit" else None
-        async with await self._loop.create_server(self._session, sock=self._socket, ssl=context):
-            await self._stop.wait()
+        server = await self._loop.create_server(self._session, sock=self._socket, ssl=context)
+        await self._stop.wait()
+        await close_server(server)
+        await self._socket.end_connections()
 
     def _session(self) -> SMTP:
         is_starttls = self.tls == "starttls"

@@ -17,6 +17,7 @@ from replica_manager.protocol.framed_messages import (
     encode,
 )
 from replica_manager.protocol.requests import Outcome
+from replica_manager.system.event_loop import close_server
 from tests.benchmarks.linearizability.histories import Service
 
 Fault = Callable[[int, Request], str]
@@ -92,4 +93,4 @@ async def serving(servers: UnreliableServers, count: int) -> AsyncIterator[None]
         yield
     finally:
         for port in ports:
-            port.close()
+            await close_server(port)

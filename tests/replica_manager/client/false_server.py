@@ -17,6 +17,7 @@ from replica_manager.protocol.framed_messages import (
 )
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES
 from replica_manager.protocol.requests import Outcome
+from replica_manager.system.event_loop import close_server
 
 FRAME_BYTES_MAX = 1 << 20
 Behaviour = Callable[["Peer", ToServer], Awaitable[None]]
@@ -60,7 +61,7 @@ class FalseServer:
 
     async def close(self) -> None:
         """Listen no more; end all connections."""
-        self._server.close()
+        await close_server(self._server)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

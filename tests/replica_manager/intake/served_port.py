@@ -9,6 +9,7 @@ from replica_manager.intake.framed_listener import FramedListener
 from replica_manager.intake.http_listener import HttpListener
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.system.event_loop import close_server
 from tests.waiting import eventually
 
 TIMEOUT_S = 60.0
@@ -95,7 +96,7 @@ class Served:
     async def close(self) -> None:
         """End everything."""
         assert self._server is not None
-        self._server.close()
+        await close_server(self._server)
         self.listener.close()
         for client in self._clients:
             await client.close()

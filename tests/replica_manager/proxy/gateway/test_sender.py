@@ -1,11 +1,13 @@
 """The gateway's sender, against servers that each test starts on loopback."""
 
 import asyncio
+import gc
 import gzip
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -224,6 +226,22 @@ def test_the_connection_is_closed_although_the_relay_does_not_end_tls(tmp_path: 
         descriptors = [connection.fileno() for connection in opened]
         checked.set()
     assert (result, descriptors) == (mail_sender.DELIVERED, [-1])
+
+
+@pytest.mark.parametrize("stage", ["accept", "handshake", "session"])
+def test_a_relay_that_stops_leaves_no_connection_open(tmp_path: Path, stage: str) -> None:
+    with ExitStack() as stack:
+        with MailServer(tmp_path, "implicit") as relay:
+            client = stack.enter_context(socket.create_connection(("127.0.0.1", relay.port), 60))
+            if stage == "handshake":
+                assert outlet_for(relay).send(MAIL) == mail_sender.DELIVERED  # So `client` has been accepted.
+            elif stage == "session":
+                tls = connections.tls_context(relay.ca_file.read_text())
+                client = stack.enter_context(tls.wrap_socket(client, server_hostname=relay.host))
+                assert client.recv(1024).startswith(b"220")
+        gc.collect()  # An open transport warns when it is collected.
+        with suppress(ConnectionResetError, ssl.SSLEOFError):
+            assert client.recv(1) == b""
 
 
 def test_a_mail_waits_while_the_settings_are_wrong(tmp_path: Path) -> None:
