@@ -3,11 +3,11 @@
 import json
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from replica_manager.admin import cell_view
 from replica_manager.admin import commands as orders
 from replica_manager.lab import membership
 from replica_manager.protocol.control_errors import RequestRefused
@@ -104,8 +104,6 @@ def test_a_command_to_a_stopped_cell_exits_with_code_4(cell: FakeCell) -> None:
 @pytest.mark.slow
 def test_a_command_avoids_a_server_that_hangs(cell: FakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
     """That server still accepts connections, but would never report the result."""
-    monkeypatch.setattr(cell_view, "ASK_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(orders, "TIMEOUT_S", 0.2)
     cell.stop(0)
     path = cell.paths.control_socket(0)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as hung:
@@ -114,6 +112,7 @@ def test_a_command_avoids_a_server_that_hangs(cell: FakeCell, monkeypatch: pytes
         assert cell.run("activate", "s1.g2").exit_code == 0
         assert [name for name, _ in cell.servers[1].orders] == ["activate"]
         cell.stop(1)
+        monkeypatch.setattr(orders, "order", partial(orders.order, timeout_s=0.2))
         assert cell.run("activate", "s1.g2").exit_code == 5, "somebody is there"
     path.unlink()
 
