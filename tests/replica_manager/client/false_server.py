@@ -5,11 +5,13 @@ from collections.abc import Awaitable, Callable
 
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
+    IS_RUNNING,
     ClientOpened,
     FrameSplitter,
     ListServers,
     OpenClient,
     Reply,
+    Request,
     ServerList,
     ToServer,
     decode_to_server,
@@ -40,7 +42,7 @@ class Peer:
 
 
 class FalseServer:
-    """Listens on loopback; `behaviour` gets every message."""
+    """Listens on loopback; `behaviour` gets every message except the questions `ListServers` and `IS_RUNNING`."""
 
     def __init__(self, behaviour: Behaviour) -> None:
         """Behave like this."""
@@ -84,6 +86,8 @@ class FalseServer:
                             return
                         peer.send(encode(ServerList(self.listed)))
                         continue
+                    if isinstance(message, Request) and message.client == IS_RUNNING:
+                        continue  # A client asks this about any request whose reply is late.
                     self.taken.append(message)
                     await self.behaviour(peer, message)
         except ConnectionError:

@@ -18,16 +18,23 @@ from tests.replica_manager.client.false_server import Behaviour, FalseServer, Ho
 
 TIMEOUT_S = 60.0
 QUICK = FailoverSettings(deadline_ms=20_000, attempt_ms=100, hangup_ms=300, connect_ms=500)
+"""For tests in which the client must leave a silent server."""
+PATIENT = FailoverSettings(
+    deadline_ms=600_000, attempt_ms=600_000, attempt_ms_max=600_000, hangup_ms=600_000, connect_ms=600_000
+)
 
 
-def run(behaviours: list[Behaviour], scenario: Callable[..., Coroutine[Any, Any, None]], **options: Any) -> list[Noted]:
+def run(
+    behaviours: list[Behaviour],
+    scenario: Callable[..., Coroutine[Any, Any, None]],
+    settings: FailoverSettings = PATIENT,
+) -> list[Noted]:
     """Run `scenario(client, servers)` with a client of such servers; return what it noted."""
     notes: list[Noted] = []
 
     async def main() -> None:
         servers = [FalseServer(behaviour) for behaviour in behaviours]
         addresses = [await server.open() for server in servers]
-        settings = options.get("settings", QUICK)
         client = FailoverClient(addresses, settings, generator=random.Random(1), on_note=notes.append)
         try:
             async with asyncio.timeout(TIMEOUT_S), client:
@@ -102,7 +109,7 @@ def test_a_server_that_hangs_up_with_every_request_is_left_for_the_other_one() -
 
 def test_a_server_that_listens_and_never_answers_is_left_too() -> None:
     """After `attempt_ms`."""
-    run([never, Honest()], lambda client, _: ask(client))
+    run([never, Honest()], lambda client, _: ask(client), QUICK)
 
 
 def test_the_absence_of_all_servers_is_reported_at_the_deadline() -> None:
@@ -160,7 +167,7 @@ def test_a_hostile_server_harms_no_request(name: str) -> None:
     async def scenario(client: FailoverClient, servers: list[FalseServer]) -> None:
         await asyncio.gather(*(ask(client) for _ in range(5)))
 
-    run([hostile, honest, hostile], scenario)
+    run([hostile, honest, hostile], scenario, QUICK)
     assert len(honest.executed) == 15
 
 
