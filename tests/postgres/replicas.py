@@ -25,6 +25,7 @@ from images.services.front_key import public_half
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.postgresql.database import Database
 from replica_manager.proxy.postgresql.listener import PostgresListener
+from replica_manager.system.event_loop import close_server
 from tests.exec_wrapper.conftest import compiled_shim
 from tests.exec_wrapper.database_servers import NEEDS
 from tests.needs import need
@@ -60,7 +61,7 @@ class Replicas:
     def close(self) -> None:
         async def stop():
             for listener, server in self._fronts:
-                server.close()
+                await close_server(server)
                 listener.close()
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
