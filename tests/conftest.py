@@ -4,6 +4,8 @@ import contextlib
 import gc
 import os
 import signal
+import threading
+import time
 from collections.abc import Iterator
 from typing import TextIO
 
@@ -48,6 +50,27 @@ def pytest_collection():
 def pytest_xdist_setupnodes() -> None:
     """Create the run's directory before the workers start, so that they share it."""
     run_directory()
+
+
+@pytest.fixture
+def clock_without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a pause of this process from using up a short timeout: `time.monotonic` gains at most 20 ms per call.
+
+    Use it if both ends run in this process, and a timeout also covers steps that must succeed. It suits only code that
+    waits in asyncio's own event loop, which is made to read the clock often enough to keep it at its normal speed.
+    """
+    real, lock = time.monotonic, threading.RLock()
+    now_s = read_s = real()
+
+    def monotonic() -> float:
+        nonlocal now_s, read_s
+        with lock:
+            previous_s, read_s = read_s, real()
+            now_s += min(read_s - previous_s, 0.02)
+            return now_s
+
+    monkeypatch.setattr(time, "monotonic", monotonic)
+    monkeypatch.setattr("asyncio.base_events.MAXIMUM_SELECT_TIMEOUT", 0.01)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("mode", ["spare", pytest.param("pbft", marks=pytest.mark.long)])
 def test_a_file_of_another_service_does_not_cost_the_state(make_cell: Callable[..., LiveCell], mode: str) -> None:
-    cell = make_cell(cell=UNSUPERVISED, mode=mode)
+    cell = make_cell(cell=UNSUPERVISED, mode=mode, crash_ms=30_000)
     file = cell.directory / "wiki.state"
     file.write_bytes(file_of([b"pages"], StateHead("wiki", "dokuwiki", 1, 256 * 1024, 7, 0, 0)))
     cell.ok("cell", "up")

@@ -20,7 +20,7 @@ TALKS = r"""command = ["sh", "-c", 'printf "up \033[2J password=hunter2\n"; exec
 
 def test_the_log_is_followed_and_can_be_read_after_the_cell_has_stopped(make_cell: Callable[..., LiveCell]) -> None:
     command = COMMAND.format(python=sys.executable, service=SERVICE)
-    cell = make_cell(service_lines=command.replace("command = [", TALKS))
+    cell = make_cell(service_lines=command.replace("command = [", TALKS), crash_ms=30_000)
     follow = [sys.executable, "-m", "replica_manager", "logs", "-f", "-d", "s1.g2", "-c", str(cell.file)]
     with subprocess.Popen([*follow, "--source", "service"], stdout=subprocess.PIPE, text=True) as following:
         try:

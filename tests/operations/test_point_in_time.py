@@ -99,9 +99,10 @@ def service_lines(determinism: str) -> str:
 def test_the_state_before_a_request_is_restored_with_its_digest(
     make_cell: MakeCell, tmp_path: Path, mode: str, determinism: str
 ) -> None:
-    archive = Archive(
-        make_cell(cell=UNSUPERVISED, rest=BACKUP, mode=mode, service_lines=service_lines(determinism)), tmp_path
+    cell = make_cell(
+        cell=UNSUPERVISED, rest=BACKUP, mode=mode, service_lines=service_lines(determinism), crash_ms=30_000
     )
+    archive = Archive(cell, tmp_path)
     append(archive.cell, "a", "b")
     before = digest_of(archive.cell)
     append(archive.cell, "a mistake", "c")

@@ -66,6 +66,7 @@ def test_a_lost_connection_has_the_same_request_sent_to_the_other_server(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_an_unanswered_request_stays_pending_and_the_client_continues_under_a_new_id(tmp_path: Path) -> None:
     """It was executed here, which a history without it could not explain."""
     lost: set[bytes] = set()

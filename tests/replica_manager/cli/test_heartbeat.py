@@ -3,6 +3,8 @@
 import json
 import os
 import pty
+import re
+import select
 import subprocess
 import sys
 import time
@@ -17,7 +19,7 @@ from tests.replica_manager.fake_cell import FakeCell
 
 BEAT = "still working"
 PROGRAM = """
-import sys, threading, time
+import os, sys, threading, time
 import click
 from replica_manager.cli import main, root, streams
 from replica_manager.cli.output import print_json
@@ -37,13 +39,27 @@ def _start(script: str, *words: str, limit_s: float = 0.3, stdin: int = subproce
     return subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+def _read_until(process: "subprocess.Popen[str]", pattern: str) -> str:
+    """Read standard error until it matches `pattern`, and return what was read."""
+    assert process.stderr is not None
+    shown = ""
+    while not re.search(pattern, shown, re.DOTALL):
+        assert select.select([process.stderr], [], [], 60)[0], shown
+        shown += (chunk := os.read(process.stderr.fileno(), 4096).decode())
+        assert chunk, shown
+    return shown
+
+
 def test_the_limit_leaves_a_margin_below_15_seconds() -> None:
     assert SILENCE_S_MAX * 13 / 12 < 15
 
 
 @pytest.mark.slow
 def test_a_silent_command_keeps_reporting_and_its_json_stays_intact() -> None:
-    out, err = _start("time.sleep(2); print_json({'done': True})").communicate(timeout=60)
+    process = _start("os.write(2, b'begun\\n'); sys.stdin.read(); print_json({'done': True})", stdin=subprocess.PIPE)
+    err = _read_until(process, f"begun.*{BEAT}.*{BEAT}")
+    out, rest = process.communicate(timeout=60)
+    err = (err + rest).replace("begun\n", "")
     assert json.loads(out)["done"]
     assert len(err.splitlines()) == err.count(BEAT) >= 2
 
@@ -56,29 +72,29 @@ def test_a_command_that_reports_by_itself_gets_no_further_line() -> None:
 
 @pytest.mark.slow
 def test_an_unfinished_line_is_ended_first() -> None:
-    _, err = _start("click.echo('50 %', err=True, nl=False); time.sleep(1.5)").communicate(timeout=60)
+    process = _start("click.echo('50 %', err=True, nl=False); sys.stdin.read()", stdin=subprocess.PIPE)
+    err = _read_until(process, f"50 %.*{BEAT}")
+    process.communicate(timeout=60)
     assert err.partition("50 %")[2].startswith("\n ")
 
 
 @pytest.mark.slow
 def test_a_prompt_is_not_interrupted_and_the_reports_resume_after_it() -> None:
     user, terminal = pty.openpty()
-    process = _start("confirm_plan(['delete it'], yes=False, dry_run=False); time.sleep(1.5)", stdin=terminal)
+    process = _start("confirm_plan(['delete it'], yes=False, dry_run=False); sys.stdin.readline()", stdin=terminal)
     assert process.stderr is not None
-    descriptor, shown = process.stderr.fileno(), b""
-    while b"Continue?" not in shown:
-        shown += (chunk := os.read(descriptor, 4096))
-        assert chunk
+    descriptor, shown = process.stderr.fileno(), _read_until(process, r"Continue\?").encode()
     time.sleep(1)
     os.set_blocking(descriptor, False)
     shown += process.stderr.buffer.read() or b""  # type: ignore[attr-defined]
     os.set_blocking(descriptor, True)
     os.write(user, b"y\n")
-    _, afterwards = process.communicate(timeout=60)
+    _read_until(process, BEAT)
+    os.write(user, b"\n")
+    process.communicate(timeout=60)
     os.close(user)
     os.close(terminal)
     assert BEAT not in shown.decode().partition("Continue?")[2]
-    assert BEAT in afterwards
 
 
 def test_a_command_that_serves_has_one_thread_again() -> None:

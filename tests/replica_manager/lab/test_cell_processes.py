@@ -23,6 +23,7 @@ from replica_manager.records.processes import ProcessRecords
 from replica_manager.system.processes import identify, is_alive
 from tests.replica_manager.lab.fake_members import FILE, Cell
 from tests.tiers import long
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -129,10 +130,16 @@ def test_a_server_that_never_serves_causes_a_timeout(cell: Cell) -> None:
 
 
 def impatient(cell: Cell) -> str:
-    """Start the cell with a short timeout; return how it is then."""
+    """Start the cell with a short timeout that begins once both servers listen; return how it is then."""
+
+    def report(line: str) -> None:
+        cell.lines.append(line)
+        if line.endswith(": starting"):  # The timeout restarts after this report.
+            until(lambda: all(cell.paths.control_socket(server).exists() for server in range(2)), "the servers listen")
+
     timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
     cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
-    return bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=1.5)
+    return bring_up(cell.config, cell.network, report, cell.command, margin_s=1.5)
 
 
 @pytest.mark.parametrize(
@@ -160,11 +167,9 @@ def test_a_cell_that_serves_while_it_repairs_is_not_stopped(cell: Cell, state: s
 
 
 def test_an_import_that_makes_progress_does_not_time_out(cell: Cell) -> None:
-    """A state can have any size. This import takes twice as long as the timeout."""
+    """A state can have any size. This import takes over twice as long as the timeout."""
     cell.behaviour["server", 0] = "importing"
-    timeouts = msgspec.structs.replace(cell.config.timeouts, boot_ms=1)
-    cell.config = msgspec.structs.replace(cell.config, timeouts=timeouts)
-    assert bring_up(cell.config, cell.network, cell.lines.append, cell.command, margin_s=2.0) == "serving"
+    assert impatient(cell) == "serving"
     assert "server 0: starting; s0.g1 is loading the imported state, 50 %" in cell.lines
 
 

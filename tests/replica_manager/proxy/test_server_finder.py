@@ -15,7 +15,7 @@ from replica_manager.proxy.server_finder import ServerFinder
 from tests.replica_manager.client.false_server import FalseServer, Honest
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clock_without_pauses")]
 
 CELL = """\
 cell = {{name = "shop", f = 1, kind = "one-machine", network = "loopback", state_dir = "state"}}

@@ -383,6 +383,7 @@ def test_a_domain_that_is_retired_twice_is_destroyed_once(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(("is_filled", "afterwards"), [(True, 1.0), (False, 0.1)])
 @pytest.mark.parametrize("slow_step", ["start", "connect"], ids=["child process", "machine"])
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_a_boot_that_has_used_half_its_time_gets_a_full_share(
     tmp_path: Path, slow_step: str, is_filled: bool, afterwards: float
 ) -> None:

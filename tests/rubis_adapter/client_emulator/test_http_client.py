@@ -107,6 +107,7 @@ def test_a_truncated_reply_is_a_failure(end: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"HTTP/1.1 200 OK\r\n", http(b"a page")[:-1]])
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_a_reply_that_does_not_come_or_not_whole_is_a_timeout(data: bytes) -> None:
     async def use(site: SmallSite, client: HttpClient) -> None:
         detail = await expect_failure(client, Failure.TIMEOUT)
@@ -118,6 +119,7 @@ def test_a_reply_that_does_not_come_or_not_whole_is_a_timeout(data: bytes) -> No
     with_client(lambda _: Answer(data, hangs=True), use, timeout_s=0.8)
 
 
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_each_request_has_the_whole_time_for_itself() -> None:
     """The timer of an earlier request must not end a later one early."""
 

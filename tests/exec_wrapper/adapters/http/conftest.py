@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -38,6 +39,13 @@ def post(path: str, body: bytes = b"text") -> bytes:
 
 def execute(adapter: GenericAdapter, request: bytes) -> Outcome:
     return adapter.execute(request, make_context(adapter.cursor()))
+
+
+def execute_within(adapter: GenericAdapter, request: bytes, timeout_ms: int) -> Outcome:
+    """Execute a request that is meant to time out. Later requests have the usual timeout again."""
+    hasty = replace(adapter._description, request_timeout_ms=timeout_ms)
+    with patch.object(adapter, "_description", hasty), patch.object(adapter._service, "_description", hasty):
+        return execute(adapter, request)
 
 
 class Sites:

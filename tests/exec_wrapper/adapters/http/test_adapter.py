@@ -25,7 +25,7 @@ from exec_wrapper.protocol.description import (
 )
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, PREFIX, OperatorRequest
 from exec_wrapper.service_adapter import Rewindable, SequencedUpdate
-from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get, post
+from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, execute_within, get, post
 
 pytestmark = pytest.mark.slow
 
@@ -111,9 +111,9 @@ def test_a_request_that_fails_changes_nothing_and_the_service_continues(
 
 
 def test_a_request_that_hangs_or_stops_the_server_is_undone(sites: Sites) -> None:
-    adapter = sites.start(request_timeout_ms=2000)
-    for path, status in (("/hang", b"504"), ("/stop-server", b"502")):
-        reply, update = execute(adapter, post(path))
+    adapter = sites.start()
+    for path, timeout_ms, status in (("/hang", 1000, b"504"), ("/stop-server", 60_000, b"502")):
+        reply, update = execute_within(adapter, post(path), timeout_ms)
         assert (reply.split()[1], update) == (status, b"")
         assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n[]")
 

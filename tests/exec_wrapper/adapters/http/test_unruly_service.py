@@ -14,7 +14,7 @@ from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import Request
 from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
 from exec_wrapper.service_adapter import SequencedUpdate
-from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get, unruly
+from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, unruly
 from tests.needs import need
 from tests.tiers import long
 from tests.waiting import until
@@ -117,9 +117,13 @@ def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None
 
 
 def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> None:
-    adapter = sites.start(unruly(sites, request_timeout_ms=1500))
-    for page, cause in (("deadlock", b"service-timeout"), ("busy-daemon", b"work-not-finished")):
-        reply, update = execute(adapter, get(f"/{page}?left-by-{page}"))
+    adapter = sites.start(unruly(sites))
+    # The second page must reply within its timeout. Only its daemon is late.
+    for page, timeout_ms, cause in (
+        ("deadlock", 1000, b"service-timeout"),
+        ("busy-daemon", 3000, b"work-not-finished"),
+    ):
+        reply, update = execute_within(adapter, get(f"/{page}?left-by-{page}"), timeout_ms)
         assert (cause in reply, update, processes_with(f"left-by-{page}")) == (True, b"", [])
         assert execute(adapter, get("/")).reply.endswith(b"\r\n\r\n")
 

@@ -126,6 +126,7 @@ def test_redirects_and_compressed_bodies_are_passed_on(server: Endpoint) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
     assert failure(outlet_to(server, ca_file=None).call(), "certificate is not trusted") == (False, False)
     assert failure(outlet_to(server, url="https://other.test").call(), "mismatch") == (False, False)
@@ -143,6 +144,7 @@ def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("clock_without_pauses")
 def test_a_silent_server_may_have_the_call(server: Endpoint) -> None:
     server.answering.clear()
     outlet = outlet_to(server, timeout_s=1)

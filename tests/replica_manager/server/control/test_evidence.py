@@ -82,7 +82,7 @@ def test_a_child_is_started_only_for_what_was_not_masked_before(monkeypatch: pyt
     [
         (("sh", "-c", "cat; cat /dev/stdin >&2; exit 3"), "exited with code 3"),
         (("cat",), "returned an invalid result"),
-        (("sleep", "60"), "took more than 2 s"),
+        (("sleep", "60"), "took more than 0.2 s"),
         (("/nonexistent",), "cannot be started: No such file or directory"),
     ],
 )
@@ -90,7 +90,7 @@ def test_a_failed_child_reveals_nothing(
     command: tuple[str, ...], reason: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(evidence, "COMMAND", command)
-    monkeypatch.setattr(evidence, "MASKING_TIMEOUT_S", 2)
+    monkeypatch.setattr(evidence, "MASKING_TIMEOUT_S", 0.2 if command[0] == "sleep" else 60)
     with pytest.raises(RequestRefused, match=f"the process that masks credentials {reason}$"):
         asyncio.run(evidence.Masker().mask(LOGIN, {}, b"key", 0))
     assert capfd.readouterr() == ("", "")

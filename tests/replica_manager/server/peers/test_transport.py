@@ -32,7 +32,7 @@ from tests.replica_manager.server.peers.peers import (
 )
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clock_without_pauses")]
 
 HELLO = greeting_of(DEFAULT_HELLO, is_hello_known=True)
 

@@ -23,6 +23,7 @@ from tests.replica_manager.core.lockstep_cell import LockstepCell
 from tests.scenarios.test_exports import ACTIVE_0, PASSIVE_1, Liar
 from tests.scenarios.test_repairs import kill, stored
 from tests.simulation.fake_domain import FakeDomain
+from tests.waiting import eventually
 
 SOURCE = StateSource("shop", 1000, lambda: "registers", lambda: 1_700_000_000_000_000)
 
@@ -134,8 +135,7 @@ def test_a_caller_that_hangs_up_ends_the_export(cell: CellWithDisk, tmp_path: Pa
         cell.pause(PASSIVE_1)
         async with aclosing(reports(export, tmp_path / "f")) as waiting:
             first = asyncio.ensure_future(anext(waiting))
-            await asyncio.sleep(0.05)
-            assert cell.cores[0].cell.open_point > 0
+            await eventually(lambda: cell.cores[0].cell.open_point > 0)
             assert export.report() == {
                 "file": str(tmp_path / "f"),
                 "point": cell.cores[0].cell.open_point,
