@@ -30,7 +30,8 @@ _ACTIONS = {
 def is_sql(request: bytes, results: Iterable[tuple[bytes, bytes]] = ()) -> bool:
     """Return whether the request is from the PostgreSQL listener. If it is empty, its replies and updates decide."""
     if request:
-        return request.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX)) and b"\nHost: sql\r" in request[:64]
+        head = request.partition(b"\r\n\r\n")[0]
+        return head.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX)) and b"\nHost: sql\r" in head
     return any(bytes(reply[:18]) == b"HTTP/1.1 200 SQL\r\n" for reply, _ in results)
 
 

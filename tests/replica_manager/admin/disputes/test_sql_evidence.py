@@ -10,15 +10,20 @@ from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.wire import SqlError, encode_row, message
 from exec_wrapper.stores.fields import pack_fields
+from images.services.front_key import SEPARATOR
 from replica_manager.admin.disputes.evidence import masked_evidence, masked_request_line
 from replica_manager.cli.explain_view import print_explanation
+from replica_manager.proxy.postgresql.payloads import Signer
 from tests.replica_manager.admin.disputes.test_disputes import _dispute
 
 SECRET = b"hunter22"
+SIGNER = Signer(b"key" + SEPARATOR + b"former")
 
 
 def request(*messages: bytes) -> bytes:
-    return Request(requests.COMMIT, tail=b"".join(messages)).encode(b"key")
+    """Return a request as the proxy sends it during a key rotation, when its head is longest."""
+    session = b'[{"user": "%b"}]' % (b"u" * 63)
+    return SIGNER.encode(Request(requests.COMMIT, session=session, tail=b"".join(messages))).data
 
 
 def query(text: bytes) -> bytes:
@@ -72,7 +77,8 @@ def test_differing_updates_show_the_transaction_and_the_row(capsys: pytest.Captu
         request(bound(b"UPDATE users SET api_key = $1", SECRET)),
         request(message(b"B", bytes(4) + encode_row([SECRET]))),
         request(query(b"COPY t FROM STDIN"), message(b"d", SECRET)),
-        Request(requests.STAGE, tail=query(SECRET)).encode(b"key"),
+        SIGNER.encode(Request(requests.STAGE, tail=query(SECRET))).data,
+        Request(requests.STAGE, tail=query(SECRET)).encode(b"key"),  # from a proxy of release 0.3.0
     ],
 )
 def test_no_credential_of_a_request_is_shown(sent: bytes) -> None:
