@@ -11,7 +11,7 @@ def main() -> int:
     """Return 0 if every check has its expected outcome."""
     parser = argparse.ArgumentParser(prog="python -m tests.models", description=__doc__)
     parser.add_argument("words", nargs="*", metavar="WORD", help="select by model, bound or switch; all must match")
-    parser.add_argument("--quick", action="store_true", help="run only the checks of `make test`")
+    parser.add_argument("--quick", action="store_true", help="run only the checks that take less than a second")
     parser.add_argument("--trace", action="store_true", help="print the shortest way to each violation")
     arguments = parser.parse_args()
     checks = [

@@ -10,8 +10,8 @@
  * Bounds: One operation; CORRECT correct servers and F faulty ones; any number of deaths, retries and restarts.
  * Covers: B1
  * Holds (quick): CORRECT=3 F=1
- * Holds (long): CORRECT=4 F=0
- * Holds (long): CORRECT=5 F=2
+ * Holds (large): CORRECT=4 F=0
+ * Holds (large): CORRECT=5 F=2
  * Fails (quick): CORRECT=3 F=1 WITHOUT_ALL -- B1: a quorum skips what the remaining server has answered
  * Fails (quick): CORRECT=3 F=1 WITHOUT_PROMISE -- B1: a retry is answered while its earlier claim is on the way
  * Fails (long): CORRECT=3 F=1 WITHOUT_DOUBT -- B1: a restarted server forgets its answer and promises

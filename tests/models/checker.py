@@ -10,7 +10,7 @@ from typing import NamedTuple
 MODELS = tuple(sorted(Path(__file__).parent.glob("*.pml")))
 DEPTH_MAX = 1_000_000
 MEMORY_MIB_MAX = 3_000
-_CHECK = re.compile(r"^ \* (Holds|Fails) \((quick|long)\):([\w= ]*?)(?: -- (.+))?$", re.MULTILINE)
+_CHECK = re.compile(r"^ \* (Holds|Fails) \((quick|long|large)\):([\w= ]*?)(?: -- (.+))?$", re.MULTILINE)
 
 
 class ModelError(Exception):
@@ -23,6 +23,7 @@ class Check(NamedTuple):
     model: Path
     must_hold: bool
     is_quick: bool
+    is_large: bool
     defines: tuple[str, ...]
     """The bounds and switches, as `NAME` or `NAME=VALUE`."""
     remark: str
@@ -44,7 +45,7 @@ class Verdict(NamedTuple):
 def checks_of(model: Path) -> list[Check]:
     """Return the checks that `model` lists."""
     return [
-        Check(model, outcome == "Holds", length == "quick", tuple(defines.split()), remark)
+        Check(model, outcome == "Holds", length == "quick", length == "large", tuple(defines.split()), remark)
         for outcome, length, defines, remark in _CHECK.findall(model.read_text())
     ]
 
@@ -62,14 +63,13 @@ def search(check: Check, *, is_traced: bool = False) -> Verdict:
     if shutil.which("spin") is None:
         raise ModelError("spin is not installed; run `make setup` or `apt install spin`")
     spin = ("spin", *(f"-D{define}" for define in check.defines))
-    # A quick search, or one that ends at a violation, takes less time than the optimizer would.
-    is_large = check.must_hold and not check.is_quick
-    options = ("-O1" if is_large else "-O0", "-w", "-DSAFETY", "-DNOFAIR", f"-DMEMLIM={MEMORY_MIB_MAX}")
+    # Only a large search takes more time than the optimizer would.
+    options = ("-O1" if check.is_large else "-O0", "-w", "-DSAFETY", "-DNOFAIR", f"-DMEMLIM={MEMORY_MIB_MAX}")
     with tempfile.TemporaryDirectory(prefix="spare-model-") as directory:
         shutil.copy(check.model, directory)
         _run(directory, *spin, "-a", check.model.name)
         _run(directory, "gcc", *options, *(["-DBFS"] if is_traced else []), "-o", "pan", "pan.c")
-        report = _run(directory, "./pan", "-E", "-n", f"-m{DEPTH_MAX}", "-w24" if is_large else "-w20")
+        report = _run(directory, "./pan", "-E", "-n", f"-m{DEPTH_MAX}", "-w24" if check.is_large else "-w20")
         violation = re.search(r"assertion violated +(.*) \(at depth", report)
         states = re.search(r"([\d.e+]+) states, stored", report)
         is_complete = "errors: 0" in report and not re.search("too small|not completed|MEMLIM|out of memory", report)

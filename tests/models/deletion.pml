@@ -10,8 +10,8 @@
  * Covers: D1, M7
  *
  * Holds (quick): F=1 FRESH=1 EXCESS=0
- * Holds (long): F=1 FRESH=2 EXCESS=0
- * Holds (long): F=2 FRESH=0 EXCESS=0
+ * Holds (large): F=1 FRESH=2 EXCESS=0
+ * Holds (large): F=2 FRESH=0 EXCESS=0
  * Fails (quick): F=1 FRESH=0 EXCESS=0 WITHOUT_MARGIN -- D1: one of the T remaining copies is faulty
  * Fails (long): F=1 FRESH=0 EXCESS=0 WITHOUT_PROOF -- D1: a crash is taken for the one fault
  * Fails (long): F=1 FRESH=2 EXCESS=0 WITHOUT_VACANCY -- D1: a fault still counts after its domain was replaced

@@ -19,7 +19,7 @@
  * Covers: G1, G2, G3, G4, G5, G7, G8, G9
  *
  * Holds (quick): CLAIMS=3
- * Holds (long): CLAIMS=5
+ * Holds (large): CLAIMS=5
  * Holds (quick): CLAIMS=3 MAIL
  * Fails (long): CLAIMS=3 MAIL WITHOUT_RENEWAL -- G1: a slow relay gets a second copy
  * Fails (long): CLAIMS=3 MAIL WITHOUT_OWN_LEASE -- G1: a former claim keeps the mail from being sent

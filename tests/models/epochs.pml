@@ -16,8 +16,8 @@
  * Bounds: Four servers; EPOCHS epochs; f begins at F, which is 0 or 1, and can rise to 1; any number of intrusions.
  * Covers: K1, K2, K3
  * Holds (quick): EPOCHS=3 F=0
- * Holds (long): EPOCHS=5 F=0
- * Holds (long): EPOCHS=4 F=1
+ * Holds (large): EPOCHS=5 F=0
+ * Holds (large): EPOCHS=4 F=1
  * Fails (quick): EPOCHS=4 F=1 WITHOUT_ORDER -- K1: three stolen keys certify a membership of the intruder's
  * Fails (long): EPOCHS=4 F=1 WITHOUT_BINDING -- K1: the intruder attaches a real order to its own membership
  * Fails (quick): EPOCHS=4 F=1 WITHOUT_RENEWAL -- K2: two repaired intrusions yield f + 1 keys of the first epoch

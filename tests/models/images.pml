@@ -13,8 +13,8 @@
  *
  * Holds (quick): F=1 DEFECT=1 LIARS=0
  * Holds (quick): F=1 DEFECT=0 LIARS=1
- * Holds (long): F=2 DEFECT=1 LIARS=0
- * Holds (long): F=2 DEFECT=0 LIARS=2
+ * Holds (large): F=2 DEFECT=1 LIARS=0
+ * Holds (large): F=2 DEFECT=0 LIARS=2
  * Fails (quick): F=1 DEFECT=1 LIARS=0 WITHOUT_TIE -- S11: the two domains of one image outvote a correct one
  * Fails (long): F=1 DEFECT=1 LIARS=0 WITHOUT_WAITING -- S11: one image decides before the other has voted
  * Fails (long): F=1 DEFECT=1 LIARS=0 WITHOUT_PROOF -- S11: a late, correct vote is blamed on the word of one image

@@ -10,7 +10,7 @@
  * Covers: L15
  *
  * Holds (quick): LAST=3
- * Holds (long): LAST=5
+ * Holds (large): LAST=5
  * Fails (quick): LAST=3 WITHOUT_COVERAGE -- L15: a disk that is behind the backlog lacks an update
  * Fails (long): LAST=3 WITHOUT_SKIP -- L15: the disk contains a request that the others have skipped
  * Fails (long): LAST=3 WITHOUT_RESTART -- L15: the disk contains a request from a lost end of the log

@@ -11,7 +11,7 @@
  * Covers: L14
  *
  * Holds (quick): F=1 REJOINS=1 RESTARTS=1
- * Holds (long): F=2 REJOINS=1 RESTARTS=1
+ * Holds (large): F=2 REJOINS=1 RESTARTS=1
  * Fails (quick): F=1 REJOINS=0 RESTARTS=0 WITHOUT_LATE_SILENCE -- L14: a late vote makes a lagging server answer a read
  * Fails (long): F=1 REJOINS=0 RESTARTS=0 WITHOUT_FIRST_DECISION -- L14: a second entry replaces the update
  * Fails (long): F=1 REJOINS=0 RESTARTS=0 WITHOUT_READER_RULE -- L14: a server votes for no update, then proposes one

@@ -12,9 +12,9 @@
  * Covers: L13
  *
  * Holds (quick): SKIPS=1 CRASHES=0 LEAVES=0 OPERATOR=1
- * Holds (long): SKIPS=1 CRASHES=2 LEAVES=1 OPERATOR=0
- * Holds (long): SKIPS=1 CRASHES=4 LEAVES=0 OPERATOR=1
- * Holds (long): SKIPS=2 CRASHES=0 LEAVES=1 OPERATOR=1
+ * Holds (large): SKIPS=1 CRASHES=2 LEAVES=1 OPERATOR=0
+ * Holds (large): SKIPS=1 CRASHES=4 LEAVES=0 OPERATOR=1
+ * Holds (large): SKIPS=2 CRASHES=0 LEAVES=1 OPERATOR=1
  * Fails (quick): SKIPS=1 CRASHES=0 LEAVES=0 OPERATOR=1 WITHOUT_LATER_CHECK -- L13: request 2 was answered before
  * Fails (long): SKIPS=1 CRASHES=0 LEAVES=0 OPERATOR=0 WITHOUT_EVERY_CONSENT -- L13: the other server has answered
  * Fails (long): SKIPS=1 CRASHES=0 LEAVES=0 OPERATOR=0 WITHOUT_FREEZE -- L13: a server answers after its consent

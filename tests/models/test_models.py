@@ -16,7 +16,7 @@ def case_of(check: Check):
     if check.is_quick and check.model.stem in ("voting", "witnesses"):
         tier = pytest.param
     else:
-        tier = release if check.must_hold and not check.is_quick else long
+        tier = release if check.is_large else long
     return tier(check, id=str(check).replace(" ", "-"))
 
 
@@ -57,4 +57,4 @@ def test_a_defect_of_a_model_is_no_verdict(body: str, tmp_path: Path) -> None:
     model = tmp_path / "broken.pml"
     model.write_text(f"active proctype cell() {{ {body} }}\n")
     with pytest.raises(ModelError):
-        search(Check(model, must_hold=True, is_quick=True, defines=(), remark=""))
+        search(Check(model, must_hold=True, is_quick=True, is_large=False, defines=(), remark=""))

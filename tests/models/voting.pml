@@ -12,8 +12,8 @@
  * Covers: S1, S2, L10
  *
  * Holds (quick): F=1 SLOW=1 EXCESS=3
- * Holds (long): F=2 SLOW=1 EXCESS=2
- * Holds (long): F=3 SLOW=1 EXCESS=0
+ * Holds (large): F=2 SLOW=1 EXCESS=2
+ * Holds (large): F=3 SLOW=1 EXCESS=0
  * Fails (quick): F=1 SLOW=1 EXCESS=0 WITHOUT_UNFENCED_VOTE -- S2: one liar decides after a slow server has left
  * Fails (long): F=1 SLOW=0 EXCESS=0 WITHOUT_ONE_VOTE -- S1: a liar repeats its vote
  * Fails (long): F=1 SLOW=0 EXCESS=0 WITHOUT_FAULT_PER_DOMAIN -- S1: both domains of one server lie

@@ -11,12 +11,12 @@
  * Covers: A1, A4, S3, S4
  *
  * Holds (quick): SLOTS=1 BALLOTS=2 LOSSES=1
- * Holds (long): SLOTS=1 BALLOTS=4 LOSSES=2
- * Holds (long): SLOTS=2 BALLOTS=3 LOSSES=0
- * Holds (long): SLOTS=2 BALLOTS=2 LOSSES=1
+ * Holds (large): SLOTS=1 BALLOTS=4 LOSSES=2
+ * Holds (large): SLOTS=2 BALLOTS=3 LOSSES=0
+ * Holds (large): SLOTS=2 BALLOTS=2 LOSSES=1
  * Fails (quick): SLOTS=1 BALLOTS=2 LOSSES=0 WITHOUT_WITNESS_MEMORY -- S3: each server removes the other
  * Fails (long): SLOTS=1 BALLOTS=2 LOSSES=0 WITHOUT_WITNESS_LIMIT -- S3: each server has a quorum with one witness
- * Fails (long): SLOTS=2 BALLOTS=3 LOSSES=0 WITHOUT_LOG_END -- S3: a change is chosen below a decided slot
+ * Fails (large): SLOTS=2 BALLOTS=3 LOSSES=0 WITHOUT_LOG_END -- S3: a change is chosen below a decided slot
  * Fails (long): SLOTS=1 BALLOTS=1 LOSSES=0 WITHOUT_RELEASE_RULE -- S3: a batch is left on one server only
  * Fails (long): SLOTS=1 BALLOTS=2 LOSSES=0 WITHOUT_PROMISE -- A1: an old leader gets a vote after a newer promise
  * Fails (long): SLOTS=1 BALLOTS=3 LOSSES=0 WITHOUT_NEWEST_VOTE -- A1: a leader repeats an outdated proposal

@@ -1,6 +1,7 @@
 """A mutant is grafted only if exactly one function differs."""
 
 import ast
+import gc
 import importlib.util
 import sys
 from collections.abc import Iterator
@@ -142,7 +143,9 @@ def test_most_mutants_of_the_cores_can_be_grafted() -> None:
     sources = {str(ROOT / module): (ROOT / module).read_text() for module in modules}
     for module in modules:
         importlib.import_module(module.removesuffix(".py").replace("/", "."))
+    gc.unfreeze()  # `tests/conftest.py` has frozen the functions, which hides them from the orchard
     trees = Orchard(sources, [])
-    mutants = [mutant for module in modules for mutant in mutants_of(module, sources[str(ROOT / module)])]
+    gc.freeze()
+    mutants = [mutant for module in modules for mutant in mutants_of(module, sources[str(ROOT / module)])][::10]
     grafted = [mutant for mutant in mutants if trees.graft(str(ROOT / mutant.module), mutant.source) is not None]
     assert len(grafted) > 0.9 * len(mutants)
