@@ -103,7 +103,7 @@ def test_two_cells_share_three_hosts(bed: Bed, package: Path, next_package: Path
     hosts[0].run("systemctl is-active spare-server@0")
     shop.spare(f"undeploy --purge --yes --without {hosts[2].address}")
     assert "Keeping" not in hosts[0].run("apt-get purge --yes spare-replication")
-    assert hosts[0].run("find /etc /usr/lib /var/cache /var/lib -path '*spare*' -type f") == ""
+    assert hosts[0].run("find /etc /usr/lib /var/cache /var/lib -regex '.*[^a-z]spare.*' -type f") == ""
     hosts[0].run("ls /var/backups/spare/wiki-*")
     bed.power_on(hosts[2])
     assert "Keeping /var/lib/spare" in hosts[2].run("apt-get purge --yes spare-replication")

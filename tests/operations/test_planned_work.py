@@ -21,6 +21,8 @@ from tests.operations.live_cell import LiveCell
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 RESTARTED = "[limits]\nopen_requests_max = 4000\n"
+PATIENT = {"crash_ms": 8000, "rest": "election_ms = 4000"}
+"""A server that is silent for half of `election_ms` causes a warning. By default, a busy machine is enough for that."""
 
 
 def events_of(cell: LiveCell) -> list[dict[str, Any]]:
@@ -101,7 +103,7 @@ def test_a_setting_is_reloaded_and_a_file_that_cannot_be_is_refused_whole(make_c
 )
 @pytest.mark.long
 def test_a_rolling_restart_is_quiet(make_cell: Callable[..., LiveCell], options: dict[str, Any]) -> None:
-    cell = make_cell(crash_ms=4000, **options)
+    cell = make_cell(**PATIENT, **options)
     cell.ok("cell", "up")
     before, began_s = pids(cell), time.time()
     edit(cell, RESTARTED)
@@ -124,7 +126,7 @@ def test_a_rolling_restart_is_quiet(make_cell: Callable[..., LiveCell], options:
 def test_a_stopped_leader_leaves_quietly_and_raises_the_alarm_when_it_stays_away(
     make_cell: Callable[..., LiveCell],
 ) -> None:
-    cell = make_cell(cell='restart = "never"', crash_ms=60_000)
+    cell = make_cell(cell='restart = "never"', **PATIENT | {"crash_ms": 60_000})
     cell.ok("cell", "up")
     leader, began_s = cell.leader(), time.time()
 
@@ -164,7 +166,7 @@ def test_a_server_that_rejoins_does_not_run_the_alarm_command_for_old_events(
 @pytest.mark.long
 def test_the_supervisor_restarts_a_stopped_member_without_an_alarm(make_cell: Callable[..., LiveCell]) -> None:
     """The cell is idle, so no vote helps the roles back to normal."""
-    cell = make_cell(crash_ms=4000)
+    cell = make_cell(**PATIENT)
     cell.ok("cell", "up")
     cell.put_and_get()
     began_s = time.time()

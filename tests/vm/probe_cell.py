@@ -15,12 +15,13 @@ from typing import Any
 
 from benchmarks.linearizability.model import Operation
 from images.catalog import Catalog
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.lab.cell import ignore, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.records.processes import Reporter
 from replica_manager.services.site import open_site
 from tests.power_loss.cell import BOOT_S, PowerCell
-from tests.vm.vm_cell import new_cell_file, require_equal_states, run_spare, write_cell
+from tests.vm.vm_cell import new_cell_file, run_spare, write_cell
 from tests.waiting import until
 
 PROBE_SITE = Path(__file__).parent / "probe_site"
@@ -84,8 +85,13 @@ class ProbeCell(PowerCell):
             is_normal = sorted(row["role"] for row in rows) == ["active", "active", "passive", "passive"]
             return is_normal and not status["suspected"] and self.serves()
 
-        until(is_whole, "redundancy is restored", BOOT_S)
-        require_equal_states(self)
+        def are_all_compared() -> bool:
+            """A domain that has dissented earlier may be retired just before the checkpoint."""
+            digests = take_checkpoint(self.config, BOOT_S).digests
+            assert len(set(digests.values())) == 1, digests
+            return len(digests) == 4
+
+        until(lambda: is_whole() and are_all_compared(), "redundancy is restored", BOOT_S)
 
 
 @contextmanager
