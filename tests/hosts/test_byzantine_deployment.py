@@ -11,7 +11,6 @@ from tests.hosts.layers import CURRENT, precompiled, with_dependencies
 from tests.hosts.sharing import SharedCell, shared_fixture
 from tests.hosts.sites import CHANGE, STATE, Site, sabotage, token_site
 from tests.hosts.testbed import Bed, Guest, paced
-from tests.tiers import release
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
@@ -81,6 +80,8 @@ def test_a_packaged_proxy_works_with_its_first_and_a_refreshed_key(site: Site, c
     assert fetch(client, "t2") == "added"
 
 
+@pytest.mark.release
+@pytest.mark.usefixtures("client")  # so that its cell file names the former host
 def test_a_live_host_is_replaced_without_sharing_a_secret(site: Site) -> None:
     epoch = confirmed(site)["epoch"]
     site.hosts[1].run("systemctl stop spare-server@1")
@@ -94,6 +95,7 @@ def test_a_live_host_is_replaced_without_sharing_a_secret(site: Site) -> None:
     assert former.attempt("spare server run --id 3").returncode == 7
 
 
+@pytest.mark.release
 def test_the_cell_changes_its_mode_and_is_restored(site: Site, client: Guest, tmp_path: Path) -> None:
     start_proxy(site, client)
     assert fetch(client, "t3") == "added"
@@ -113,8 +115,8 @@ def test_the_cell_changes_its_mode_and_is_restored(site: Site, client: Guest, tm
     assert fetch(client) == tokens
 
 
-@pytest.mark.parametrize("with_change", [False, release(True)])
-def test_the_front_runs_on_other_hosts(site: Site, shared_cell: SharedCell, with_change: bool) -> None:
+@pytest.mark.release
+def test_the_front_runs_on_other_hosts(site: Site, shared_cell: SharedCell) -> None:
     front, hosts = (
         self_signed_front(site),
         site.bed.start("first", "second", layers=precompiled(CURRENT) + with_dependencies()),
@@ -123,8 +125,7 @@ def test_the_front_runs_on_other_hosts(site: Site, shared_cell: SharedCell, with
     front.configure(hosts=[host.address for host in hosts])
     site.run("deploy")
     check_requests(front, hosts)
-    if with_change:
-        front.configure(access_log="json")
-        change_under_load(front, "a")
+    front.configure(access_log="json")
+    change_under_load(front, "a")
     lose_the_holder(front)
     shared_cell.close()

@@ -63,6 +63,7 @@ def test_a_cell_of_release_0_1_0_that_was_installed_by_hand_is_adopted(bed: Bed,
     site.run("status", "-o", "json")
 
 
+@pytest.mark.release
 def test_a_cell_of_release_0_2_0_is_upgraded_under_load(bed: Bed, package: Path, tmp_path: Path) -> None:
     hosts = bed.start("alpha", "beta", "gamma", layers=precompiled(CURRENT) + installed("0.2.0"))
     cell = Cell(start_desk(bed), "shop", hosts)

@@ -69,6 +69,7 @@ def test_the_address_follows_the_proxies(front: Front) -> None:
     until(paced(lambda: front.fetch("/head")), "the site")
 
 
+@pytest.mark.release
 def test_a_fresh_host_replaces_the_holder(front: Front, shared_cell: SharedCell) -> None:
     """The new host becomes a front. The former one, when it is back, does not take the address."""
     site, (former,) = front.site, front.holders()

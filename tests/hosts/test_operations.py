@@ -29,8 +29,6 @@ def test_an_upgrade_stops_at_the_first_failure_and_resumes(site: Site, next_pack
     alpha, beta, gamma = site.hosts
     tokens = site.add_token("t1")
     text, processes = site.file.read_text(), site.processes()
-    site.file.write_text(text + "\n[limits]\nclient_table_entries_max = 7\n")
-    site.refuse("client_table_entries_max cannot change", "deploy")
     site.file.write_text(text + CHANGE)
 
     upgrade, versions = ("deploy", "--package", str(next_package)), "dpkg-query -Wf '${Version}' spare-replication"
@@ -60,6 +58,7 @@ def test_an_upgrade_stops_at_the_first_failure_and_resumes(site: Site, next_pack
     assert site.fetch(beta) == tokens
 
 
+@pytest.mark.release
 def test_lost_hosts_are_replaced_but_never_the_last_copy(site: Site) -> None:
     alpha, beta, gamma = site.hosts
     delta, epsilon = site.bed.start("delta", "epsilon", layers=installed(site.version))

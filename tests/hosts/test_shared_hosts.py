@@ -9,6 +9,7 @@ import pytest
 
 from tests.hosts.desk import Cell, start_desk
 from tests.hosts.testbed import Bed, Guest
+from tests.tiers import release
 
 pytestmark = [pytest.mark.long, pytest.mark.netns, pytest.mark.timeout(3600)]
 
@@ -47,7 +48,11 @@ def refusal(cell: Cell, words: str) -> str:
     return done.stderr
 
 
-def test_two_cells_share_three_hosts(bed: Bed, package: Path, next_package: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("shop_release", ["1.0", release("1.1")])
+def test_two_cells_share_three_hosts(
+    bed: Bed, package: Path, next_package: Path, tmp_path: Path, shop_release: str
+) -> None:
+    """Both cells begin with release 1.0, and the shop ends with `shop_release`."""
     desk = start_desk(bed)
     hosts, older, newer = bed.start("alpha", "beta", "gamma"), bed.share(package), bed.share(next_package)
     for guest in (desk, *hosts):  # each host keeps 127.0.1.1 for its own name
@@ -80,10 +85,11 @@ def test_two_cells_share_three_hosts(bed: Bed, package: Path, next_package: Path
         hosts[2].power_off()
         bed.power_on(hosts[2])
         assert (releases(shop), releases(wiki)) == ({"1.0"}, {"1.1"})
-        others = wiki.processes(), domains(wiki)
-        shop.spare("recover")
-        shop.spare(f"deploy --package {newer}")
-        assert (wiki.processes(), domains(wiki)) == others
+        if shop_release == "1.1":
+            others = wiki.processes(), domains(wiki)
+            shop.spare("recover")
+            shop.spare(f"deploy --package {newer}")
+            assert (wiki.processes(), domains(wiki)) == others
         untouched = shop.processes(), domains(shop)
 
         wiki.spare("undeploy --dry-run")
@@ -96,7 +102,7 @@ def test_two_cells_share_three_hosts(bed: Bed, package: Path, next_package: Path
         wiki.spare("undeploy --purge --yes")
         assert [host.run(f"{FIND}; systemctl list-units --no-legend '*wiki*'") for host in hosts] == [""] * 3
         load.require_progress()
-        assert (shop.processes(), domains(shop), releases(shop)) == (*untouched, {"1.1"})
+        assert (shop.processes(), domains(shop), releases(shop)) == (*untouched, {shop_release})
 
     hosts[2].cut_power()
     assert f"--without {hosts[2].address}" in refusal(shop, "undeploy --purge --yes")

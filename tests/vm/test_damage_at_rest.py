@@ -82,6 +82,7 @@ def test_each_store_of_a_site(directory: Path, site_image: Image) -> None:
             require_repair(cell, pattern, b"genuine", server=number % 2)
 
 
+@pytest.mark.release
 def test_an_index_of_a_database_for_sql_clients(directory: Path, catalog: Catalog) -> None:
     with scrubbing_cell(directory, open_site("postgresql", catalog).build(catalog)) as cell:
         script = "CREATE TABLE t AS SELECT 'genuine' AS name; CREATE INDEX ON t (upper(name))"

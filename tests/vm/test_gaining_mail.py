@@ -62,7 +62,7 @@ def with_release_0_2_0(site: Site) -> Site:
     ("version", "command"),
     [
         ("0.2.0", "image roll"),
-        ("today", "service upgrade"),
+        release("today", "service upgrade"),
         release("0.2.0", "service upgrade"),
         release("today", "image roll"),
     ],

@@ -226,7 +226,7 @@ def test_waiting_mail_survives_a_dump_a_rescue_and_an_import(catalog: Catalog) -
             catalog.remove(image)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_django_is_upgraded_with_a_migration_and_loses_no_acknowledged_write(catalog: Catalog) -> None:
     with new_site() as site:
         here = site.directory

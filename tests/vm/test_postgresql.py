@@ -144,7 +144,7 @@ def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
 
 @pytest.mark.long
 @pytest.mark.parametrize("scale", [1, release(10)])
-@in_modes("spare", "rebft", release("pbft"))
+@in_modes("spare", release("rebft"), release("pbft"))
 def test_pgbench_through_every_fault(cell, site, scale):
     """No client gets an error before the first power cut. The proxy outlives that one, and repeats its requests."""
     with running_front(cell, site) as front:

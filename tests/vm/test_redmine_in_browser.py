@@ -21,6 +21,7 @@ from tests.vm.vm_cell import require_equal_states
 pytestmark = [pytest.mark.vm, pytest.mark.browser, pytest.mark.long]
 
 THINKING_MS = 3000
+SESSION_S_MIN = 600
 
 
 @pytest.fixture(scope="module", params=["spare"])
@@ -95,8 +96,8 @@ def test_redmine_announces_an_issue(redmine: Example, browser: Browser) -> None:
     require_undisturbed(redmine.cell)
 
 
-@pytest.mark.parametrize("session_s_min", [0, release(600)])
-def test_a_user_works_through_a_lie_and_a_recovery(redmine: Example, browser: Browser, session_s_min: int) -> None:
+@pytest.mark.release
+def test_a_user_works_through_a_lie_and_a_recovery(redmine: Example, browser: Browser) -> None:
     cell, failures = redmine.cell, []
     liar = cell.domain(1, "active")
     with ThreadPoolExecutor() as pool:
@@ -105,7 +106,7 @@ def test_a_user_works_through_a_lie_and_a_recovery(redmine: Example, browser: Br
         form = create_project(page, redmine.password)
         articles = (Article.of(str(number), 100_000) for number in itertools.count())
         create_edit_and_search(page, form, next(articles))
-        disturbance, end_s = pool.submit(disturb, cell, liar), time.monotonic() + session_s_min
+        disturbance, end_s = pool.submit(disturb, cell, liar), time.monotonic() + SESSION_S_MIN
         while not failures and (time.monotonic() < end_s or not disturbance.done()):
             create_edit_and_search(page, form, next(articles))
             page.wait_for_timeout(THINKING_MS)

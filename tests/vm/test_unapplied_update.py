@@ -63,7 +63,8 @@ def test_a_power_cut_before_anything_has_noticed_the_defect_loses_nothing(direct
         assert set(disks) <= set(local_disks(cell.config))
 
 
-@pytest.mark.parametrize("store", ["files", release("mariadb"), release("postgresql")])
+@pytest.mark.release
+@pytest.mark.parametrize("store", DUMPED)
 def test_a_cell_that_cannot_load_fresh_replicas_serves_and_is_dumped(directory, catalog, store):
     tokens = {one: ["unloadable"] * (one == store) + ["later"] for one in DUMPED}
     with probe_cell(directory, catalog) as cell:
