@@ -121,7 +121,7 @@ def test_a_missing_extra_is_one_sentence_that_names_it(module: str, extra: str) 
     assert EXTRAS.keys() <= PROJECT["project"]["optional-dependencies"].keys()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_pip_builds_the_wheel_in_the_environment_of_the_checkout(tmp_path: Path) -> None:
     """There the checkout is installed as editable, and pip hides it from the build."""
     subprocess.run([sys.executable, "-m", "pip", "wheel", "--no-deps", ".", "-w", tmp_path], cwd=ROOT, check=True)

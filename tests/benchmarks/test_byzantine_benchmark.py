@@ -66,7 +66,7 @@ def test_rebft_sends_a_request_to_two_of_its_three_backups(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.db
 @pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 @pytest.mark.timeout(1200)

@@ -40,6 +40,7 @@ def bench(directory: Path, *words: str) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.release
 @pytest.mark.db
 @pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_two_recoveries_under_load_renew_every_domain_and_no_request_fails(tmp_path: Path) -> None:
@@ -88,6 +89,7 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
     assert {"growth_complete_recoveries", "growth_manager_peak_mib", "growth_states"} <= met
 
 
+@pytest.mark.release
 @pytest.mark.db
 @pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_write(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_a_short_profile_of_a_real_cell_gives_each_manager_its_components_and_a_
 @pytest.mark.db
 @pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 def test_a_profile_of_the_auction_site_looks_into_its_tiers(tmp_path: Path) -> None:
     words = ["bench", "profile", "--service", "rubis", "--rounds", "1", "--session-s", "2", "--clients", "8"]
     done = CliRunner().invoke(spare, [*words, "--directory", str(tmp_path)])

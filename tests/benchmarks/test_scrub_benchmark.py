@@ -13,7 +13,7 @@ pytestmark = [
     pytest.mark.db,
     pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB]),
     pytest.mark.slow,
-    pytest.mark.long,
+    pytest.mark.release,
     pytest.mark.timeout(1800),
 ]
 

@@ -53,7 +53,7 @@ def test_both_systems_are_measured_under_every_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.vm
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_a_mail_a_lookup_and_an_effect_are_measured(tmp_path: Path) -> None:
     settings = CellSettings(tmp_path, PROJECT_ROOT / "var" / "images", rounds=1, session_s=1, clients=1)

@@ -134,7 +134,7 @@ def test_no_compiled_module_needs_the_dictionary_of_an_instance() -> None:
         assert not re.findall(r"__dict__|\bvars\(|cached_property|\bdeepcopy\b|\bcopy\.copy", source), module
 
 
-@pytest.mark.parametrize("seeds", [range(2, 3), long(range(3, 15)), release(range(15, 200))], ids=str)
+@pytest.mark.parametrize("seeds", [range(2, 3), long(range(3, 7)), release(range(7, 200))], ids=str)
 def test_a_simulation_takes_the_same_course_in_both_forms(seeds: range) -> None:
     code = f"""
 import json

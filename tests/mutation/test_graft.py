@@ -136,7 +136,7 @@ def test_no_graft_onto_another_text(module: ModuleType) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 def test_most_mutants_of_the_cores_can_be_grafted() -> None:
     """Or a run would take much longer than it should."""
     modules = default_modules(ROOT)[::SAMPLED_EVERY]

@@ -104,7 +104,7 @@ def test_names_outlast_changes_elsewhere_and_equal_statements_are_numbered() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 def test_the_mutants_of_the_cores_differ_from_each_other_and_from_the_original() -> None:
     """Hundreds in a few modules, with names of their own."""
     modules = (

@@ -15,6 +15,7 @@ from tests.mutation.mutants import ROOT
 from tests.mutation.reach import Measured, Reached, file_of
 from tests.mutation.run import alone
 from tests.mutation.trial import seed_name
+from tests.tiers import release
 
 pytestmark = [pytest.mark.long, pytest.mark.slow]
 
@@ -50,15 +51,16 @@ def results(directory: Path) -> list[str]:
 
 def test_a_second_run_tries_what_the_first_one_did_not(directory: Path) -> None:
     """Exit code 2: some are left to try."""
+    words = command(directory, "--sample", "3", "--jobs", "1")
     for count in (3, 6):
-        run = subprocess.run(command(directory, "--sample", "3"), capture_output=True, text=True, timeout=TIMEOUT_S)
+        run = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S)
         assert run.returncode in (1, 2), run.stderr
         assert len(set(results(directory))) == count
         assert "more take about" in run.stdout
     assert f"| {MODULE} |" in (directory / "summary.md").read_text()
 
 
-@pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("end", [release(signal.SIGINT), signal.SIGTERM])
 def test_an_interrupted_run_keeps_its_results_and_leaves_no_process(directory: Path, end: signal.Signals) -> None:
     child = subprocess.Popen(command(directory), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     deadline = time.monotonic() + TIMEOUT_S

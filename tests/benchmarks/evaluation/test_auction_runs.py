@@ -19,6 +19,7 @@ from benchmarks.evaluation.update_cost import update_cost
 from benchmarks.harness.native_rubis import NativeRubis, native_rubis
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.rubis_adapter.replicas import NEEDS
+from tests.tiers import release
 
 pytestmark = [
     pytest.mark.long,
@@ -49,7 +50,7 @@ def directory() -> Iterator[Path]:
     subprocess.run(["rm", "-rf", str(place)], check=True)
 
 
-@pytest.mark.parametrize("mode", ["alone", "spare"])
+@pytest.mark.parametrize("mode", [release("alone"), "spare"])
 def test_users_are_served_and_every_process_of_a_domain_is_counted(
     service: Service, directory: Path, mode: str
 ) -> None:

@@ -18,6 +18,7 @@ from benchmarks.evaluation.systems import AloneSystem, CellSystem, Place, System
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.protocol.modes import mode_of
 from tests.needs import IMPLIED, need
+from tests.tiers import release
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[3]
@@ -72,7 +73,7 @@ def keys(directory: Path) -> list[str]:
     return [record["key"] for record in map(json.loads, lines) if "key" in record]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, release(signal.SIGKILL)])
 def test_an_interrupted_run_continues_with_the_same_command_and_measures_nothing_twice(
     directory: Path, number: signal.Signals
 ) -> None:

@@ -21,7 +21,6 @@ from replica_manager.records.recording.file import Recording
 from rubis_adapter.tiers.service_processes import DatabaseKind
 from tests.benchmarks.replay.replay_command import ReplayCommand
 from tests.rubis_adapter.replicas import NEEDS
-from tests.tiers import release
 
 pytestmark = [
     pytest.mark.long,
@@ -77,12 +76,13 @@ def test_a_fresh_domain_on_either_database_gives_the_same_bytes(live: LiveSessio
         assert result["states"] == states
 
 
-@pytest.fixture(params=[release("rubis-mariadb"), "rubis-postgres"])
+@pytest.fixture(params=["rubis-mariadb", "rubis-postgres"])
 def image(request: pytest.FixtureRequest) -> Image:
     """The auction site as a virtual machine, on either database; its data set is that of the native cell."""
     return build(request.param, Catalog(PROJECT_ROOT / "var" / "images"), lambda progress: None)
 
 
+@pytest.mark.release
 @pytest.mark.vm
 def test_a_freshly_booted_machine_gives_the_same_bytes(live: LiveSession, image: Image, tmp_path: Path) -> None:
     """Nothing of the place, of the release or of the database gets into replies, updates or state."""

@@ -185,7 +185,7 @@ class StoreContract:
         assert state.discard()
         assert parts_of(state) == before
 
-    @pytest.mark.parametrize("seed", [*map(long, range(1, 4)), *map(release, range(4, 8))])
+    @pytest.mark.parametrize("seed", [long(1), *map(release, range(2, 8))])
     def test_random_operations_keep_the_state_of_the_cursor(self, make_subject, start, tmp_path, seed: int) -> None:
         """After any rewind, discard, sync or restart, the state is the one first seen at that cursor."""
         source, subject, directory = random.Random(seed), make_subject(), tmp_path / "state"

@@ -20,7 +20,7 @@ def test_generated_requests_show_no_difference_and_a_lost_update_does() -> None:
             servers.run(1, request_count=3)
 
 
-@pytest.mark.parametrize("seeds", [long(range(1, 3)), release(range(3, 7))], ids=str)
+@pytest.mark.parametrize("seeds", [long(range(1, 2)), release(range(2, 7))], ids=str)
 @pytest.mark.parametrize("workload", [MariaDbWorkload, LowerCaseWorkload])
 def test_many_generated_requests_show_no_difference(workload: type[MariaDbWorkload], seeds: range) -> None:
     with comparison("mariadb", workload) as servers:

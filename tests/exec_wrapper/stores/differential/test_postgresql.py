@@ -19,7 +19,7 @@ def test_generated_requests_show_no_difference_and_a_lost_update_does() -> None:
             servers.run(1, request_count=1)
 
 
-@pytest.mark.parametrize("seeds", [long(range(1, 3)), release(range(3, 7))], ids=str)
+@pytest.mark.parametrize("seeds", [long(range(1, 2)), release(range(2, 7))], ids=str)
 def test_many_generated_requests_show_no_difference(seeds: range) -> None:
     with comparison("postgresql") as servers:
         for seed in seeds:

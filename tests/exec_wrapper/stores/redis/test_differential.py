@@ -156,7 +156,7 @@ def comparable(kind: str, reply: bytes) -> list[bytes]:
     return {"exact": lines, "unordered": sorted(lines), "none": []}[kind]
 
 
-@pytest.mark.parametrize(("seed", "count"), [(1, 60), long(2, 500), release(3, 500)])
+@pytest.mark.parametrize(("seed", "count"), [(1, 60), long(2, 150), release(2, 500), release(3, 500)])
 def test_replicas_agree_with_each_other_and_with_a_plain_server(
     pair: tuple[Instance, Instance], plain: Plain, seed: int, count: int
 ) -> None:
