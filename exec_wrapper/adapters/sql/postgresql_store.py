@@ -160,6 +160,7 @@ class SqlStore(BaseStore[SqlSession]):
         """See `Store`."""
         self.ahead, self._prepared, self._deferred = None, None, []
         with self._connection.errors():
+            self._renew_session()
             self.schema.load_snapshot(records)
             self._session.maintain()
 
@@ -218,6 +219,9 @@ class SqlStore(BaseStore[SqlSession]):
                 else:
                     self._prepare_large(old, before, unwatched, unsorted)
             except UndoneChange:
+                if not has_only_rows:
+                    self._renew_session()
+                    self.schema.start_capture()
                 self.ahead = None
                 self.schema.note_own_rebuilds()
                 self.schema.load_next_oid()
@@ -293,6 +297,9 @@ class SqlStore(BaseStore[SqlSession]):
         """
         update, former, self._former = self.ahead, self._former, None
         if update is not None and former is not None and self._large_changes.undo(update, *former):
+            with self._connection.errors():
+                self._renew_session()
+                self.schema.start_capture()
             self.ahead = None
 
     def _change_staged(self, change: Change) -> None:
@@ -304,10 +311,18 @@ class SqlStore(BaseStore[SqlSession]):
     def _connect(self) -> None:
         self.close()
         pin_settings(self.socket_directory)
+        self._renew_session()
+        self.ahead = self._prepared = None
+
+    def _renew_session(self) -> None:
+        """Connect again. This must accompany every undoing of definitions, because their object ids are used again.
+
+        A server process caches some properties of a type by its id for good, such as the base type of a domain.
+        """
+        self._connection.close()
         password = read_secret(self._options, "password").decode()
         self._connection.open(SqlSession(self.socket_directory, self.database, password))
         self.schema.reset()
-        self.ahead = self._prepared = None
 
     def _start_capture(self) -> None:
         self.schema.start_capture()
