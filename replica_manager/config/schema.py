@@ -551,7 +551,7 @@ class TimeoutsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     slow_request_ms: Milliseconds = 10_000
     """When a request has run this long and no other was answered, a server names it in its status. The server is then
     `not_serving` if other requests wait behind it, and otherwise `degraded`. If the file sets `unanswered_ms`, that is
-    the default."""
+    the default. In the mode `spare`, `unanswered_ms` also applies if it is shorter."""
 
 
 class ByzantineSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -46,9 +46,9 @@ class BootedGuest:
         overlay = directory / "disk.qcow2"
         create = ["qemu-img", "create", "-q", "-f", "qcow2", "-b", str(image.disk), "-F", "qcow2", str(overlay)]
         subprocess.run(create, check=True)
-        self._process = subprocess.Popen(
-            _qemu_command(image, domain, overlay, self._console, self._socket_path), stdin=subprocess.DEVNULL
-        )
+        # Linux may share the processors between sessions. In pytest's, the guest would starve beside running cells.
+        command = _qemu_command(image, domain, overlay, self._console, self._socket_path)
+        self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         self._port = socket.socket(socket.AF_UNIX)
         self._port.settimeout(BOOT_TIMEOUT_S)
 
@@ -56,6 +56,7 @@ class BootedGuest:
         """Say hello; return the wrapper's answer, which comes when the service is up."""
         deadline = time.monotonic() + BOOT_TIMEOUT_S
         while not self._socket_path.exists():
+            assert self._process.poll() is None, f"the guest is off; its console:\n{self.console()}"
             assert time.monotonic() < deadline, "QEMU opened no port"
             time.sleep(0.05)
         self._port.connect(str(self._socket_path))

@@ -74,6 +74,7 @@ def _run_again(guest: BootedGuest, other: CellRun) -> None:
     assert guest.take_state(len(REQUESTS), len(REQUESTS) + 1) == other.at_last
 
 
+@pytest.mark.alone  # Two emulated guests boot at once, and each gives up if its servers start too slowly.
 def test_every_reply_update_and_part_of_the_state_has_the_same_bytes(
     mariadb_image: Image, postgres_image: Image
 ) -> None:
