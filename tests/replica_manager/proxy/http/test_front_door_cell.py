@@ -21,6 +21,7 @@ from replica_manager.lab.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address, parse_address
 from tests.replica_manager.intake.certificates import issue
 from tests.replica_manager.proxy.web_cell import TIMEOUT_S, WebCell, restarted_server, spare_proxy, web_cell
+from tests.tiers import release
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -28,7 +29,6 @@ pytestmark = pytest.mark.slow
 LIMIT = 64 * 1024 * 1024
 MEMORY_MIB_MAX = 400
 UPLOADS_S_MAX = 900.0
-DETERMINISMS = ["strict", "best-effort"]
 
 
 def upload_cell(determinism: str, sections: str = "") -> AbstractContextManager[WebCell]:
@@ -135,7 +135,7 @@ def test_uploads_arrive_over_https_with_the_address_of_their_client(tmp_path: Pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("determinism", DETERMINISMS)
+@pytest.mark.parametrize("determinism", ["strict", release("best-effort")])
 def test_eight_large_uploads_and_downloads_at_once_keep_the_managers_small(determinism: str) -> None:
     with upload_cell(determinism) as cell, ThreadPoolExecutor(8) as pool:
         assert status_of_head_alone(cell.http_address(0), LIMIT) == b"100"
@@ -151,7 +151,7 @@ def test_eight_large_uploads_and_downloads_at_once_keep_the_managers_small(deter
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("determinism", DETERMINISMS)
+@pytest.mark.parametrize("determinism", [release("strict"), "best-effort"])
 def test_eight_large_uploads_arrive_behind_the_proxy_while_the_leader_is_killed(determinism: str) -> None:
     with (
         upload_cell(determinism) as cell,
