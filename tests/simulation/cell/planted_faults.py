@@ -98,7 +98,7 @@ class Unguarded(CellState):
 class KeepsSurplus(DomainTable):
     """Who was replaced stays."""
 
-    def retire_surplus(self, position: int) -> Iterator[RoleChanged]:
+    def retire_surplus(self, position: int, image_sets: object = None) -> Iterator[RoleChanged]:
         """Retire nobody."""
         return iter(())
 
