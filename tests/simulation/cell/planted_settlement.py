@@ -63,11 +63,11 @@ class BelievesAnyReply(SettlingVoter):
 class VoidsAtOnce(SettlingVoter):
     """Does not ask passive replicas."""
 
-    def outcome_of(self, record: RequestRecord) -> VoteOutcome:
+    def _count_domains(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         votes = self.counted_votes(record)
         silent = self._silent(Role.ACTIVE, votes)
         outcome = judge_split_votes(votes.values(), self._cell.threshold, 0, silent, 0, may_write=True, is_late=False)
-        return outcome if outcome == Stable(VOID, ()) else super().outcome_of(record)
+        return outcome if outcome == Stable(VOID, ()) else super()._count_domains(record, may_write=may_write)
 
 
 class NeverRewinds(TentativeFeed):
