@@ -29,6 +29,8 @@ ENVIRONMENT["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 UNITS = ("spare-server@0", "spare-server@1", "spare-witness@0")
 STATE = "/var/lib/spare/shop"
 CHANGE = "\n[timeouts]\nlag_ms = 20000\n"
+PATIENT = "\n[timeouts]\nelection_ms = 4000\ncrash_ms = 8000\n"
+"""For tests that allow no warning. By default, a server causes one if a busy machine pauses it for 500 ms."""
 
 
 class Site:

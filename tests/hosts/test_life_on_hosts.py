@@ -15,6 +15,7 @@ from tests.hosts.desk import Cell, start_desk
 from tests.hosts.layers import CURRENT, package_of
 from tests.hosts.load import Load
 from tests.hosts.sharing import SharedCell, shared_fixture
+from tests.hosts.sites import PATIENT
 from tests.hosts.testbed import Bed, Guest, paced
 from tests.waiting import until
 
@@ -25,6 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.netns]
 def cell(bed: Bed, _directory: Path) -> Iterator[Cell]:
     cell = Cell(start_desk(bed), "shop", bed.start("alpha", "beta", "gamma"))
     cell.desk.run(f"cp {bed.share(package_of(CURRENT))} shop")
+    cell.desk.write("shop/spare.toml", cell.desk.run("cat shop/spare.toml") + PATIENT)
     cell.spare("deploy")
     cell.start_proxy()
     yield cell
@@ -59,7 +61,7 @@ def test_planned_work_is_quiet_and_a_crash_is_not(cell: Cell, tmp_path: Path) ->
         cell.witness.run("systemctl reload spare-witness@0")
         assert cell.processes() == before
 
-        cell.desk.run("printf '[timeouts]\\nlag_ms = 20000\\n' >> shop/spare.toml")
+        cell.desk.run("sed -i '/^crash_ms/a lag_ms = 20000' shop/spare.toml")
         planned_s = load.slowest_during(lambda: cell.spare("deploy"))
         assert (set(cell.processes()) & set(before), noise(cell, began_s)) == (set(), [])
 

@@ -10,18 +10,21 @@ import pytest
 from images.programs import add_program
 from tests.hosts.layers import CURRENT, NEXT, installed, precompiled, with_dependencies
 from tests.hosts.sharing import shared_fixture
-from tests.hosts.sites import CHANGE, SITE, STATE, UNITS, Site, sabotage, token_site, wait_for_status
+from tests.hosts.sites import PATIENT, SITE, STATE, UNITS, Site, sabotage, token_site, wait_for_status
 from tests.hosts.testbed import Bed
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
 
 INCOMING = "/var/lib/spare/images/.incoming"
+CHANGE = "lag_ms = 20000\n"
 
 
 @shared_fixture
 def site(bed: Bed, directory: Path) -> Iterator[Site]:
     bed.layers = precompiled(NEXT) + installed(CURRENT)
-    (site := token_site(bed, directory)).run("deploy")
+    site = token_site(bed, directory)
+    site.file.write_text(site.file.read_text() + PATIENT)
+    site.run("deploy")
     yield site
 
 
