@@ -18,7 +18,7 @@ from tests.tiers import long, sample
 
 SEEN_IN = {
     "settles-by-itself": 7,
-    "closes-reads-early": 33,
+    "closes-reads-early": 145,
     "executes-again": 33,
     "votes-ahead": 29,
     "believes-any-reply": 122,
