@@ -1,6 +1,7 @@
 """A copy has the rows and the index entries of the original, whatever the roles of clients do."""
 
 import struct
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,8 @@ UNREADABLE = "'12:00+00'::timetz AT TIME ZONE 'UTC+20'"
 
 def server_ids(replicas) -> list:
     """A rebuild starts a new server."""
-    return replicas.do(lambda: [one._store._session.query("SELECT real_pg_backend_pid()") for one in replicas.adapters])
+    locks = [Path(adapter._store.socket_directory, ".s.PGSQL.5432.lock") for adapter in replicas.adapters]
+    return replicas.do(lambda: [int(lock.read_text().split()[0]) for lock in locks])
 
 
 def test_an_index_function_runs_as_the_owner_of_each_table(replicas, db):
