@@ -19,6 +19,9 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 
+LOAD_EVENTS = ("host_overloaded", "host_load_normal")
+"""They follow the machine's load average, and thus the tests that run at the same time."""
+
 
 def require_harmless_polls(cell: ShopCell) -> None:
     def figures() -> list[object]:
@@ -33,7 +36,8 @@ def require_harmless_polls(cell: ShopCell) -> None:
     until(lambda: "accepts this gateway's messages" in cell.paths.log("proxy", 0).read_text(), "the first poll")
     events, before, start = cell.newest_events(), figures(), cell.status(0)["stable"]
     until(lambda: cell.status(0)["stable"] >= start + 12, "several polls")
-    assert (figures(), cell.events_since(events), cell.serves()) == (before, [], True)
+    caused = [event for event in cell.events_since(events) if event["kind"] not in LOAD_EVENTS]
+    assert (figures(), caused, cell.serves()) == (before, [], True)
 
 
 @pytest.mark.long
