@@ -65,6 +65,7 @@ def require_all(cell: LiveCell, writers: Writers) -> None:
     """The cell is whole again, has every acknowledged write, and its domains agree."""
     cell.wait_whole()
     assert asyncio.run(writers.missing()) == []
+    cell.wait("the usual roles", lambda: cell.put_and_get() and cell.is_whole())  # A demotion needs a recent vote.
     assert len(set(json.loads(cell.ok("checkpoint", "-o", "json"))["digests"].values())) == 1
 
 

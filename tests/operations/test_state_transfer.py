@@ -95,7 +95,7 @@ def test_a_server_of_the_new_cell_that_loses_its_disk_learns_the_imported_state(
     new.wait("its departure", lambda: new.ask(0).get("f_prime") == 0)
     (new.paths.state("server", 1) / "agreement.db").unlink()
     new.ok("server", "join", "1")
-    new.wait_whole()
+    new.wait("the usual roles", new.is_whole)  # A checkpoint reports a surplus domain that is retired while it runs.
     assert checkpoint(new) == digest
 
 

@@ -114,6 +114,7 @@ def test_a_cell_is_upgraded_member_by_member_under_load(
     assert {event["server"] for event in raised} == {0, 1}
     assert len({event["data"]["sequence"] for event in raised}) == 1
     assert not cell.events("internal_error", "program_too_old")
+    cell.wait("the usual roles", lambda: cell.put_and_get() and cell.is_whole())  # A demotion needs a recent vote.
     checkpoint = cell.ok("checkpoint", "-o", "json")
     assert checkpoint, "all domains of both lives have one state"
 
