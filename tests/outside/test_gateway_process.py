@@ -1,5 +1,6 @@
 """The gateway's process in a real cell: its privileges, network, HTTPS and shutdown, and the effect of its polls."""
 
+import os
 import re
 import signal
 import ssl
@@ -19,8 +20,12 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 
-LOAD_EVENTS = ("host_overloaded", "host_load_normal")
-"""They follow the machine's load average, and thus the tests that run at the same time."""
+
+@pytest.fixture
+def constant_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Show the cell a machine that is always busy. Otherwise, the load of other tests causes events at any time."""
+    (tmp_path / "sitecustomize.py").write_text("import os\nos.getloadavg = lambda: (4.0 * os.cpu_count(),) * 3\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
 
 
 def require_harmless_polls(cell: ShopCell) -> None:
@@ -33,14 +38,16 @@ def require_harmless_polls(cell: ShopCell) -> None:
 
     # The status shows a new state at once, but the event follows at the server's next check.
     until(lambda: logged_states() == dict.fromkeys(cell.servers, "serving"), "every server has logged its start")
+    if not cell.config.cell.is_byzantine:
+        until(lambda: len(LocalCell.events(cell, "host_overloaded")) == len(cell.servers), "the reports of the load")
     until(lambda: "accepts this gateway's messages" in cell.paths.log("proxy", 0).read_text(), "the first poll")
     events, before, start = cell.newest_events(), figures(), cell.status(0)["stable"]
     until(lambda: cell.status(0)["stable"] >= start + 12, "several polls")
-    caused = [event for event in cell.events_since(events) if event["kind"] not in LOAD_EVENTS]
-    assert (figures(), caused, cell.serves()) == (before, [], True)
+    assert (figures(), cell.events_since(events), cell.serves()) == (before, [], True)
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("constant_load")
 @pytest.mark.parametrize(("mode", "network"), [("spare", "namespaces"), ("rebft", "loopback")])
 def test_a_gateway_from_start_to_shutdown(mode: str, network: str) -> None:
     with shop_cell(mode, network=network, timeout_s=20) as cell, ThreadPoolExecutor() as pool:
