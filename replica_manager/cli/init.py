@@ -46,6 +46,11 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
     multiple=True,
     help="Hosts that accept clients; required with pbft and rebft.  [default: the servers' hosts]",
 )
+@click.option(
+    "--concurrent-writers",
+    is_flag=True,
+    help="With postgresql: use PostgreSQL's own isolation levels, instead of making every transaction serializable.",
+)
 def init(
     directory: Path,
     service: str,
@@ -57,6 +62,7 @@ def init(
     domains: tuple[str, ...] = (),
     address: str = "",
     front_hosts: tuple[str, ...] = (),
+    concurrent_writers: bool = False,
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
@@ -69,6 +75,8 @@ def init(
         raise DeployError("--hosts names no host", "omit the option for a cell on this machine")
     if expose_metrics and not hosts:
         raise click.UsageError("--expose-metrics needs --hosts")
+    if concurrent_writers and service != "postgresql":
+        raise click.UsageError("--concurrent-writers needs --service postgresql")
     if slot and not hosts:
         raise click.UsageError("--slot needs --hosts")
     if domains and not hosts:
@@ -81,7 +89,9 @@ def init(
     names = [name.strip().lower().removesuffix(".") for given in domains for name in given.split(",")]
     front = NewFront(names, address, fronts) if domains else None
     members = [Host.parse(word) for word in words]
-    for path in create_cell(directory, service, driver, members, expose_metrics, mode, slot, front):
+    for path in create_cell(
+        directory, service, driver, members, expose_metrics, mode, slot, front, concurrent_writers=concurrent_writers
+    ):
         click.echo(f"created {path}")
     if front:
         target = address or "the front hosts, or to your load balancer"

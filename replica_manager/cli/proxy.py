@@ -245,6 +245,7 @@ class _GatewayOptions(NamedTuple):
 class _PostgresOptions(NamedTuple):
     key: bytes
     idle_s: float
+    concurrent_writers: bool
 
 
 class _Options(NamedTuple):
@@ -289,7 +290,7 @@ def _postgres_options(
     except OSError as error:
         message = f"{file} cannot be read: {error.strerror}; name the {FRONT_KEY} with which the cell's image was built"
         raise click.BadParameter(message, param_hint="--postgres-key") from error
-    return _PostgresOptions(key.encode(), idle_s or POSTGRES_IDLE_S)
+    return _PostgresOptions(key.encode(), idle_s or POSTGRES_IDLE_S, config.service.concurrent_writers)
 
 
 def _addresses(

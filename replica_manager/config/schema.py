@@ -185,6 +185,10 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     request_timeout_s: RequestSeconds = 0
     """The time after which the adapter ends a request; 0 uses the image's value. `execution_limit_ms`, `unanswered_ms`
     and the proxy's deadline derive from it. Set it for a host that lacks the image, such as that of a proxy."""
+    concurrent_writers: bool = False
+    """For a cell that serves PostgreSQL: let transactions write at the same time, with PostgreSQL's own isolation
+    levels. If false, every transaction is serializable. Only the proxy reads it, when it starts. See
+    docs/serve/postgresql.md."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -66,6 +66,8 @@ def create_cell(
     mode: str = "spare",
     slot: int = 0,
     front: NewFront | None = None,
+    *,
+    concurrent_writers: bool = False,
 ) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
@@ -78,6 +80,7 @@ def create_cell(
         mode: `spare`, `pbft` or `rebft`.
         slot: the cell's slot on the hosts.
         front: the site's names and address, if it gets a front.
+        concurrent_writers: the value of that key, for the template `postgresql`.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -85,6 +88,8 @@ def create_cell(
     """
 
     def place(text: str) -> str:
+        if concurrent_writers:
+            text = text.replace("concurrent_writers = false", "concurrent_writers = true")
         if mode != "spare":
             text = text.replace("two servers and a witness", "four servers", 1)
             text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)

@@ -76,6 +76,9 @@ listen = "http"
 determinism = "best-effort"
 # Queries that a replica executes at the same time.
 lanes = 4
+# false: every transaction is serializable. true: transactions write at the same time, with PostgreSQL's own
+# isolation levels, which suits applications that were written for PostgreSQL. Restart the proxy after a change.
+concurrent_writers = false
 # As in service.toml, for a proxy on a host that lacks the image.
 request_timeout_s = {{timeout_s}}
 {RECOVERY_SECTION}

@@ -27,7 +27,7 @@ _role = ContextVar("role", default=0)
 class Database:
     """See `listener.Backend`."""
 
-    def __init__(self, port: IntakePort, key: bytes, idle_s: float) -> None:
+    def __init__(self, port: IntakePort, key: bytes, idle_s: float, concurrent_writers: bool = False) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
         self._cell, self._turn = Cell(port, key), Turn()
         self._shared = Shared(self._cell, Batches(self._cell), self._turn, AdvisoryLocks(), idle_s)

@@ -14,6 +14,7 @@ class PostgresSettings:
     key: bytes = field(repr=False)
     """The secret `front_key`, with which the proxy signs its requests."""
     idle_s: float
+    concurrent_writers: bool = False
 
 
 class PostgresPart(Part):
@@ -23,7 +24,8 @@ class PostgresPart(Part):
         from replica_manager.proxy.postgresql.database import Database
         from replica_manager.proxy.postgresql.listener import PostgresListener
 
-        self._port, self._database = context.port, Database(context.port, settings.key, settings.idle_s)
+        self._port = context.port
+        self._database = Database(context.port, settings.key, settings.idle_s, settings.concurrent_writers)
         self._listener = PostgresListener(
             self._database, settings.key, context.door.certificate, context.connections_max, context.on_rejected
         )

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.cli.proxy import proxy
+from agreement.identifiers import MemberId
+from replica_manager.cli.proxy import _postgres_options, proxy
+from replica_manager.config.changes import changed_keys
 from replica_manager.config.loader import examine, load
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError
@@ -39,6 +41,18 @@ def test_the_proxy_gets_its_key_as_a_file_and_opens_no_port_for_http(tmp_path: P
     assert (options["listen"], options["postgres_listen"]) == (None, "127.0.0.1:7480")
     assert options["tls_certificate"] == options["tls_key"] == Path("/run/spare-haproxy/shop/site.pem")
     assert files[options["postgres_key"].name] == (file.parent / "secrets/front_key").read_bytes().strip()
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
+def test_concurrent_writers_concern_the_proxy_and_no_member(tmp_path: Path, mode: str) -> None:
+    hosts = ("a,b,c",) if mode == "spare" else ("a,b,c,d", "--front-hosts", "x,y")
+    file = init(tmp_path, "--concurrent-writers", "--mode", mode, "--hosts", *hosts, *FRONT, service="postgresql")
+    concurrent, report = examine(file)
+    file.write_text(file.read_text().replace("concurrent_writers = true", ""))
+    serial = load(file)
+    assert report.findings == changed_keys(serial, concurrent, MemberId.server(0)) == []
+    options = [_postgres_options(config, "127.0.0.1:6432", None, None) for config in (serial, concurrent)]
+    assert [one and one.concurrent_writers for one in options] == [False, True]
 
 
 @pytest.mark.parametrize(
