@@ -22,6 +22,8 @@ OWN_RELEASE = "trixie" if _DEBIAN_VERSION.exists() and _DEBIAN_VERSION.read_byte
 """The Debian release whose servers this system has."""
 _POSTGRESQL_PROGRAMS = {"bookworm": "/usr/lib/postgresql/15/bin", "trixie": "/usr/lib/postgresql/17/bin"}
 POSTGRESQL_PROGRAMS = _POSTGRESQL_PROGRAMS[OWN_RELEASE]
+DEFAULT_LOCALE = "C.UTF-8"
+"""That of a PostgreSQL database whose description or state names none."""
 
 MARIADB_DEFAULTS = {
     "character-set-server": "utf8mb4",
@@ -191,8 +193,11 @@ def postgresql_server(
     release: str = OWN_RELEASE,
     *,
     authentication: str = "peer map=local",
+    locale: str = DEFAULT_LOCALE,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
+
+    `locale` must be installed. It decides how text is sorted and classified, but not how values are printed.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
@@ -212,6 +217,8 @@ def postgresql_server(
     programs = _POSTGRESQL_PROGRAMS[release]
     postgres = programs + "/postgres"
     initdb = [programs + "/initdb", "--no-sync", "--data-checksums"]
+    if (locale := locale_name(locale)) != DEFAULT_LOCALE:
+        initdb += ["--encoding=UTF8", "--lc-collate=" + locale, "--lc-ctype=" + locale]
     initdb += ["--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
     single_user = [postgres, "--single", "-F", "-D", "new", "--exit_on_error=on", "template1"]
     initialize = "\n  ".join(
@@ -236,6 +243,19 @@ def postgresql_server(
     )
     store_options = {"socket_directory": socket_directory, "database": database, "user": user}
     return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def locale_name(given: str) -> str:
+    """Return the one spelling of a locale that images and states use, such as `en_US.UTF-8` for `en_US.utf8`.
+
+    Raises:
+        UsageError: the name is malformed, or has another encoding.
+    """
+    if given in ("C", "POSIX"):
+        return "C"
+    if found := re.fullmatch(r"(C|[a-z]{2,3}_[A-Z]{2})\.(?i:utf-?8)", given):
+        return found[1] + ".UTF-8"
+    raise UsageError("%r is not a supported locale: use C, C.UTF-8, or a name such as en_US.UTF-8" % given)
 
 
 def replace_template(data_directory: Path, recovered: Path) -> None:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.stores.redis import server as redis
-from exec_wrapper.stores.sql_servers import mariadb_server, postgresql_server
+from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
@@ -40,7 +40,6 @@ _DATABASE_PACKAGES: Final = {
     "mariadb": ("mariadb-server", "python3-pymysql"),
     "postgresql": ("postgresql", "python3-psycopg2"),
 }
-_SERVERS: Final = {"mariadb": mariadb_server, "postgresql": postgresql_server}
 # The clients of MariaDB 11 demand TLS even on a Unix socket, and the server has none; see `sql_servers`.
 _MARIADB_11_CLIENT_FILES: Final = {"/etc/mysql/conf.d/spare.cnf": "[client]\nloose-skip-ssl\n"}
 _MARIADB_11_CLIENT_VARIABLES: Final = {"MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}
@@ -65,6 +64,14 @@ _SET_UP: Final = (
     "unshare --net --ipc --uts sh -ec "
     "'busybox ip link set lo up; busybox hostname spare; exec python3 -m exec_wrapper.adapters setup'"
 )
+# `initdb` gives an object id to each installed locale, and states depend on those ids. So an image gets only its own.
+_COMPILE_LOCALE: Final = """\
+if [ ! -f /usr/share/i18n/locales/{language} ]; then
+  echo "E: Debian has no locale {language}.UTF-8; correct locale under [postgresql]"
+  exit 1
+fi
+localedef --inputfile={language} --charmap=UTF-8 {language}.UTF-8
+"""
 _OWN_STATE: Final = f"""\
 for directory in {{directories}}; do
   if [ -L "$directory" ]; then
@@ -139,6 +146,7 @@ def compile_recipe(
         ),
         steps=(
             RecipeStep("preparing the root file system", _CLEAN_UP),
+            *_locale_steps(service),
             *outside.steps_before_set_up(service),
             RecipeStep("setting the service up", _SET_UP),
             *outside.sendmail_steps(service),
@@ -232,14 +240,16 @@ def database_server(kind: str, database: Database, release: str = "bookworm") ->
     """Return the process and the store of the preset `kind` in a Debian release.
 
     Raises:
-        UsageError: the name or a setting is not allowed.
+        UsageError: the name, the locale or a setting is not allowed.
     """
     settings = {name: setting_text(value) for name, value in database.settings.items()}
     if database.serve:
         from exec_wrapper.adapters.sql.server import sql_server
 
-        return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release)
-    return _SERVERS[kind](database.database, SERVICE_USER, settings, release=release)
+        return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release, locale=database.locale)
+    if kind == "postgresql":
+        return postgresql_server(database.database, SERVICE_USER, settings, release=release, locale=database.locale)
+    return mariadb_server(database.database, SERVICE_USER, settings, release=release)
 
 
 def state_directories(service: ServiceDescription) -> list[str]:
@@ -273,6 +283,12 @@ def _npm_lock(service: ServiceDescription) -> File | None:
 def _databases(service: ServiceDescription) -> dict[str, Database]:
     configured = {"mariadb": service.mariadb, "postgresql": service.postgresql}
     return {kind: database for kind, database in configured.items() if database is not None}
+
+
+def _locale_steps(service: ServiceDescription) -> Iterator[RecipeStep]:
+    """The sources are in the package `locales`, on which PostgreSQL depends."""
+    if service.postgresql and (language := locale_name(service.postgresql.locale).partition(".")[0]) != "C":
+        yield RecipeStep("compiling the database's locale", _COMPILE_LOCALE.format(language=language))
 
 
 def _has_mariadb_11(service: ServiceDescription) -> bool:

@@ -154,6 +154,8 @@ class Database(Struct, frozen=True):
     """Additional server settings."""
     serve: bool = False
     """PostgreSQL only: the database itself is the service, for the clients of `spare proxy --postgres-listen`."""
+    locale: str = "C.UTF-8"
+    """PostgreSQL only: the database's LC_COLLATE and LC_CTYPE. A state loads only under the locale that it has."""
 
 
 class Redis(Struct, frozen=True):

@@ -51,6 +51,9 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
     is_flag=True,
     help="With postgresql: use PostgreSQL's own isolation levels, instead of making every transaction serializable.",
 )
+@click.option(
+    "--locale", metavar="NAME", help="Locale of a PostgreSQL database, such as C or en_US.UTF-8.  [default: C.UTF-8]"
+)
 def init(
     directory: Path,
     service: str,
@@ -63,6 +66,7 @@ def init(
     address: str = "",
     front_hosts: tuple[str, ...] = (),
     concurrent_writers: bool = False,
+    locale: str | None = None,
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
@@ -89,9 +93,19 @@ def init(
     names = [name.strip().lower().removesuffix(".") for given in domains for name in given.split(",")]
     front = NewFront(names, address, fronts) if domains else None
     members = [Host.parse(word) for word in words]
-    for path in create_cell(
-        directory, service, driver, members, expose_metrics, mode, slot, front, concurrent_writers=concurrent_writers
-    ):
+    files = create_cell(
+        directory,
+        service,
+        driver,
+        members,
+        expose_metrics,
+        mode,
+        slot,
+        front,
+        concurrent_writers=concurrent_writers,
+        locale=locale,
+    )
+    for path in files:
         click.echo(f"created {path}")
     if front:
         target = address or "the front hosts, or to your load balancer"

@@ -68,6 +68,7 @@ def create_cell(
     front: NewFront | None = None,
     *,
     concurrent_writers: bool = False,
+    locale: str | None = None,
 ) -> Sequence[Path]:
     """Write a cell file, and the files of a service template. Return the new files.
 
@@ -81,6 +82,7 @@ def create_cell(
         slot: the cell's slot on the hosts.
         front: the site's names and address, if it gets a front.
         concurrent_writers: the value of that key, for the template `postgresql`.
+        locale: that of the database, for a template with PostgreSQL.
 
     Raises:
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
@@ -99,7 +101,10 @@ def create_cell(
         return _with_front(text, front, is_database=service == "postgresql") if front else text
 
     if service in template_names():
-        return create_site(directory, service, driver, place, f"https://{front.domains[0]}" if front else "").files
+        url = f"https://{front.domains[0]}" if front else ""
+        return create_site(directory, service, driver, place, url, locale).files
+    if locale is not None:
+        raise DeployError(f"the sample {service} has no choice of locale; nothing was written", "omit --locale")
     text = _CELL.format(
         cell=cell_name(directory, service),
         image=service,

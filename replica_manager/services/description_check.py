@@ -151,6 +151,9 @@ def _check_databases(service: ServiceDescription, report: Report) -> None:
             continue
         serve = database.serve and kind == "postgresql"
         trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database, {}, serve)}
+        trials[kind, "locale"] = Database("site", locale=database.locale)
+        if kind == "mariadb" and report.is_given((kind, "locale")):
+            report.error((kind, "locale"), "applies only to [postgresql]", "set collation_server in `settings`")
         for key, value in database.settings.items():
             trials[kind, "settings", key] = Database("site", {key: value}, serve)
         for path, trial in trials.items():

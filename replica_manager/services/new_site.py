@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from exec_wrapper.errors import UsageError
+from exec_wrapper.stores.sql_servers import locale_name
 from images.services.compiler import source_files
 from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
 from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, TEMPLATES
@@ -131,15 +133,20 @@ class NewSite:
 
 
 def create_site(
-    directory: Path, template: str, driver: str, adapt: Callable[[str], str] = str, url: str = ""
+    directory: Path,
+    template: str,
+    driver: str,
+    adapt: Callable[[str], str] = str,
+    url: str = "",
+    locale: str | None = None,
 ) -> NewSite:
     """Write the shipped description `template`, its files, a cell file and secrets into `directory`.
 
-    `adapt` may change the text of the cell file, which describes a cell on this machine. `url` replaces that of the
-    description.
+    `adapt` may change the text of the cell file, which describes a cell on this machine. `url` and `locale` replace
+    those of the description.
 
     Raises:
-        ServiceError: one of these files exists; nothing was written.
+        ServiceError: one of these files exists, or the locale is unsuitable; nothing was written.
         OSError: the directory cannot be written.
     """
     source = TEMPLATES / template
@@ -157,6 +164,8 @@ def create_site(
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     if url and not service.served_database:
         description = _with_url(description, url)
+    if locale is not None:
+        description = _with_locale(description, locale)
     contents[directory / DESCRIPTION_FILE] = description.encode()
     given = tomllib.loads(cell)["cell"]
     has_gateway = service.has_rules and "kind" not in given  # hosts have another default
@@ -204,6 +213,17 @@ def _with_url(description: str, url: str) -> str:
     if "url" in tomllib.loads(description):  # top-level keys come first
         return re.sub(r"(?m)^url = .*", f'url = "{url}"', description, count=1)
     return re.sub(r"(?m)^name = .*", f'\\g<0>\nurl = "{url}"', description, count=1)
+
+
+def _with_locale(description: str, locale: str) -> str:
+    if "postgresql" not in tomllib.loads(description):
+        raise ServiceError("this template has no PostgreSQL database; nothing was written.", "Omit --locale.")
+    try:
+        setting = f'locale = "{locale_name(locale)}"'
+    except UsageError as error:
+        raise ServiceError(f"{error}; nothing was written.", "Correct --locale.") from error
+    comment = "# How text is sorted. A backup loads only under the locale with which it was taken."
+    return re.sub(r"(?m)^\[postgresql\].*", f"\\g<0>\n{comment}\n{setting}", description, count=1)
 
 
 def cell_name(directory: Path, fallback: str) -> str:

@@ -11,6 +11,8 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Set, Tuple
 
+from exec_wrapper.stores.postgresql.locales import require_same_locale
+from exec_wrapper.stores.sql_servers import DEFAULT_LOCALE
 from exec_wrapper.stores.store import StoreError
 
 if TYPE_CHECKING:
@@ -62,11 +64,13 @@ _PARSED = {
 }
 # What the rows assume about an image. `initdb` numbers collations and some views, and may do so differently later.
 _REQUIRED = "required"
+_LOCALE = "the locale "
 _REQUIREMENTS = """
     SELECT 'required', 'PostgreSQL ' || current_setting('server_version_num')::int / 10000
     UNION SELECT 'required', concat(pg_describe_object(refclassid, refobjid, 0), ' with the id ', refobjid)
     FROM pg_depend WHERE objid >= {0} AND refobjid BETWEEN 12000 AND {0} - 1
-""".format(FIRST_OID)
+    UNION SELECT 'required', '{1}' || datcollate FROM pg_database WHERE oid = 5 AND datcollate <> '{2}'
+""".format(FIRST_OID, _LOCALE, DEFAULT_LOCALE)
 _FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
 _COMPUTED_INDEXES = """
     SELECT indexrelid, relfilenode FROM pg_index JOIN pg_class ON oid = indexrelid
@@ -141,6 +145,7 @@ class Catalogs:
 
     def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> Unbuilt:
         """Within a transaction, change the definitions, and give the `emptied` relations new files."""
+        require_same_locale(_locale(wanted), _locale(current))  # The wanted row of `pg_database` would replace it.
         for name, row in wanted - current:
             if name == _REQUIRED and row.startswith("PostgreSQL "):
                 require(current, wanted)
@@ -189,3 +194,8 @@ def require(found: Rows, wanted: Rows) -> None:
             raise StoreError("the state needs %s, which this image lacks; move the database with pg_dump" % row)
     for name, _ in difference(found, wanted):
         raise StoreError("the system catalog %s differs from what was written to it" % name)
+
+
+def _locale(rows: Rows) -> str:
+    named = (row[len(_LOCALE) :] for name, row in rows if name == _REQUIRED and row.startswith(_LOCALE))
+    return next(named, DEFAULT_LOCALE)

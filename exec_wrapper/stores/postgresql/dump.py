@@ -14,6 +14,7 @@ from exec_wrapper.stores.dumps.errors import NOTES_MAX, DumpError, Notes, client
 from exec_wrapper.stores.dumps.scanner import Kind, Piece, code_pattern
 from exec_wrapper.stores.dumps.sources import Script, opened
 from exec_wrapper.stores.postgresql.dump_script import COPY_FROM_STDIN, END_OF_DATA, NAME, OF_INSTALLATION, Splitter
+from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE
 from exec_wrapper.stores.sql_dumps import output_of
 from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.stores.store import StoreError
@@ -154,13 +155,18 @@ class _Loader:
             return False
         return True
 
+    def _note_locale(self, quoted: str) -> None:
+        with self._connection.cursor() as cursor:
+            cursor.execute(SELECT_LOCALE)
+            (own,) = cursor.fetchone()
+        if quoted.strip("'").partition(".")[0].lower() != own.partition(".")[0].lower():
+            self._notes.add("the database's locale %s is left out: text is sorted as in %s" % (quoted, own))
+
     def _is_left_out(self, statement: Piece) -> bool:
         code = statement.code
         if OF_INSTALLATION.match(code):
             for locale in _LOCALE.finditer(code):
-                name = shown(statement.text[slice(*locale.span(1))])
-                if not name.upper().startswith(("'C'", "'C.")):
-                    self._notes.add("the database's locale %s is left out: text is sorted as in C.UTF-8" % name)
+                self._note_locale(shown(statement.text[slice(*locale.span(1))]))
             return True
         if _PUBLIC_SCHEMA.match(statement.text):
             return True

@@ -9,6 +9,7 @@ from collections import deque
 from contextlib import contextmanager
 from typing import Deque, Generator, Iterator, List
 
+from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE, schema_header
 from exec_wrapper.stores.postgresql.session import DATABASE_COMMENT, Session
 from exec_wrapper.stores.sql_dumps import output_of
 from exec_wrapper.stores.store import UnsupportedChange
@@ -101,8 +102,9 @@ _USES_OF_ROW_TYPE = """
 
 def print_schema(session: Session, pg_dump: List[str]) -> bytes:
     """Return the definitions in canonical form. `pg_dump` is the program with the options that connect it."""
+    header = schema_header(session.query(SELECT_LOCALE)[0][0])
     with _own_objects_hidden(session):
-        definitions = b"".join(_lines([*pg_dump, "--schema-only"]))
+        definitions = header + b"".join(_lines([*pg_dump, "--schema-only"]))
     settings = _script(session, _DATABASE_SETTINGS)
     # Only a superuser may set a parameter of an extension that is not loaded.
     return definitions + _script(session, _OMITTED_DEFINITIONS) + (settings and b"RESET ROLE;\n" + settings) + _ENDING

@@ -31,6 +31,7 @@ from exec_wrapper.stores.journal import JournalError
 from exec_wrapper.stores.postgresql.base import BaseStore
 from exec_wrapper.stores.postgresql.catalog import Table
 from exec_wrapper.stores.postgresql.dump import load_dump
+from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE, locale_of_schema, require_same_locale
 from exec_wrapper.stores.postgresql.migration import Migration, guess_plan, is_migration, migrate
 from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
 from exec_wrapper.stores.postgresql.schema import (
@@ -153,6 +154,7 @@ class PostgreSqlStore(BaseStore[Session]):
             raise StoreError("the state of PostgreSQL database %s does not start with its schema" % self.database)
         self._restored_schema = None
         with self._connection.errors():
+            require_same_locale(locale_of_schema(first[1]), self._session.query(SELECT_LOCALE)[0][0])
             self._history.clear()
         with self._connection.errors(), self._session.transaction():
             self._session.clear()
