@@ -1,16 +1,19 @@
 """A real proxy and real databases, with a stand-in for the cell that tolerates no difference between its replicas.
 
 `python -m tests.postgres.replicas` serves until Ctrl-C, for trying a client without an image.
+SPARE_TEST_CONCURRENT_WRITERS=1 and SPARE_TEST_REBUILDS=1 change the defaults of `add_front` and `Replicas.rebuilds`.
 """
 
 import asyncio
+import itertools
 import os
 import threading
 import time
 import traceback
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -32,6 +35,58 @@ from tests.needs import need
 from tests.scratch import scratch_directory
 
 KEY, PASSWORD = b"the key of the front", "the-password"
+CONCURRENT_WRITERS = os.environ.get("SPARE_TEST_CONCURRENT_WRITERS") == "1"
+REBUILDS = os.environ.get("SPARE_TEST_REBUILDS") == "1"
+_CANCEL_LANE = 1
+_INTERRUPTIONS = (b"C57014\0", b"C25P04\0")
+"""A cancellation or a timeout may reach only one replica in time."""
+
+
+class _Lanes:
+    """Calls an adapter's methods for reads as its wrapper does."""
+
+    def __init__(self, adapter: SqlAdapter, threads: ThreadPoolExecutor) -> None:
+        self._adapter, self._threads, self._is_in_run = adapter, threads, False
+        self._reads: dict[int, tuple[Future, Future]] = {}
+        """For each lane: the reply to its latest read, and a future that is done if that read has detached."""
+        if hasattr(adapter, "use_detaching"):
+            adapter.use_detaching(self._detach)
+
+    def running(self) -> dict[int, Future]:
+        return {lane: reply for lane, (reply, _) in list(self._reads.items()) if not reply.done()}
+
+    def start(self, payload: bytes, context: RequestContext) -> tuple[Future, Future]:
+        if not self._is_in_run:
+            self._adapter.begin_reads()
+            self._is_in_run = True
+        lane = next(one for one in itertools.count() if one not in (_CANCEL_LANE, *self.running()))
+        reply, _ = self._reads[lane] = Future(), Future()
+
+        def read() -> None:
+            try:
+                reply.set_result(self._adapter.read(lane, payload, context))
+            except Exception as error:  # noqa: BLE001 - the vote reports it
+                reply.set_exception(error)
+
+        self._threads.submit(read)
+        return self._reads[lane]
+
+    def _detach(self, lane: int) -> bool:
+        if lane not in self.running():  # A test has called `read` itself.
+            return False
+        detached = self._reads[lane][1]
+        if not detached.done() and len(self.running()) <= self._adapter.detached_reads_max:
+            detached.set_result(None)
+        return detached.done()
+
+    def end_run(self) -> None:
+        if self._is_in_run:
+            self._is_in_run = False
+            self._adapter.end_reads(self._adapter.cursor() - 1)
+
+    def drain(self) -> None:
+        self.end_run()
+        wait(self.running().values())
 
 
 class Replicas:
@@ -39,6 +94,11 @@ class Replicas:
 
     def __init__(self, root: Path, shim: str) -> None:
         self.worker = ThreadPoolExecutor(1)
+        self._threads = ThreadPoolExecutor(128)
+        """They last until the end, because a database ends with the thread that has started it."""
+        self._lanes: dict[SqlAdapter, _Lanes] = {}
+        self.rebuilds = REBUILDS
+        """Whether one active replica forgets its open transactions before every request."""
         self.differences: list[object] = []
         self.log: list[tuple[requests.Request, bool]] = []
         """Each request, and whether it was ordered."""
@@ -53,10 +113,15 @@ class Replicas:
 
     def start(self) -> None:
         self._thread.start()
-        self.adapters += self.worker.map(SqlAdapter, self.descriptions)
+        self.adapters += self.worker.map(self._open, self.descriptions)
         self._initial = self.do(state_parts, self.adapters[0])
         self.reset()
         self.port = self.add_front()
+
+    def _open(self, description: Description) -> SqlAdapter:
+        adapter = SqlAdapter(description)
+        self._lanes[adapter] = _Lanes(adapter, self._threads)
+        return adapter
 
     def close(self) -> None:
         async def stop():
@@ -67,16 +132,18 @@ class Replicas:
 
         asyncio.run_coroutine_threadsafe(stop(), self._loop).result()
         list(self.worker.map(SqlAdapter.close, self.adapters))
+        self._threads.shutdown()
         self.worker.shutdown()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    def add_front(self, idle_s: float = 10) -> int:
+    def add_front(self, idle_s: float = 10, concurrent_writers: bool = CONCURRENT_WRITERS) -> int:
         """Return the port of a new proxy."""
+        options = {"concurrent_writers": True} if concurrent_writers else {}
 
         async def listen():
-            listener = PostgresListener(Database(self, KEY, idle_s), KEY, None, 100, print)
+            listener = PostgresListener(Database(self, KEY, idle_s, **options), KEY, None, 100, print)
             self._fronts.append((listener, await self._loop.create_server(listener.connection, "127.0.0.1", 0)))
             return self._fronts[-1][1].sockets[0].getsockname()[1]
 
@@ -98,11 +165,17 @@ class Replicas:
         return psycopg.connect(**usual | {"autocommit": True} | options)
 
     def do(self, function, *arguments):
-        """Call a function between two requests."""
-        return self.worker.submit(function, *arguments).result()
+        """Call a function between two requests. Detached reads may be running."""
+        return self.worker.submit(lambda: self._end_runs() or function(*arguments)).result()
+
+    def _end_runs(self) -> None:
+        for lanes in self._lanes.values():
+            lanes.end_run()
 
     def reset(self) -> None:
         """Return to the empty database."""
+        self.rebuilds = REBUILDS
+        self.do(lambda: [lanes.drain() for lanes in self._lanes.values()])
         self.do(lambda: [one.set_state(1, 1, iter(self._initial)) for one in self.adapters])
         self.differences, self.log, self.before_request = [], [], lambda _request: None
 
@@ -113,14 +186,18 @@ class Replicas:
 
     def reload(self) -> None:
         """Load a snapshot into an active replica, so that its files no longer resemble those of the other."""
+        self._end_runs()
+        self._lanes[self.adapters[1]].drain()
         self.adapters[1].set_state(self.adapters[0].cursor(), 1, iter(state_parts(self.adapters[0])))
 
     def restart(self, _request=None) -> None:
         """Crash an active replica just after a sync, and start it again."""
+        self._lanes[self.adapters[0]].drain()
         self.adapters[0].sync()
         self.adapters[0]._service.kill_databases()
         self.adapters[0].close()
-        self.adapters[0] = SqlAdapter(self.descriptions[0])
+        former, self.adapters[0] = self.adapters[0], self._open(self.descriptions[0])
+        del self._lanes[former]
 
     def configure(self, settings: dict[str, str]) -> None:
         """Restart all replicas on their disks, with other settings of the server."""
@@ -146,41 +223,76 @@ class Replicas:
         client, number, payload = submission
         request = requests.decode_request(payload, None)
         if request.action == requests.CANCEL:  # in another lane
-            replies = [one.read(1, payload, RequestContext(0, 0, b"")) for one in self.adapters[:2]]
+            reading = [one for one, lanes in list(self._lanes.items()) if lanes.running()]
+            targets = dict.fromkeys(self.adapters[:2] + reading)
+            replies = [one.read(_CANCEL_LANE, payload, RequestContext(0, 0, b"")) for one in targets]
             self._loop.call_soon(
                 sink.replied, client, number, Outcome.ANSWERED, replies[0] or requests.Reply().encode()
             )
             return
 
-        def answer():
+        def answer(work, *arguments):
             try:
-                result = self._vote(request, payload)
+                result = work(request, payload, *arguments)
             except Exception:  # noqa: BLE001 - it would have stopped a domain
                 traceback.print_exc()
                 self.differences.append(traceback.format_exc())
                 result = Outcome.UNDECIDED, b""
-            self._loop.call_soon_threadsafe(sink.replied, client, number, *result)
+            if result:
+                self._loop.call_soon_threadsafe(sink.replied, client, number, *result)
 
-        self.worker.submit(answer)
+        self.worker.submit(answer, self._begin, partial(self.worker.submit, answer, self._vote))
 
-    def _vote(self, request, payload) -> tuple[Outcome, bytes]:
+    def _context(self) -> RequestContext:
+        return RequestContext(self.adapters[2].cursor(), time.time_ns() // 1000, os.urandom(32))
+
+    def _begin(self, request, payload, vote_later: Callable) -> tuple[Outcome, bytes] | None:
+        """Return None if the request is a read that has detached."""
         self.before_request(request)
-        *active, passive = self.adapters
-        context = RequestContext(sequence := passive.cursor(), time.time_ns() // 1000, os.urandom(32))
-        first, second = (one.begin_reads() or one.read(0, payload, context) for one in active)
-        self.log.append((request, is_ordered := first is None or first != second))
-        if not is_ordered:
+        if self.rebuilds:
+            self.adapters[1].forget_transactions()
+        if not payload.startswith(tuple(self.adapters[0].read_prefixes)):
+            return self._order(request, payload)
+        context = self._context()
+        reads = [self._lanes[one].start(payload, context) for one in self.adapters[:2]]
+        for read in reads:
+            wait(read, return_when=FIRST_COMPLETED)
+        first, second = (reply for reply, _ in reads)
+        if first.done() and second.done():
+            return self._vote(request, payload, first, second)
+        first.add_done_callback(lambda _: second.add_done_callback(lambda _: vote_later(first, second)))
+        return None
+
+    def _vote(self, request, payload, *replies: Future) -> tuple[Outcome, bytes]:
+        first, second = (reply.result() for reply in replies)
+        if first is None or second is None:
+            return self._order(request, payload)
+        if first == second:
+            self.log.append((request, False))
             return Outcome.ANSWERED, first
-        first, second = (one.execute(payload, context) for one in active)
+        outcome, reply = self._order(request, payload)  # This records a difference that persists.
+        if outcome is Outcome.ANSWERED and not any(code in first + second for code in _INTERRUPTIONS):
+            self._record(request, _excerpts(first, second), "unordered")
+        return outcome, reply
+
+    def _record(self, request, *details) -> None:
+        self.differences.append((request.tail[-500:], *details))
+        print("the replicas differ:", self.differences[-1], flush=True)
+
+    def _order(self, request, payload) -> tuple[Outcome, bytes]:
+        self.log.append((request, True))
+        self._end_runs()
+        *active, passive = self.adapters
+        sequence = (context := self._context()).sequence
+        wait(outcomes := [self._threads.submit(one.execute, payload, context) for one in active])
+        first, second = (outcome.result() for outcome in outcomes)
         if first != second:
-            self.differences.append(
-                (request.tail[-500:], *(_excerpts(*pair) for pair in zip(first, second, strict=True)))
-            )
-            print("the replicas differ:", self.differences[-1], flush=True)
+            self._record(request, *(_excerpts(*pair) for pair in zip(first, second, strict=True)))
         if first.update != second.update:
             for one in active:
                 one.rewind(sequence)
             return Outcome.VOID, b""
+        self._lanes[passive].drain()
         passive.apply_updates([SequencedUpdate(sequence, first.update)] if first.update else [], sequence)
         return (Outcome.ANSWERED, first.reply) if first == second else (Outcome.DISPUTED, b"")
 
