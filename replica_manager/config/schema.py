@@ -345,6 +345,9 @@ class ResourcesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     disk_mib_per_s_max: MemoryMib = 0
     """MiB per second that may be read from each disk with `state_dir` or `storage`, and as many that may be written.
     0 means no limit."""
+    swap_mib: MemoryMib = 0
+    """Size of a swap file that `spare deploy` keeps on each server's host, so that passive replicas can give memory
+    back. Use at least four times a domain's memory. 0 removes the file. See docs/install.md#passive-replicas."""
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):

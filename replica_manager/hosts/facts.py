@@ -106,6 +106,9 @@ class HostFacts(msgspec.Struct, frozen=True):
     """The cell file of slot 0, if this cell has another slot."""
     has_host_files: bool = True
     """Whether the files of `sharing.host_files` are as wanted."""
+    swap_mib: int | None = 0
+    """The size of the cell's swap file, or 0 without one. None if it is off, not private, or not enabled at boot."""
+    has_other_swap: bool = True
 
 
 class Copy(msgspec.Struct, frozen=True):

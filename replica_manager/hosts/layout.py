@@ -81,7 +81,8 @@ def require_deployable(config: Config, text: str) -> None:
     if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
         raise DeployError(f"the units need a runtime_dir below {RUNTIME_DIRECTORY}", "remove the key")
     has_daemon = any(server.uri not in ("", "qemu:///embed") for server in config.server)
-    if has_daemon and config.hypervisor.driver == "libvirt" and config.resources != ResourcesSection():
+    has_limits = replace(config.resources, swap_mib=0) != ResourcesSection()
+    if has_daemon and config.hypervisor.driver == "libvirt" and has_limits:
         raise DeployError("[resources] would not limit the domains of a libvirt daemon", "remove `uri`, or the section")
 
 
@@ -133,6 +134,8 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "directories": sorted({DATA_DIRECTORY, str(names.directory), *private, *shared}),
         "private_directories": private,
         "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
+        "swap_file": names.swap_file,
+        "swap_mib": config.resources.swap_mib if is_server else 0,
         "may_downgrade": bool(request.package),
         "timers": names.timers if is_server and is_trusted else (),
         "archiver": {"unit": names.unit("archive"), "secrets": str(names.directory / "backup")},

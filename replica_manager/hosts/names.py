@@ -77,6 +77,11 @@ class HostNames:
         return f"{DATA_DIRECTORY}/{self.cell}.images" if self.slot else f"{DATA_DIRECTORY}/images"
 
     @property
+    def swap_file(self) -> str:
+        """The file of `[resources] swap_mib`."""
+        return f"{DATA_DIRECTORY}/{self.cell}.swapfile"
+
+    @property
     def optional_units(self) -> tuple[str, ...]:
         """The units that read the cell file of slot 0, and that an operator may enable."""
         return () if self.slot else ("spare-proxy.service", "spare-dashboard.service")

@@ -17,6 +17,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import ERROR_LENGTH_MAX
+from replica_manager.admin.checks.machine import COST_WITHOUT_SWAP, SWAP_SETTING
 from replica_manager.config.changes import RELOADED, changed_keys, restart_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.hosts.cell_file import title
@@ -38,6 +39,8 @@ class Work(msgspec.Struct):
     package: bool = False
     packages: list[str] = []
     """Other Debian packages, which the driver needs."""
+    swap_mib: int | None = None
+    """The size to give the cell's swap file; 0 removes it."""
     check: bool = False
     """Find out whether the cell file suits the host, because a member stops before that file is written."""
     keys: list[Copy] = []
@@ -134,6 +137,7 @@ def _plan_preparation(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     work.packages, work.directories, work.check = host.missing_packages, host.missing_directories, True
     if member.is_server:
         _plan_server_files(survey, supplies, plan, member)
+    _plan_swap(survey, plan)
     plan.notes.append(f"{title(member)} is running; it stops when {name} is prepared, and starts there with a new key")
 
 
@@ -149,6 +153,7 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
     for server in survey.members:
         if server.is_server:
             _plan_server_files(survey, supplies, plan, server)
+    _plan_swap(survey, plan)
     waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
     _plan_turns(survey, plan, waiting)
     missing = [name for name in survey.hosts if name not in plan.hosts]
@@ -175,6 +180,21 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         plan.notes += [f"{name} was left out, and may be faulty: {reason}" for name, reason in reasons.items()]
     else:
         plan.notes += [f"{name} cannot be reached and was left out" for name in missing]
+
+
+def _plan_swap(survey: Survey, plan: Plan) -> None:
+    """Give the servers' hosts the wanted swap file, or say what it costs to have no swap space."""
+    config, lacking = survey.config, []
+    for name in [survey.host_of(survey.subject)] if survey.subject is not None else list(survey.reachable):
+        host, has_server = survey.hosts[name], any(one.host == name for one in config.server)
+        wanted_mib = config.resources.swap_mib if has_server else 0
+        if host.swap_mib != wanted_mib:
+            plan.hosts[name].swap_mib = wanted_mib
+        if has_server and not wanted_mib and not host.has_other_swap:
+            lacking.append(name)
+    has_suspended = config.cell.mode in ("spare", "rebft") and config.cell.passive_mode == "suspended"
+    if lacking and has_suspended and config.hypervisor.passive_memory == "release":
+        plan.notes.append(f"without swap space on {', '.join(lacking)}, {COST_WITHOUT_SWAP}; {SWAP_SETTING}")
 
 
 def _is_complete(survey: Survey, plan: Plan) -> bool:
@@ -336,6 +356,9 @@ def _describe_work(survey: Survey, plan: Plan, work: Work, release: str) -> Iter
     yield from ["copy the package"] * work.package_file
     yield from [release] * work.package
     yield from (f"install {name}" for name in work.packages)
+    if work.swap_mib is not None:
+        file = survey.names.swap_file
+        yield f"provide {work.swap_mib} MiB of swap space in {file}" if work.swap_mib else f"remove {file}"
     yield from ["check the cell file"] * (work.check and plan.is_preparation)
     keys, stops = ["copy keys"] * bool(work.keys), [f"stop {name.replace('-', ' ')}" for name in work.stop]
     yield from stops + keys if plan.stop_first else keys + stops

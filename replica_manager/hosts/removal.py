@@ -104,6 +104,7 @@ def removal_layouts(local: Config, *, purge: bool) -> dict[str, dict[str, Any]]:
     common = {
         "cell": names.cell,
         "purge": purge,
+        "swap_file": names.swap_file,
         "authority": base64.b64encode(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).decode(),
         "workstation": _MACHINE_ID.read_text() if _MACHINE_ID.exists() else "",
         "copies": {str(there): file_digest(here) for there, here in copies.items() if here.is_file()},

@@ -15,6 +15,12 @@ from replica_manager.system.release import EXTRAS, install_command
 
 FREE_GIB_MIN = 5
 """Enough to build the image of the demo and to run its cell."""
+COST_WITHOUT_SWAP = (
+    "passive replicas keep all their memory, so the mode spare needs about 1.14 times the memory of 2f+1 active "
+    "replicas, instead of 0.8 times"
+)
+"""Measured with RUBiS; see docs/performance.md."""
+SWAP_SETTING = "set swap_mib in [resources], and `spare deploy` creates a swap file"
 _PROGRAMS: Mapping[str, Mapping[str, str]] = {
     "image builds": {
         "mmdebstrap": "mmdebstrap",
@@ -46,8 +52,16 @@ def check_machine() -> Iterator[Check]:
     """Yield one check for each requirement."""
     yield _root()
     yield from (_packages(feature) for feature in _PROGRAMS)
-    yield from (_qemu_user(), _kvm(), _control_groups(), _data_directory())
+    yield from (_qemu_user(), _kvm(), _control_groups(), check_swap(), _data_directory())
     yield from (_extra(extra) for extra in EXTRAS)
+
+
+def check_swap(areas: Path = Path("/proc/swaps")) -> Check:
+    """Check for swap space. A kernel that cannot swap lacks the file `areas`."""
+    if areas.exists() and areas.read_bytes().splitlines()[1:]:
+        return Check("swap space", is_optional=True)
+    remedy = f"add a swap file; for a cell of hosts, {SWAP_SETTING}"
+    return Check("swap space", f"there is none; {COST_WITHOUT_SWAP}", remedy, is_optional=True)
 
 
 def _root() -> Check:

@@ -113,6 +113,8 @@ class FakeHosts:
             images = [*self.hosts[name].images, *(PurePath(one.target).name for one in work.images)]
             yield self.change(name, images=images)
             yield from self._install(name, work.package, False)
+            if work.swap_mib is not None:
+                yield self.change(name, swap_mib=work.swap_mib)
         yield from self._stop(plan)
         if plan.stop_first:
             plan = self.plan(**request)

@@ -174,3 +174,11 @@ def test_storage_and_images_may_be_in_the_state_directory_itself(host: FakeHost)
         shutil.move(host.root / name, host.root / STATE)
     host.remove(purge=True)
     assert host.files() == FOREIGN
+
+
+def test_the_swap_file_goes_without_a_purge(host: FakeHost) -> None:
+    (file := host.root / f"{STATE}.swapfile").touch()
+    assert "its swap file" in host.remove(is_dry_run=True)
+    assert file.exists()
+    assert "its swap file" in host.remove()
+    assert host.files() == DATA | FOREIGN

@@ -14,6 +14,7 @@ from ansible.module_utils.spare_inspection import inspect
 from ansible.module_utils.spare_members import prepare, reload, restart, retire, start, stop
 from ansible.module_utils.spare_status import wait
 from ansible.module_utils.spare_supplies import install, publish
+from ansible.module_utils.spare_swap import change_swap
 
 
 def perform(operation: str, layout: Any, names: list[str], text: str) -> Any:
@@ -28,8 +29,8 @@ def perform(operation: str, layout: Any, names: list[str], text: str) -> Any:
         return reload(layout, names)
     if operation == "bootstrap":
         return start(layout, names, is_bootstrap=True)
-    plain = {one.__name__: one for one in (inspect, inspect_gateway, install, publish, prepare, start, stop, restart)}
-    return plain[operation](layout, names)
+    plain = (inspect, inspect_gateway, install, publish, change_swap, prepare, start, stop, restart)
+    return {one.__name__: one for one in plain}[operation](layout, names)
 
 
 def main() -> None:

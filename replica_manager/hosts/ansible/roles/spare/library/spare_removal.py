@@ -21,6 +21,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.spare_common import Failure
+from ansible.module_utils.spare_swap import SwapFile
 
 SYSTEMD, PROGRAM, MACHINE_ID = Path("/etc/systemd/system"), Path("/usr/lib/spare"), Path("/etc/machine-id")
 TIMERS = Path("/var/lib/systemd/timers")
@@ -179,8 +180,11 @@ def delete(layout: Any, *, is_dry_run: bool) -> str:
     purges = bool(member and layout["purge"])
     own = list(filter(os.path.lexists, settings(layout)))
     stored = list(filter(os.path.lexists, (*data(layout), Path(member["claims_file"])))) if purges else []
+    swap = SwapFile(layout["swap_file"])
+    parts = ["its units and settings"] * bool(own) + ["its swap file"] * swap.is_present
     if not is_dry_run:
         stop(layout["units"].get("slice", []), is_dry_run=False)
+        swap.remove()
         for path in (*own, *stored):
             remove(path)
             if path.name in DROP_INS or path.parent.name.startswith("."):
@@ -191,9 +195,8 @@ def delete(layout: Any, *, is_dry_run: bool) -> str:
         if (PROGRAM / "prune-releases").exists():
             run("flock", "/run/spare-install.lock", str(PROGRAM / "prune-releases"))
         os.sync()
-    if not (own or stored):
+    if not (parts or stored):
         return ""
-    parts = ["its units and settings"] * bool(own)
     parts += [f"its data in {', '.join(roots(places, stored)) or stored[0]}"] if stored else []
     report = f"{'would delete' if is_dry_run else 'deleted'} {' and '.join(parts)}"
     kept = [] if is_dry_run and purges else roots(places, list(filter(os.path.exists, places)))

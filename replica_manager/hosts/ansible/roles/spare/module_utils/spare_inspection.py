@@ -12,6 +12,7 @@ from typing import Any
 from .spare_members import state_of
 from .spare_status import ask_status, await_departure
 from .spare_supplies import PACKAGE, build_of, installed, release_of
+from .spare_swap import SwapFile
 from .spare_system import FIRST_CELL_FILE, entries, read, run, unit_state
 
 
@@ -41,6 +42,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         "approvals": [path.name for path in entries(catalog / "approvals")],
         "idle_timers": [name for name in layout["timers"] if not is_scheduled(name)],
         "bootstrap_mark": read(mark) if mark.exists() else None,
+        **SwapFile(layout["swap_file"]).inspect(),
         "has_served": Path(layout["served_mark"]).exists(),
         "members": {name: inspect_member(member, release_of(layout)) for name, member in layout["members"].items()},
     }

@@ -39,6 +39,12 @@
     spare_other_packages: "{{ spare_work.packages }}"
   when: spare_work.package or spare_work.packages | length > 0
 
+- name: Change the swap space
+  spare_host:
+    operation: change_swap
+    layout: "{{ spare_own }}"
+  when: spare_work.swap_mib is not none
+
 - name: Check the cell file
   spare_host:
     operation: check_cell_file
