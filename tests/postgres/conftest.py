@@ -1,9 +1,10 @@
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import psycopg
 import pytest
 
+from tests.postgres.plain import plain_server
 from tests.postgres.replicas import Replicas, running_replicas
 
 SETTING = (
@@ -33,6 +34,27 @@ def db(replicas: Replicas) -> Iterator[psycopg.Connection]:
     """A connection in autocommit mode."""
     with closing(replicas.connect()) as connection:
         yield connection
+
+
+@pytest.fixture(scope="module")
+def _alone():
+    with plain_server() as server:
+        yield server
+
+
+@pytest.fixture(params=["cell", *(pytest.param(one, marks=pytest.mark.long) for one in ("rotating", "alone"))])
+def connect(request):
+    """Opens connections to a cell, to one whose replicas change before every request, or to PostgreSQL alone."""
+    if request.param == "alone":
+        environment = request.getfixturevalue("_alone").empty_database()
+    else:
+        replicas = request.getfixturevalue("replicas")
+        environment = replicas.environment
+        if request.param == "rotating":
+            replicas.before_request = replicas.rotate
+    usual = {name[2:].lower().replace("database", "dbname"): one for name, one in environment.items()}
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(closing(psycopg.connect(autocommit=True, **usual | options)))
 
 
 def rows(connection: psycopg.Connection, query: str, *parameters) -> list[tuple]:

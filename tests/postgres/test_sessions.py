@@ -90,7 +90,7 @@ def test_a_cursor_with_hold_outlives_its_transaction(db):
 
 def test_what_is_not_supported_gets_0a000_and_aborts_the_transaction(db):
     db.execute("CREATE TABLE t AS SELECT 1 a")
-    for statement in ("LISTEN a", "SELECT txid_current()", "SELECT ctid FROM t", "EXPLAIN TABLE t", "TABLE pg_locks"):
+    for statement in ("SET seed = 0", "SELECT txid_current()", "SELECT ctid FROM t", "TABLE pg_locks"):
         db.execute("BEGIN; DELETE FROM t WHERE false")
         assert sqlstate(db, statement) == "0A000"
         assert db.execute("COMMIT").statusmessage == "ROLLBACK"

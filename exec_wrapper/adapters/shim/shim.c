@@ -66,6 +66,8 @@
 #include "preload/privacy.c"
 #include "preload/queries.c"
 #include "preload/sessions.c"
+#include "preload/notifications.c"
+#include "preload/activity.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/ties.c"

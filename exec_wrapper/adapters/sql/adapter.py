@@ -15,7 +15,8 @@ from exec_wrapper.adapters.sql.server import read_secret
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import extras, requests
+from exec_wrapper.protocol.sql.extras import UNVOTED_PREFIX
 from exec_wrapper.protocol.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
@@ -98,6 +99,8 @@ class SqlAdapter(GenericAdapter):
         if action == requests.CANCEL:
             self._engine.cancel(request.attempt)
             return Reply()
+        if action == extras.LOOK_UP:  # It has been ordered, so its reply is voted on (T14).
+            return Reply()
         self._roles.refresh()
         if action == requests.VERIFIER:
             return self._roles.look_up(request.tail, context.timestamp_us)
@@ -146,6 +149,8 @@ class SqlAdapter(GenericAdapter):
         if decoded is None or decoded.must_be_ordered or self._store.ahead is not None:
             return None
         try:
+            if decoded.action == extras.LOOK_UP and request.startswith(UNVOTED_PREFIX):
+                return self._engine.unvoted.look_up(decoded.tail)
             return self._answer(decoded, context, is_alone=False).encode()
         except (SqlError, Repeat) as error:
             return _failure(error)

@@ -15,7 +15,7 @@ from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedT
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
-from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
@@ -119,7 +119,7 @@ class Backend:
 
         Return the statements that restore it. They also leave a role that the login sets, unless they set another.
         """
-        role = self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; SHOW role")
+        role = self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; SHOW role")
         if role != b"none" and not any(isinstance(one, str) and one.startswith(_SETS_ROLE) for one in setup):
             setup = [_SETS_ROLE + "'none', false)", *setup]
         self.call("restore_session", setup)
@@ -179,9 +179,10 @@ class Backend:
         for kind, body in step:
             if kind == requests.STEP:
                 self.lane.shim.begin(int.from_bytes(body[:8], "big"), body[8:])
+                result.reports.step = body
             elif kind == requests.CONTEXT:
                 if body != self._context:
-                    os.pwrite(self._context_file, body + b"\n", 0)
+                    os.pwrite(self._context_file, extras.context_text(body) + b"\n", 0)
                     self._context = body
             elif kind == requests.GREET:
                 result.output.write(b"".join(sorted(self._parameters.values())))

@@ -13,6 +13,7 @@ from exec_wrapper.adapters.sql import sequences
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend, Lane
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.roles import Roles
+from exec_wrapper.adapters.sql.unvoted import Unvoted
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.sql import requests, wire
 from exec_wrapper.protocol.sql.requests import COMMIT, IDLE, PROBE, TRY, Request, options_of
@@ -44,7 +45,7 @@ class Engine:
     """Several threads may call `run` at once, if none passes `is_alone`. `cancel` may be called at any time."""
 
     def __init__(self, description: Description, store: "SqlStore", roles: Roles) -> None:
-        self._roles = roles
+        self._roles, self.unvoted = roles, Unvoted(store)
         self._store, self._timeout_s = store, description.request_timeout_ms / 1000
         directory = Path(description.run_directory)
         self._lanes = [
@@ -239,6 +240,8 @@ class Engine:
                 raise
             wait = {"timeouts": backend.timeouts, "is_nowait": bool(fields.effects & SqlFields.MET_NOWAIT)}
             raise Repeat(repeat.args[0], wait) from None
+        if options.role:
+            self.unvoted.keep(result.add_extras())
         if fields.effects & SqlFields.CHANGED_SESSION:
             result.facts["is_stateful"] = True
         fields.effects |= earlier_effects

@@ -211,7 +211,9 @@ BEGIN
         '{table, indexes, total_relation, relation, relation, database, database}'::text[],
         '{regclass, regclass, regclass, regclass, "regclass, text", name, oid}'::text[]
     ) WITH ORDINALITY LOOP
-        CALL spare_capture.define(7030 + n, format('pg_%s_size', name), kind, 'RETURNS bigint RETURN NULL::bigint');
+        CALL spare_capture.define(7030 + n, format('pg_%s_size', name), kind, format(
+            'RETURNS bigint RETURN spare_size(%L, %s)', name,
+            CASE n WHEN 5 THEN '$1, $2' WHEN 6 THEN '(SELECT oid FROM pg_database WHERE datname = $1)' ELSE '$1' END));
     END LOOP;
 END $do$;
 

@@ -124,7 +124,7 @@ class SqlSession(Session):
     """Installs `install.sql` in a new database."""
 
     _script = "CREATE SCHEMA spare_capture;" + read_scripts("stores/postgresql/suspension") + COPY_FUNCTIONS
-    _script += read_scripts("adapters/sql/temporary", "adapters/sql/install")
+    _script += read_scripts("adapters/sql/temporary", "adapters/sql/inputs", "adapters/sql/install")
 
     def __init__(self, socket_directory: str, database: str, password: str) -> None:
         """`password` is for the owner of a new database."""

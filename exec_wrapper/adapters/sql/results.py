@@ -6,8 +6,8 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
-from exec_wrapper.adapters.sql import row_order
-from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.adapters.sql import reports, row_order
+from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, ToClient
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES, Reply
 from exec_wrapper.protocol.sql.spool import Spool
@@ -18,6 +18,7 @@ _OWN_CONTEXT = re.compile(rb"(?:^|\n)(?:PL/pgSQL function|SQL function) \"?(?:sp
 _TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_?\d+")
 _CREATES_LARGE_OBJECT = re.compile(rb"permission denied for function lo_(?:create?|from_bytea|import)")
 _LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
+_NEEDS_INPUT = b"55SP2"
 
 
 class Repeat(Exception):  # noqa: N818 - it is no error
@@ -32,6 +33,7 @@ class Result:
         self.status = requests.UNSYNCED
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
+        self.reports = reports.Reports()
         self.done_count = 0
         self.ends: List[int] = []
         """The size of the output at each ReadyForQuery."""
@@ -56,6 +58,16 @@ class Result:
         output = self.output.read(page * PAGE_BYTES, PAGE_BYTES)
         return Reply(self.status, output, self.output.hash.digest(), self.facts)
 
+    def add_extras(self) -> Dict[bytes, bytes]:
+        """End the output with the step's `reports`, for a proxy that knows them. Return the plans."""
+        found = self.reports
+        if found.committed or found.signals or found.plans:
+            self.facts["extras"] = self.may_depend_on_order = True
+            for one in chain(found.committed, sorted(found.signals)):
+                self.output.write(one)
+            self.reports = reports.Reports()
+        return found.plans
+
     def add_row(self, message: bytes) -> None:
         """Keep a DataRow or CopyData until `end_rows`."""
         self._row_count += 1
@@ -77,10 +89,14 @@ class Result:
             return
         description = description if kind == ToClient.DATA_ROW else b""
         masks = _masks(description, self._local_columns)
-        if count == 1 and not masks:
+        is_plan = description.startswith(reports.PLAN_COLUMN) and reports.is_unvoted(text, index)
+        if count == 1 and not masks and not is_plan:
             self.output.write(self._first_row)
             return
         pages = chain([self._first_row], self._more_rows.pages() if self._more_rows else ())
+        if is_plan:
+            self.output.write(self.reports.withhold_plan(pages))
+            return
         rows: Iterator[bytes] = (body for _, body in wire.read_messages(pages))
         if masks:
             rows = (
@@ -94,7 +110,12 @@ class Result:
         if body.startswith(row_order.REPORT):
             self._order.add(body)
             return
+        if body.startswith(reports.REPORT):
+            self.reports.add(body)
+            return
         fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
+        if fields[Field.CODE] == _NEEDS_INPUT and fields[Field.MESSAGE] in extras.INPUTS:
+            raise Repeat(fields[Field.MESSAGE])
         if fields[Field.CODE] in (_LOCK_CALL, _LOCK_CONFLICT):
             self._require_turn()
             if fields[Field.CODE] == _LOCK_CONFLICT:

@@ -5,7 +5,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
@@ -126,6 +126,14 @@ class Cell:
         while (await self.ask(Request(requests.UNSTAGE, key))).facts["has_more"]:
             pass
 
+    async def look_up(self, key: bytes) -> bytes:
+        """Return what one replica has under a key, without a vote; or nothing."""
+        answer: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
+        payload = self._signer.encode(Request(extras.LOOK_UP, tail=key)).data
+        (self._idle.pop() if self._idle else _Client(self._port, self._idle)).send(payload, answer)
+        data = bytes((await answer)[1])
+        return data.partition(b"\r\n\r\n")[2] if data.startswith(extras.FOUND) else b""
+
     async def ask(self, request: Request, *, may_commit: bool = False) -> Reply:
         """Send one request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
         payload, local_name = self._signer.encode(request)
@@ -159,9 +167,7 @@ class Cell:
 def _decoded(data: bytes, local_name: str) -> Reply:
     reply = requests.decode_reply(data)
     if reply is None and local_name:
-        text = (
-            "is not supported, because its result differs between replicas; if the name is your own, rebuild the image"
-        )
+        text = "is not supported by an image of release 0.3.0; rebuild the image, and roll it out"
         raise SqlError("0A000", f"{local_name} {text}")
     if reply is None:
         raise SqlError(

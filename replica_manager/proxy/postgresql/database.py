@@ -14,6 +14,7 @@ from exec_wrapper.protocol.sql.wire import SqlError, message
 from replica_manager.intake.port import IntakePort
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.clients import Client
 from replica_manager.proxy.postgresql.listener import STOPPING
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
@@ -32,6 +33,7 @@ class Database:
         self._cell, self._turn = Cell(port, key), Turn()
         self._shared = Shared(self._cell, Batches(self._cell), self._turn, AdvisoryLocks(), idle_s)
         self._sessions: dict[bytes, Session] = {}
+        self._clients: dict[int, Client] = {}
         self._numbers = itertools.count()
         self._stopping = asyncio.Event()
         self._schemas: set[int] = set()
@@ -69,9 +71,10 @@ class Database:
         try:
             greeting = await session.greet()
             self._clean_up(parameters["database"])
-            await _Connection(reader, writer, session).serve(
-                greeting + message(ToClient.BACKEND_KEY_DATA, key), self._stopping
-            )
+            with closing(Client(self._clients, self._cell, session, writer, greeting)) as client:
+                await _Connection(reader, writer, session, client).serve(
+                    greeting + message(ToClient.BACKEND_KEY_DATA, key), self._stopping
+                )
         finally:
             self._sessions.pop(key).close()
             if session.temporary_schema:
@@ -99,9 +102,11 @@ class Database:
 
 
 class _Connection:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, client: Client
+    ) -> None:
         self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
-        self._unread = bytearray()
+        self._client, self._unread = client, bytearray()
         self._is_writing = False
 
     async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
@@ -119,12 +124,12 @@ class _Connection:
             for step in self._steps.feed(*received):
                 if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
                     raise STOPPING()
-                reply, output = await self._session.run(step)
+                reply, output = await self._client.run(step, self._steps.query)
                 while reply.status == requests.COPYING:
                     await self._write(output, is_ready=False)
                     self._steps.finish(step, reply)
                     await self._copy(step)
-                    reply, output = await self._session.run(step)
+                    reply, output = await self._client.run(step, self._steps.query)
                 self._steps.finish(step, reply)
                 await self._write(output, is_ready=step.is_final and reply.status != requests.UNSYNCED)
 
@@ -153,9 +158,10 @@ class _Connection:
 
     async def _write(self, output: Iterable[bytes], *, is_ready: bool) -> None:
         pending, self._is_writing = bytearray(), True
-        for data in itertools.chain(
-            output, [message(ToClient.READY_FOR_QUERY, self._session.status) if is_ready else b"", None]
-        ):
+        if is_ready:
+            ready = message(ToClient.READY_FOR_QUERY, self._session.status)
+            output = itertools.chain(output, self._client.notifications(), [ready])
+        for data in itertools.chain(output, [None]):
             pending += data or b""
             if len(pending) > (0 if data is None else _BUFFER_BYTES):
                 if self._writer.is_closing():
@@ -166,4 +172,5 @@ class _Connection:
                 self._session.note_progress()
         self._is_writing = False
         if is_ready:
+            self._client.begin_idle()
             self._session.begin_idle()

@@ -9,7 +9,7 @@ from exec_wrapper.protocol.sql.wire import SqlError
 _QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
 _HARMLESS = frozenset(
     b"begin start commit end rollback abort savepoint release set reset prepare execute deallocate discard declare"
-    b" fetch move close explain unlisten copy".split()
+    b" fetch move close explain listen unlisten copy".split()
 )
 _SIGNS_OF_WRITING = frozenset(
     [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
@@ -22,14 +22,15 @@ _EXCLUDES_READERS = re.compile(
 _LOCKS = re.compile(rb"^lock | for (?:no key |key )?(?:update|share) ")
 _DIFFERS = "is not supported, because its result differs between replicas"
 _COMMANDS = {
-    rb"listen ": "LISTEN is not supported; poll a table instead",
     rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
     rb"(commit|end|rollback|abort) (\w+ )?and chain ": "AND CHAIN is not supported; send BEGIN instead",
     rb"(create|drop) (database|tablespace) ": "a cell has one database and one tablespace; use schemas instead",
     rb"create (\w+ )?temp.* on commit delete rows ": "ON COMMIT DELETE ROWS is not supported; use ON COMMIT DROP",
     rb"(create|alter) (publication|subscription) ": "logical replication is not supported",
     rb"(create|alter) (role|user|database) .*connection limit \d": "CONNECTION LIMIT is not supported",
-    rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )": f"this EXPLAIN {_DIFFERS}; use only (COSTS OFF)",
+    rb"explain (?=(\([^)]*)?analy[sz]e ).* (create|(?<!insert )(?<!merge )into) ": (
+        "EXPLAIN ANALYZE cannot create a table; explain only its query"
+    ),
     rb"(vacuum|analy[sz]e|cluster|reindex) (\([^)]*|(full |freeze )*)\bverbose (?!false |off |0 )": (
         f"VERBOSE {_DIFFERS}"
     ),

@@ -6,7 +6,8 @@ from base64 import b64encode
 from functools import lru_cache
 from typing import NamedTuple
 
-from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql import extras, requests, wire
+from exec_wrapper.protocol.sql.extras import UNVOTED_PREFIX
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
@@ -26,7 +27,7 @@ _LOCAL_NAME = re.compile(
     rb"|pg_(?:postmaster_start_time|conf_load_time|export_snapshot|cancel_backend|terminate_backend|relation_file\w+)"
     rb"|setseed)\b"
 )
-"""What `preload/queries.c` refuses. Images of release 0.3.0 lack that check, and would execute it."""
+"""What the shim refuses or replaces. Images of release 0.3.0 would execute it."""
 
 
 class Payload(NamedTuple):
@@ -34,7 +35,7 @@ class Payload(NamedTuple):
 
     data: bytes
     local_name: str
-    """If not empty, images of release 0.3.0 refuse the request, because it has this name of `_LOCAL_NAME`."""
+    """If not empty, images of release 0.3.0 refuse the request, because it has this name or command."""
 
 
 class Signer:
@@ -50,6 +51,7 @@ class Signer:
         local_name = next(filter(None, map(_local_name, texts)), "")
         plain = request.encode(b"" if local_name else self._secrets[-1])
         data, (line, rest) = signed_data(plain), plain.split(b"\r\n", 1)
+        line = UNVOTED_PREFIX.rstrip() if request.action == extras.LOOK_UP else line
         headers = [LABEL_HEADER + b": " + _label(request.session, texts)] if request.session else []
         headers += [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
         return Payload(b"\r\n".join([line, *headers, rest]), local_name)
@@ -70,6 +72,10 @@ def _last_texts(transcript: bytes) -> list[bytes]:
 
 def _local_name(text: bytes) -> str:
     lowered = text.lower()
+    if b"listen" in lowered or b"explain" in lowered:
+        for outline in (shape(one.tokens) for one in split(text)):
+            if outline.startswith(b"listen ") or extras.UNVOTED_EXPLAIN.match(outline):
+                return "LISTEN" if outline.startswith(b"listen ") else "EXPLAIN with costs or ANALYZE"
     if not any(one in lowered for one in (b"pg_", b"txid_", b"setseed")) or not _LOCAL_NAME.search(lowered):
         return ""
     found = _LOCAL_NAME.search(b"".join(shape(one.tokens) for one in split(text)))

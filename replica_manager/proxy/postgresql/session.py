@@ -5,13 +5,13 @@ import math
 import os
 import re
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, NamedTuple
 
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import (
     ABORTED,
@@ -91,6 +91,10 @@ class Session:
         """See `SessionState` for the arguments."""
         self._cell, self._batches, self._turn, self._locks, self._idle_s = shared
         self._process_id = process_id
+        self.identity, self.end = (process_id, role), self._end
+        self.find_input: Callable[[bytes], Awaitable[bytes]] | None = None
+        self.awaited_lock = ""
+        """The `wait_event` of a step that waits for another session."""
         self._state = SessionState(self._locks, process_id, parameters, role)
         self._cursors = local_replies.HeldCursors()
         self.status, self.timers = IDLE, Timers(self._end)
@@ -188,6 +192,8 @@ class Session:
                 raise
             answer = self._fail(step, error)
         finally:
+            self._state.inputs.clear()
+            self.awaited_lock = ""
             if timer is not None:
                 timer.cancel()
         self._idle_since_s, self._interruptible, self._interruption = time.monotonic(), None, None
@@ -302,6 +308,9 @@ class Session:
                         raise
                     reply, reorders = Reply(requests.NEEDS_TURN), True
                 self._is_committing = False
+            if reply.status in extras.INPUTS:
+                await self._add_input(step, reply.status)
+                continue
             if reply.status not in (requests.WRITES, requests.NEEDS_TURN, requests.LOCKED):
                 return reply, output
             writes, needs_turn, transcript.attempt = writes or reply.status == requests.WRITES, True, os.urandom(8)
@@ -309,6 +318,15 @@ class Session:
                 wait.record(reply)
                 await self._await_unlock(step, wait)
                 transcript = self._transcript
+
+    async def _add_input(self, step: Step, kind: bytes) -> None:
+        """Prepare to repeat a step with an input that it lacks (T13)."""
+        if self.find_input is not None and kind not in self._state.inputs:
+            self._state.inputs[kind] = await self.find_input(kind)
+            if self._renew_step(step):
+                self._transcript.attempt = os.urandom(8)
+                return
+        raise SqlError("0A000", "COPY FROM or a large statement cannot read sessions, channels or sizes")
 
     async def _send(self, step: Step, action: bytes, *, has_turn: bool, reorders: bool) -> tuple[Reply, Spool | None]:
         assert not has_turn or self._turn.holder is self, "T2: one transaction has the turn"
@@ -336,7 +354,7 @@ class Session:
         """Return None when the session has the turn, or the reply to a step that does not need it after all (T8)."""
         assert self._turn.holder is self or not self._transaction.has_locks, "T4: explicit locks keep the turn"
         given, is_probed = self._turn.take(self), not self._state.role
-        must_wait = not given.done()
+        must_wait, self.awaited_lock = not given.done(), "transactionid"
         try:
             while must_wait and not (await asyncio.wait([given], timeout=CHECK_S))[0]:
                 held_s = self._turn.held_s
@@ -351,6 +369,7 @@ class Session:
                     raise error
         finally:
             given.cancel()
+            self.awaited_lock = ""
         for one in step.executed:
             self._turn.locked |= one.locked
         if must_wait or self._seen_locks != self._locks.version:
@@ -390,7 +409,7 @@ class Session:
 
     async def _await_unlock(self, step: Step, wait: Wait) -> None:
         """Wait until the advisory locks change."""
-        version = self._seen_locks
+        version, self.awaited_lock = self._seen_locks, "advisory"
         if self.status == requests.COPYING or not self._transcript.drop_step():
             raise SqlError("55P03", "a large statement cannot wait for an advisory lock; take the lock before it")
         if not self._transaction.has_locks:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
+from exec_wrapper.protocol.sql.extras import with_inputs
 from exec_wrapper.protocol.sql.requests import OPTIONS, SESSION_BYTES_MAX, Options, Reservation, Timeouts
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
@@ -19,6 +20,8 @@ class SessionState:
         self._setup: list[object] = []
         self._sequences: dict[str, object] = {}
         self._context = (-1, b"")
+        self.inputs: dict[bytes, bytes] = {}
+        """What the running step has asked for (T13)."""
         self.temporary_schema = 0
         self.timeouts = Timeouts()
         self.encoded = self.encode()
@@ -38,7 +41,7 @@ class SessionState:
         if self._context[0] != self._locks.version:
             context = {"pid": self._process_id, "sequences": self._sequences, **self._locks.view(self._process_id)}
             self._context = self._locks.version, json.dumps(context, separators=(",", ":")).encode()
-        return self._context[1]
+        return with_inputs(self._context[1], self.inputs) if self.inputs else self._context[1]
 
     def record(self, facts: dict[str, Any]) -> None:
         """Take the facts of a reply that ends a transaction."""

@@ -19,6 +19,8 @@ TEXT_BYTES_MAX = 16 * 1024 * 1024
 STEP_BYTES = 1024 * 1024
 """A pipeline without a Sync is cut into steps of this size."""
 PREPARED_MAX, PREPARED_BYTES_MAX = 16_384, 64 * 1024 * 1024
+SHOWN_BYTES = 1023
+"""Of a query in `pg_stat_activity`, as in PostgreSQL."""
 _NAME_BYTES_MAX = 63
 _NO_PARAMETERS = bytes(2)
 
@@ -57,6 +59,8 @@ class Steps:
     def __init__(self) -> None:
         self.is_skipping = False
         """After an error, the rest of a query is dropped, and so are all messages until a Sync."""
+        self.query = b""
+        """The text that the client has last sent or bound."""
         self._step = Step()
         self._prepared: dict[bytes, _Prepared] = {}
         self._prepared_bytes = 0
@@ -107,7 +111,7 @@ class Steps:
         return step
 
     def _query(self, text: bytes) -> Iterator[Step]:
-        statements, start = split(_limited(text)), 0
+        statements, start, self.query = split(_limited(text)), 0, text[:SHOWN_BYTES]
         for one in statements:
             traits, is_last = traits_of(one.tokens), one is statements[-1]
             if traits.refusal:
@@ -175,7 +179,7 @@ class Steps:
         step.data += message(ToServer.PARSE, b"\0%s\0%s" % (text, parameter_types))
         step.done_count += 1
         step.parse_count += max(len(statements), 1)
-        self._loaded = prepared
+        self._loaded, self.query = prepared, text[:SHOWN_BYTES]
         if name:
             step.data += message(requests.INSPECT)
             step.inspected.append(prepared)
@@ -189,7 +193,7 @@ class Steps:
             parse = b"%s\0\0%s\0%s" % (prepared.signature, prepared.text, prepared.parameter_types)
             self._step.data += message(requests.REPARSE, parse)
             self._step.parse_count += 1
-        self._loaded = prepared
+        self._loaded, self.query = prepared, prepared.text[:SHOWN_BYTES] if prepared else self.query
         return name if prepared is None else b""
 
     def _execute(self, traits: Traits) -> None:

@@ -41,13 +41,13 @@ static void refuse_local_object(const char *name) {
 static long check_function(EIGHT_WORDS) {
     static const char *const prefixes[] = {
         "pg_stat_", "txid_current", "txid_status", "pg_current_xact_id", "pg_current_snapshot", "pg_current_wal",
-        "pg_postmaster_start_time", "pg_conf_load_time", "pg_export_snapshot", "pg_cancel_backend",
-        "pg_terminate_backend", "pg_relation_file", "setseed", NULL};
+        "pg_postmaster_start_time", "pg_conf_load_time", "pg_export_snapshot", "pg_relation_file", "setseed", NULL};
     if ((int)a == OAT_FUNCTION_EXECUTE && (uint32_t)c < FIRST_LOCAL_OID && is_client_statement()) {
         char *name = SERVER(char *(*)(uint32_t), "get_func_name")(c);
         if (name && !strcmp(name, "pg_lock_status")) refuse_local_object("pg_locks");
         for (const char *const *one = prefixes; name && *one; one++)
-            if (!strncmp(name, *one, strlen(*one))) refuse_local_object(name);
+            if (!strncmp(name, *one, strlen(*one)) && !is_listed(name, "|pg_stat_get_activity|pg_stat_clear_snapshot|"))
+                refuse_local_object(name);
         if (name) SERVER(void (*)(void *), "pfree")(name);
     }
     return inner_object_access ? inner_object_access(a, b, c, d, e, f, g, h) : 0;
@@ -199,6 +199,8 @@ static long run_with_order(EIGHT_WORDS) {
     return 0;
 }
 
+static void observe_channels(void), show_sessions_of_proxy(void);
+
 /* Follows `observe_sql_session`. Only the connections of clients have a lane. */
 static void observe_sql_queries(void) {
     if (inner_planner || !self.lane_page) return;
@@ -207,4 +209,6 @@ static void observe_sql_queries(void) {
     inner_object_access = chain_hook(EXPORTED("object_access_hook"), check_function, NULL);
     inner_relation_info = chain_hook(EXPORTED("get_relation_info_hook"), check_relation, NULL);
     *SERVER(int *, "compute_query_id") = COMPUTE_QUERY_ID_REGRESS; /* EXPLAIN must not show `query_id`. */
+    observe_channels();
+    show_sessions_of_proxy();
 }

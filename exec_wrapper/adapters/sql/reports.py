@@ -1,0 +1,65 @@
+"""Collects the notifications, signals and plans of one step; see `protocol.sql.extras`. No I/O."""
+
+from itertools import chain, groupby
+from typing import Dict, Iterable, Iterator, List, Set, Tuple
+
+from exec_wrapper.protocol.sql import extras
+from exec_wrapper.protocol.sql.kinds import ToClient
+from exec_wrapper.protocol.sql.requests import PAGE_BYTES
+from exec_wrapper.protocol.sql.statements import shape, split
+from exec_wrapper.protocol.sql.wire import message
+
+REPORT = b"!"
+"""Starts a notice of `preload/notifications.c` or `preload/activity.c`. No statement can raise one."""
+PLAN_COLUMN = b"\0\1QUERY PLAN\0"
+_COMMITTED, _SIGNAL = b"C", b"K"
+
+
+class Reports:
+    """What one step has for the proxy rather than for its client."""
+
+    def __init__(self) -> None:
+        self.step = b""
+        """The body of its `STEP` message, which no other step has."""
+        self.plans: Dict[bytes, bytes] = {}
+        self.committed: List[bytes] = []
+        self.signals: Set[bytes] = set()
+        self._notifications: List[bytes] = []
+
+    def add(self, notice: bytes) -> None:
+        """Take a notice that starts with `REPORT`."""
+        kind, body = notice[1:2], notice[2:]
+        if kind == _SIGNAL:
+            self.signals.add(message(extras.SIGNAL, body))
+        elif kind == ToClient.NOTIFICATION:
+            self._notifications.append(body)
+        elif kind == _COMMITTED:
+            distinct, self._notifications = dict.fromkeys(_in_agreed_order(self._notifications)), []
+            self.committed += (message(ToClient.NOTIFICATION, one) for one in distinct)
+        else:
+            self.committed.append(message(kind, body.split(b"\0")[1]))
+
+    def withhold_plan(self, pages: Iterable[bytes]) -> bytes:
+        """Keep the rows of EXPLAIN, unless no reply could carry them. Return the message that stands for them."""
+        key, rows = self.step + b"%d" % len(self.plans), b""
+        for page in pages:
+            if len(rows := rows + page) > PAGE_BYTES:
+                rows = b""
+                break
+        self.plans[key] = rows
+        return message(extras.PLAN, key)
+
+
+def is_unvoted(text: bytes, index: int) -> bool:
+    """Return whether the rows of the statement at `index` in `text` are a plan that only one replica has."""
+    return any(extras.UNVOTED_EXPLAIN.match(shape(one.tokens)) for one in split(text)[index : index + 1])
+
+
+def _in_agreed_order(reports: List[bytes]) -> Iterator[bytes]:
+    """Sort the rows of each UPDATE or DELETE by what their triggers have sent. All else keeps its order."""
+    parsed = (one.split(b"\0", 1) for one in reports)
+    for _, of_command in groupby(parsed, lambda one: one[0].partition(b" ")[0]):
+        rows: Set[Tuple[bytes, ...]] = {
+            tuple(text for _, text in of_row) for _, of_row in groupby(of_command, lambda one: one[0])
+        }
+        yield from chain.from_iterable(sorted(rows))

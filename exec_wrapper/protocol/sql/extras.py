@@ -1,0 +1,41 @@
+"""What the proxy and the domains exchange about notifications, sessions, plans and sizes. No I/O.
+
+A reply has the fact `extras` if its output has NotificationResponses, without a process id and in UTF-8, or any of the
+messages below. The proxy removes them all. See docs/internals/rules/postgresql.md, T12 to T14.
+"""
+
+import re
+import zlib
+from typing import Mapping
+
+LISTEN, UNLISTEN = b"+", b"-"
+"""A channel. An empty one stands for all."""
+SIGNAL = b"!"
+"""Three numbers as text: a process id, 1 to terminate or 0 to cancel, and the milliseconds to wait."""
+PLAN = b"?"
+"""Stands for the rows of EXPLAIN, and has the key with which `LOOK_UP` finds them."""
+
+INPUTS = ACTIVITY, CHANNELS, SIZES = b"A", b"C", b"S"
+"""As the status of a reply: the step had no effect, and the proxy repeats it with this input in its context."""
+LOOK_UP = b"?"
+"""The action of an unvoted read. Its tail is `SIZES` or the key of a plan."""
+UNVOTED_PREFIX = b"POST /sql/read HTTP/1.1\r\nSpare-Unvoted: 1\r\n"
+FOUND = b"HTTP/1.1 200 Unvoted\r\n"
+
+UNVOTED_EXPLAIN = re.compile(rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )")
+"""Matches the `shape` of a statement. The rows of any other EXPLAIN are voted on."""
+
+
+def found(data: bytes) -> bytes:
+    """Return the reply to `LOOK_UP`. It is no `Reply`, because the proxy must not act on an unvoted status or fact."""
+    return b"%sContent-Length: %d\r\n\r\n%s" % (FOUND, len(data), data)
+
+
+def with_inputs(context: bytes, inputs: Mapping[bytes, bytes]) -> bytes:
+    """Add lines to a context. It is compressed, so that the request can still be an unordered read."""
+    return zlib.compress(b"\n".join([b'%s,"inputs":"%s"}' % (context[:-1], b"".join(inputs)), *inputs.values()]))
+
+
+def context_text(context: bytes) -> bytes:
+    """Return the lines of a context."""
+    return zlib.decompress(context) if context.startswith(b"x") else context

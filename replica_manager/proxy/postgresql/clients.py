@@ -1,0 +1,215 @@
+"""What the sessions of a proxy see of each other and do to each other: activity, signals and notifications.
+
+See docs/internals/rules/postgresql.md, T12 and T13.
+"""
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain
+
+from exec_wrapper.protocol.sql import extras
+from exec_wrapper.protocol.sql.kinds import ToClient
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import SqlError, message, read_messages
+from replica_manager.proxy.postgresql import unvoted
+from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
+from replica_manager.proxy.postgresql.notifications import Inbox, codec_of
+from replica_manager.proxy.postgresql.session import Answer, Session
+from replica_manager.proxy.postgresql.steps import Step
+
+_STATES = {IDLE: "idle", IN_BLOCK: "idle in transaction", ABORTED: "idle in transaction (aborted)"}
+_SETTING = re.compile(r"SELECT pg_catalog\.set_config\('(application_name|client_encoding)', E?'(.*)', false\)")
+_TERMINATED = partial(SqlError, "57P01", "terminating connection due to administrator command")
+_MAY_HAVE_MISSED = partial(
+    SqlError, "57P01", "terminating connection because it may have missed notifications: a commit's outcome is unknown"
+)
+
+
+class Client:
+    """A session that has logged in. It is in `clients`, by its process id, until `close`."""
+
+    def __init__(
+        self, clients: dict[int, "Client"], cell: Cell, session: Session, writer: asyncio.StreamWriter, greeting: bytes
+    ) -> None:
+        """`greeting` has the session's ParameterStatus messages."""
+        self._clients, self._cell, self._session, self._writer = clients, cell, session, writer
+        self._process_id, self._role = session.identity
+        pairs = (body.decode(errors="replace").split("\0") for _, body in read_messages([greeting]))
+        self._settings = self._login_settings = {pair[0]: pair[1] for pair in pairs}
+        self._peer = writer.get_extra_info("peername") or (None, None)
+        self._cipher = writer.get_extra_info("cipher") or (None, None, None)
+        self._started_s = self._changed_s = time.time()
+        self._transaction_s = self._query_s = 0.0
+        self._query = self._notice = b""
+        self._is_idle = False
+        self._inbox, self._closed = Inbox(), asyncio.Event()
+        self._serving = asyncio.current_task()
+        self._delivery: asyncio.Task[None] | None = None
+        self._fatal: SqlError | None = None
+        clients[self._process_id], session.find_input = self, self._input
+
+    def close(self) -> None:
+        """The session has ended."""
+        del self._clients[self._process_id]
+        self._closed.set()
+        self._inbox.unlisten(b"")
+        if self._delivery is not None:
+            self._delivery.cancel()
+
+    def begin_idle(self) -> None:
+        """The client has been sent ReadyForQuery. Raises `SqlError` if the session must end."""
+        if self._fatal:
+            raise self._fatal
+        self._is_idle, self._changed_s = True, time.time()
+        if self._inbox.channels:
+            self._maybe_deliver()
+
+    async def run(self, step: Step, query: bytes) -> Answer:
+        """Like `Session.run`. `query` is the text that other sessions see."""
+        if self._fatal and step.executed:
+            raise self._fatal
+        now_s, self._query = time.time(), query
+        if self._is_idle:
+            self._is_idle, self._query_s, self._changed_s = False, now_s, now_s
+        if self._session.status == IDLE:
+            self._transaction_s = now_s
+        try:
+            reply, output = await self._session.run(step)
+        except UnknownOutcome:
+            for other in self._clients.values():
+                if other._inbox.channels and other is not self:
+                    other._end(_MAY_HAVE_MISSED())
+            raise
+        if "setup" in reply.facts:
+            found = filter(None, (_SETTING.fullmatch(one) for one in reply.facts["setup"] if isinstance(one, str)))
+            self._settings = self._login_settings | {one[1]: re.sub(r"(['\\])\1", r"\1", one[2]) for one in found}
+        if "extras" in reply.facts:
+            output = await self._complete(self._publish(output))
+        if self._notice:
+            output, self._notice = chain([self._notice], output), b""
+        return reply, output
+
+    async def _complete(self, output: Spool) -> Iterable[bytes]:
+        """Fetch the plans and send the signals that the output names."""
+        completed, ends_itself = Spool(), False
+        for kind, body in read_messages(output.pages()):
+            if kind == extras.SIGNAL:
+                ends_itself |= body.startswith(b"%d 1 " % self._process_id)
+                completed.write(await self._signal(*map(int, body.split())))
+            else:
+                completed.write(await unvoted.plan(self._cell, body) if kind == extras.PLAN else message(kind, body))
+        if ends_itself:
+            raise _TERMINATED()
+        return completed.pages()
+
+    def _end(self, error: SqlError) -> None:
+        """A session that is committing, or that ends itself, ends when it has answered."""
+        self._fatal = self._fatal or error
+        self._inbox.unlisten(b"")
+        if asyncio.current_task() is not self._serving:
+            self._session.end(error)
+
+    # ── notifications ──
+
+    def notifications(self) -> Iterable[bytes]:
+        """Return those that precede ReadyForQuery."""
+        return iter(self._take, b"") if self._inbox.channels and self._session.status == IDLE else ()
+
+    def _publish(self, output: Iterable[bytes]) -> Spool:
+        """Return the rest of the output. This never waits, so listeners get commits in the order of their replies."""
+        rest, notifications, channels = Spool(), Spool(), set()
+        for kind, body in read_messages(output):
+            if kind == ToClient.NOTIFICATION:
+                notifications.write(message(kind, body))
+                channels.add(body.partition(b"\0")[0])
+            elif kind in (extras.LISTEN, extras.UNLISTEN):
+                try:
+                    (self._inbox.listen if kind == extras.LISTEN else self._inbox.unlisten)(body)
+                except SqlError as error:
+                    self._fatal = error
+            else:
+                rest.write(message(kind, body))
+        for listener in self._clients.values():
+            if not listener._inbox.channels.keys().isdisjoint(channels):
+                try:
+                    listener._inbox.add(self._process_id, notifications)
+                    listener._maybe_deliver()
+                except SqlError as error:
+                    listener._end(error)
+        return rest
+
+    def _take(self) -> bytes:
+        try:
+            return self._inbox.take(self._settings["client_encoding"])
+        except SqlError as error:
+            self._end(error)
+            return b""
+
+    def _maybe_deliver(self) -> None:
+        if self._delivery is None or self._delivery.done():
+            self._delivery = asyncio.create_task(self._deliver())
+
+    async def _deliver(self) -> None:
+        writer = self._writer
+        with suppress(OSError):  # The task that reads from the client notices that too.
+            while self._is_idle and self._session.status == IDLE and not writer.is_closing() and (data := self._take()):
+                writer.write(data)
+                await writer.drain()
+
+    # ── activity ──
+
+    async def _input(self, kind: bytes) -> bytes:
+        if kind == extras.SIZES:
+            sizes, self._notice = await unvoted.sizes(self._cell)
+            return sizes
+        if kind == extras.CHANNELS:
+            return json.dumps([channel.decode() for channel in self._inbox.channels]).encode()
+        return json.dumps([one._activity() for one in self._clients.values()]).encode()
+
+    def _activity(self) -> dict[str, object]:
+        """Return the columns of `pg_stat_get_activity`."""
+        status, lock = self._session.status, self._session.awaited_lock
+        wait = ("Client", "ClientRead") if self._is_idle else ("Lock", lock) if lock else (None, None)
+        return {
+            "pid": self._process_id,
+            "usesysid": self._role,
+            "application_name": self._settings["application_name"],
+            "state": _STATES[status] if self._is_idle else "active",
+            "query": self._query.decode(codec_of(self._settings["client_encoding"]), "ignore"),
+            **dict(zip(("wait_event_type", "wait_event"), wait, strict=True)),
+            "backend_start": _timestamp(self._started_s),
+            "xact_start": _timestamp(0 if self._is_idle and status != IN_BLOCK else self._transaction_s),
+            "query_start": _timestamp(self._query_s),
+            "state_change": _timestamp(self._changed_s),
+            "client_addr": self._peer[0] and self._peer[0].partition("%")[0],
+            "client_port": self._peer[1],
+            "ssl": bool(self._cipher[0]),
+            **dict(zip(("sslcipher", "sslversion", "sslbits"), self._cipher, strict=True)),
+        }
+
+    async def _signal(self, process_id: int, terminates: int, wait_ms: int) -> bytes:
+        """Carry out a call whose privileges the replicas have checked. Return a warning, or nothing."""
+        if (target := self._clients.get(process_id)) is None:
+            return b""
+        if not terminates:
+            target._session.cancel()
+            return b""
+        target._end(_TERMINATED())
+        try:
+            if wait_ms and target is not self:
+                await asyncio.wait_for(target._closed.wait(), wait_ms / 1000)
+        except TimeoutError:
+            text = f"backend with PID {process_id} did not terminate within {wait_ms} milliseconds"
+            return SqlError("01000", text).encode("WARNING")
+        return b""
+
+
+def _timestamp(time_s: float) -> str | None:
+    return datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds") if time_s else None
