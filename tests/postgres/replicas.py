@@ -5,7 +5,6 @@ SPARE_TEST_CONCURRENT_WRITERS=1 and SPARE_TEST_REBUILDS=1 change the defaults of
 """
 
 import asyncio
-import itertools
 import os
 import threading
 import time
@@ -47,35 +46,33 @@ class _Lanes:
 
     def __init__(self, adapter: SqlAdapter, threads: ThreadPoolExecutor) -> None:
         self._adapter, self._threads, self._is_in_run = adapter, threads, False
-        self._reads: dict[int, tuple[Future, Future]] = {}
-        """For each lane: the reply to its latest read, and a future that is done if that read has detached."""
+        self._replies: list[Future] = []
+        self._own = threading.local()
         if hasattr(adapter, "use_detaching"):
             adapter.use_detaching(self._detach)
 
-    def running(self) -> dict[int, Future]:
-        return {lane: reply for lane, (reply, _) in list(self._reads.items()) if not reply.done()}
+    def running(self) -> list[Future]:
+        return [reply for reply in self._replies if not reply.done()]
 
     def start(self, payload: bytes, context: RequestContext) -> tuple[Future, Future]:
+        """Return the reply, and a future that is done once the read has detached, which frees its lane."""
         if not self._is_in_run:
             self._adapter.begin_reads()
             self._is_in_run = True
-        lane = next(one for one in itertools.count() if one not in (_CANCEL_LANE, *self.running()))
-        reply, _ = self._reads[lane] = Future(), Future()
+        detached = Future()
 
-        def read() -> None:
-            try:
-                reply.set_result(self._adapter.read(lane, payload, context))
-            except Exception as error:  # noqa: BLE001 - the vote reports it
-                reply.set_exception(error)
+        def read() -> bytes | None:
+            self._own.detached, self._own.earlier = detached, earlier
+            return self._adapter.read(0, payload, context)
 
-        self._threads.submit(read)
-        return self._reads[lane]
+        earlier = self.running()
+        self._replies = [*earlier, self._threads.submit(read)]
+        return self._replies[-1], detached
 
-    def _detach(self, lane: int) -> bool:
-        if lane not in self.running():  # A test has called `read` itself.
+    def _detach(self, _lane: int) -> bool:
+        if not (detached := getattr(self._own, "detached", None)):  # A test has called `read` itself.
             return False
-        detached = self._reads[lane][1]
-        if not detached.done() and len(self.running()) <= self._adapter.detached_reads_max:
+        if not detached.done() and sum(not one.done() for one in self._own.earlier) < self._adapter.detached_reads_max:
             detached.set_result(None)
         return detached.done()
 
@@ -86,7 +83,7 @@ class _Lanes:
 
     def drain(self) -> None:
         self.end_run()
-        wait(self.running().values())
+        wait(self.running())
 
 
 class Replicas:
@@ -99,6 +96,8 @@ class Replicas:
         self._lanes: dict[SqlAdapter, _Lanes] = {}
         self.rebuilds = REBUILDS
         """Whether one active replica forgets its open transactions before every request."""
+        self.distrusts_next_read = False
+        """Whether the next read is ordered after it has run, as if a replica had lied."""
         self.differences: list[object] = []
         self.log: list[tuple[requests.Request, bool]] = []
         """Each request, and whether it was ordered."""
@@ -140,10 +139,11 @@ class Replicas:
 
     def add_front(self, idle_s: float = 10, concurrent_writers: bool = CONCURRENT_WRITERS) -> int:
         """Return the port of a new proxy."""
-        options = {"concurrent_writers": True} if concurrent_writers else {}
 
         async def listen():
-            listener = PostgresListener(Database(self, KEY, idle_s, **options), KEY, None, 100, print)
+            listener = PostgresListener(
+                Database(self, KEY, idle_s, concurrent_writers=concurrent_writers), KEY, None, 100, print
+            )
             self._fronts.append((listener, await self._loop.create_server(listener.connection, "127.0.0.1", 0)))
             return self._fronts[-1][1].sockets[0].getsockname()[1]
 
@@ -174,7 +174,7 @@ class Replicas:
 
     def reset(self) -> None:
         """Return to the empty database."""
-        self.rebuilds = REBUILDS
+        self.rebuilds, self.distrusts_next_read = REBUILDS, False
         self.do(lambda: [lanes.drain() for lanes in self._lanes.values()])
         self.do(lambda: [one.set_state(1, 1, iter(self._initial)) for one in self.adapters])
         self.differences, self.log, self.before_request = [], [], lambda _request: None
@@ -187,7 +187,6 @@ class Replicas:
     def reload(self) -> None:
         """Load a snapshot into an active replica, so that its files no longer resemble those of the other."""
         self._end_runs()
-        self._lanes[self.adapters[1]].drain()
         self.adapters[1].set_state(self.adapters[0].cursor(), 1, iter(state_parts(self.adapters[0])))
 
     def restart(self, _request=None) -> None:
@@ -265,7 +264,8 @@ class Replicas:
 
     def _vote(self, request, payload, *replies: Future) -> tuple[Outcome, bytes]:
         first, second = (reply.result() for reply in replies)
-        if first is None or second is None:
+        is_distrusted, self.distrusts_next_read = self.distrusts_next_read, False
+        if first is None or second is None or (is_distrusted and first == second):
             return self._order(request, payload)
         if first == second:
             self.log.append((request, False))
@@ -292,7 +292,6 @@ class Replicas:
             for one in active:
                 one.rewind(sequence)
             return Outcome.VOID, b""
-        self._lanes[passive].drain()
         passive.apply_updates([SequencedUpdate(sequence, first.update)] if first.update else [], sequence)
         return (Outcome.ANSWERED, first.reply) if first == second else (Outcome.DISPUTED, b"")
 
