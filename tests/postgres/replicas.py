@@ -21,7 +21,7 @@ from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.protocol.description import Command, Description
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
 from images.services.front_key import public_half
 from replica_manager.protocol.requests import Outcome
@@ -264,6 +264,7 @@ class Replicas:
 
     def _vote(self, request, payload, *replies: Future) -> tuple[Outcome, bytes]:
         first, second = (reply.result() for reply in replies)
+        second = first if request.action == extras.LOOK_UP else second
         is_distrusted, self.distrusts_next_read = self.distrusts_next_read, False
         if first is None or second is None or (is_distrusted and first == second):
             return self._order(request, payload)

@@ -95,13 +95,8 @@ def test_a_listener_that_would_miss_a_notification_ends_alone(replicas, db, monk
 def test_listeners_end_if_the_outcome_of_a_commit_is_unknown(replicas, db, monkeypatch):
     db.execute("CREATE TABLE t (); LISTEN a")
     with closing(replicas.connect()) as sender, monkeypatch.context() as changes, suppress(psycopg.OperationalError):
-        vote = replicas._vote
-
-        def lose_reply(request, *others):
-            result = vote(request, *others)
-            return (Outcome.UNDECIDED, b"") if request.must_be_ordered else result
-
-        changes.setattr(replicas, "_vote", lose_reply)
+        order = replicas._order
+        changes.setattr(replicas, "_order", lambda *request: order(*request) and (Outcome.UNDECIDED, b""))
         sender.execute("INSERT INTO t SELECT; NOTIFY a")
     assert sqlstate(db, "SELECT") == "57P01"
 
