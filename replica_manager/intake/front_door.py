@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -20,6 +21,7 @@ from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.protocol.requests import Outcome
 
 IDLE_MS_MAX = 300_000
+_parse_peer = lru_cache(maxsize=256)(parse_ip)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,7 @@ class FrontDoor:
 def peer_of(transport: asyncio.BaseTransport) -> IpAddress | None:
     """Return the peer's address, or None if the connection is already closed."""
     name = transport.get_extra_info("peername")
-    return parse_ip(name[0]) if isinstance(name, tuple) else None
+    return _parse_peer(name[0]) if isinstance(name, tuple) else None
 
 
 class Connection(asyncio.Protocol):

@@ -2,6 +2,9 @@
 
 The id is lost with the connection, so the outcome of a request in flight is then unknown. Retries are safe only with
 the framed protocol, or through a proxy that uses it.
+
+A new id costs an entry in the agreed log. A server's listener therefore passes the id of a closed connection on to the
+next one, which continues its request numbers. No HTTP client ever sees an id.
 """
 
 import asyncio
@@ -31,6 +34,8 @@ IDLE_MS_MAX = front_door.IDLE_MS_MAX
 """The default of `FrontDoor.idle_timeout_ms`."""
 LINGER_MS_MAX = 5_000
 """How long a client may keep sending after its final error reply before the connection is aborted."""
+IDLE_CLIENTS_MAX = 1024
+"""The limit on ids that are kept for reuse after a burst of connections."""
 
 _LATE = "a request was not completed in time"
 _STOPPING = "not executed, because this listener is shutting down; try again"
@@ -67,6 +72,8 @@ class HttpConnection(Connection):
         """Whether parsing is paused because `PIPELINED_MAX` is exceeded. The framer may hold further requests."""
         self._client: ClientId | None = None
         self._number = 0
+        self._is_answered = False
+        """Whether the cell has answered request `_number`, so that nothing is pending under the id."""
         self._current: HttpRequest | None = None
         self._is_retried = False
         self._rejection: bytes | None = None
@@ -103,6 +110,8 @@ class HttpConnection(Connection):
         self._framer = HttpFramer(0)  # free the buffer: a pending request may keep this object alive
         self._arrival.end()
         self._listener.release(self)
+        if self._client is not None and self._is_answered:
+            self._listener.idle_clients.append((self._client, self._number))
 
     def data_received(self, data: bytes) -> None:
         """Parse the received bytes, and submit the next request if none is in flight."""
@@ -234,6 +243,9 @@ class HttpConnection(Connection):
 
     def _submit_current(self) -> None:
         assert self._current is not None
+        if self._client is None and self._listener.idle_clients:
+            self._client, self._number = self._listener.idle_clients.pop()
+        self._is_answered = False
         if self._listener.is_finishing:
             self._refuse(503, _STOPPING, None)
         elif self._client is None:
@@ -258,10 +270,12 @@ class HttpConnection(Connection):
             return
         match outcome:
             case Outcome.ANSWERED:
+                self._is_answered = True
                 self._answer(reply, outcome)
             case Outcome.UNKNOWN_CLIENT:
                 # The client id was evicted while the connection was idle. The request was not executed, so retry.
                 self._client = None
+                self._listener.idle_clients.clear()  # they may be evicted too, and there is only one retry
                 self._maybe_retry()
             case _:
                 self._refuse(*REFUSALS.get(outcome, NOT_EXECUTED), outcome)
@@ -361,10 +375,14 @@ class HttpListener(ClientListener[HttpConnection]):
         on_rejected: Callable[[str], None],
         now_ms: Callable[[], float],
         door: FrontDoor | None = None,
+        *,
+        reuses_clients: bool = False,
     ) -> None:
-        """See `ClientListener`."""
+        """See `ClientListener`. `reuses_clients` is for a port that does not tie an id to its connection."""
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self.observer: RequestObserver | None = None
+        self.idle_clients: deque[tuple[ClientId, int]] = deque(maxlen=IDLE_CLIENTS_MAX if reuses_clients else 0)
+        """Unused ids with their last request numbers. The newest is taken first, because the cell evicts it last."""
 
     def connection(self) -> HttpConnection:
         """Return a protocol for a new connection: the factory for `loop.create_server`."""

@@ -73,7 +73,7 @@ class ServicePort:
 class Served:
     """A listener on loopback; `now_ms` is a clock that tests move."""
 
-    def __init__(self, kind: type[HttpListener] | type[FramedListener], port: ServicePort) -> None:
+    def __init__(self, kind: Callable[..., HttpListener | FramedListener], port: ServicePort) -> None:
         """Make the listener; `open` binds it."""
         self.port = port
         self.now_ms = 0.0
@@ -157,7 +157,7 @@ class Client:
 
 
 def serve(
-    kind: type[HttpListener] | type[FramedListener],
+    kind: Callable[..., HttpListener | FramedListener],
     scenario: Callable[[Served], Coroutine[Any, Any, ResultT]],
     answer: Answer = http_echo,
     run: Run = asyncio.run,

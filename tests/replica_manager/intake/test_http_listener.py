@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from functools import partial
 
 import pytest
 
@@ -596,3 +597,59 @@ def test_a_listener_that_closes_ends_its_connections() -> None:
         assert await client.rest() == b""
 
     serve(HttpListener, scenario)
+
+
+# -- reusing client ids ----------------------------------------------------------------------------------------
+
+REUSING = partial(HttpListener, reuses_clients=True)
+
+
+async def visit(served: Served, count: int = 1) -> list[int]:
+    """Send one request on each of `count` connections that are open together. Close them, and return the statuses."""
+    clients, statuses = [await served.connect() for _ in range(count)], []
+    for client in clients:
+        client.send(GET)
+        statuses.append((await client.reply())[0])
+    for client in clients:
+        await client.close()
+    await eventually(lambda: not served.listener.connections)
+    return statuses
+
+
+def ids_and_numbers(served: Served) -> list[tuple[int, int]]:
+    return [(served.port.opened.index(one.client), one.number) for one in served.port.submissions]
+
+
+@pytest.mark.parametrize(("reuses", "second"), [(True, [(0, 2), (1, 1)]), (False, [(1, 1), (2, 1)])])
+def test_one_later_connection_continues_the_id_of_a_closed_one(reuses: bool, second: list[tuple[int, int]]) -> None:
+    async def scenario(served: Served) -> None:
+        await visit(served)
+        await visit(served, 2)
+        assert ids_and_numbers(served) == [(0, 1), *second]
+
+    serve(partial(HttpListener, reuses_clients=reuses), scenario)
+
+
+def test_an_id_with_a_pending_request_is_not_reused() -> None:
+    async def scenario(served: Served) -> None:
+        await visit(served)
+        served.port.held = []
+        (await served.connect()).send(GET)
+        await eventually(lambda: bool(served.port.held))
+        served.listener.close()
+        await eventually(lambda: not served.listener.connections)
+        served.port.held = None
+        await visit(served)
+        assert ids_and_numbers(served) == [(0, 1), (0, 2), (1, 1)]
+
+    serve(REUSING, scenario)
+
+
+def test_the_retry_after_an_eviction_does_not_take_another_old_id() -> None:
+    async def scenario(served: Served) -> None:
+        await visit(served, 3)
+        evicted = set(served.port.opened)
+        served.port.answer = lambda one: (Outcome.UNKNOWN_CLIENT, b"") if one.client in evicted else http_echo(one)
+        assert await visit(served) == [200]
+
+    serve(REUSING, scenario)
