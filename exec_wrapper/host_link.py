@@ -57,6 +57,8 @@ class HostLink:
         self._write_lock = threading.Lock()
         self._steps_alone = 0
         self._stream_failure: Optional[BaseException] = None
+        if hasattr(adapter, "use_detaching"):
+            adapter.use_detaching(self._pool.detach if self._pool is not None else lambda _lane: False)
 
     def serve(self) -> int:
         """Serve until the adapter fails; return the exit code."""

@@ -6,6 +6,8 @@ method except `read` is therefore called in the main thread.
 The pool has one thread more than there are lanes, and the threads take turns receiving (the leader/followers pattern).
 The thread that receives a read wakes another to go on receiving, executes the read and sends the answer. So no request
 waits for a hand-over between threads, and new frames are seen while every lane is busy.
+
+A detached read keeps its thread, and the pool starts another if it has too few left.
 """
 
 import contextlib
@@ -43,9 +45,31 @@ class LanePool:
         self._is_receiving = False
         self._received: Optional[_Received] = None
         self._failure: Optional[BaseException] = None
-        for number in range(session.reads.lanes + 1):
+        self._own = threading.local()
+        """Its attribute `job` is the job that this thread is running, if any."""
+        self._thread_count = self._detached_count = 0
+        self._start_threads()
+
+    def _start_threads(self) -> None:
+        while self._thread_count <= self._session.reads.lanes + self._detached_count:
             # Daemon threads, so that a hanging read cannot prevent the wrapper from exiting.
-            threading.Thread(target=self._work, name="lane-%d" % number, daemon=True).start()
+            threading.Thread(target=self._work, name="lane-%d" % self._thread_count, daemon=True).start()
+            self._thread_count += 1
+
+    def detach(self, lane: int) -> bool:
+        """Detach the read that the calling thread runs in `lane`, if possible. Return whether it is detached."""
+        job: Optional[Job] = getattr(self._own, "job", None)
+        if job is None or job.lane != lane:
+            return False
+        with self._lock:
+            has_room = self._channel is not None and self._detached_count < self._session.reads.detached_max
+            if job.detached_on is None and has_room and self._session.detach_read(job):
+                with contextlib.suppress(LinkClosed):
+                    self._write(self._session.take_output())
+                self._detached_count += 1
+                self._start_threads()
+                self._wake_worker.notify()
+        return job.detached_on is not None
 
     def serve(self, channel: Channel) -> None:
         """Serve the open run. Return when the lanes are idle, and the session has input or the connection has ended."""
@@ -106,8 +130,15 @@ class LanePool:
     def _execute(self, job: Job) -> None:
         self._wake_worker.notify()
         with self._unlocked():
+            self._own.job = job
             reply = self._session.reads.run(job.lane, job.request)
-        if self._channel is not None:  # Otherwise the wrapper is exiting.
+            self._own.job = None
+            if job.detached_on is not None:
+                with contextlib.suppress(LinkClosed):
+                    self._session.reads.answer_detached(job, reply, self._write)
+        if job.detached_on is not None:
+            self._detached_count -= 1
+        elif self._channel is not None:  # Otherwise the wrapper is exiting.
             self._session.finish_read(job, reply)
 
     def _receive(self, channel: Channel) -> None:

@@ -7,6 +7,7 @@ one way: an earlier `Execute` turns out to be a write. Therefore:
 2. `Executed` also waits for every earlier answer. `ReadDone` does not.
 3. Once an `Execute` is declined, nothing more starts. When the lanes are idle, that frame and all later ones are taken
    back, to be handled again in order.
+4. A `Read` may be detached only when every earlier `Execute` has finished as a read. It is never taken back.
 """
 
 from typing import List, Optional, Union
@@ -24,13 +25,15 @@ AnySync = Union[Sync, SyncBefore]
 class Job:
     """A request that was given a lane."""
 
-    __slots__ = ("is_done", "lane", "reply", "request")
+    __slots__ = ("detached_on", "is_done", "lane", "reply", "request")
 
     def __init__(self, request: Request, lane: int) -> None:
         """Describe a request that is about to run."""
         self.request = request
         self.lane = lane
         self.is_done = False
+        self.detached_on: Optional[object] = None
+        """Identifies the connection on which the job was detached, if it was."""
         self.reply: Optional[bytes] = None
         """None while the job runs, and if it was declined."""
 
@@ -79,13 +82,26 @@ class Schedule:
     def finish(self, job: Job, reply: Optional[bytes]) -> List[Job]:
         """Record a job's reply, or None if it was declined. Return the jobs to answer now, in order."""
         job.is_done, job.reply = True, reply
-        self._free.append(job.lane)
         self._reply_bytes += len(reply or b"")
+        self._is_draining |= reply is None and isinstance(job.request, Execute)
+        return self._free_lane(job)
+
+    def can_detach(self, job: Job) -> bool:
+        """Return whether a running job is a `Read` that certainly sees the right state."""
+        jobs = self._unanswered[: self._unanswered.index(job) + 1]
+        return not any(isinstance(one, Job) and isinstance(one.request, Execute) and one.reply is None for one in jobs)
+
+    def detach(self, job: Job) -> List[Job]:
+        """Forget a running job. Return the jobs to answer now, in order. Requires `can_detach`."""
+        self._unanswered.remove(job)
+        return self._free_lane(job)
+
+    def _free_lane(self, job: Job) -> List[Job]:
+        self._free.append(job.lane)
         answered = self._release()
         self._reply_bytes -= sum(len(one.reply or b"") for one in answered)
-        is_write = reply is None and isinstance(job.request, Execute)
         is_sync_next = bool(self._unanswered) and not isinstance(self._unanswered[0], Job)
-        self._is_draining |= is_write or is_sync_next
+        self._is_draining |= is_sync_next
         return answered
 
     def take_back(self) -> List[Union[Job, AnySync]]:

@@ -1,12 +1,23 @@
 """The session's runs of reads: the calls to a `ConcurrentReader`, and the frames that answer them."""
 
 import logging
-from typing import Callable, Dict, List, Optional, Set, Tuple, cast
+import threading
+from collections import deque
+from typing import Callable, Deque, Dict, List, Optional, Set, Tuple, cast
 
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.lanes import Job, Request, Schedule
-from exec_wrapper.protocol.framing import encode_executed, encode_read_done
-from exec_wrapper.protocol.wire import READ_PREFIXES_MAX, TEXT_BYTES_MAX, Execute, Read, ToWrapper, new_tuple
+from exec_wrapper.protocol.framing import encode_executed, encode_frame, encode_read_done
+from exec_wrapper.protocol.wire import (
+    DETACHED_READS_MAX,
+    READ_PREFIXES_MAX,
+    TEXT_BYTES_MAX,
+    Execute,
+    Read,
+    ReadDetached,
+    ToWrapper,
+    new_tuple,
+)
 from exec_wrapper.service_adapter import LANES_MAX, ConcurrentReader, RequestContext, ServiceAdapter
 
 DECLINED_MAX = 1024
@@ -41,6 +52,12 @@ class Reads:
         self._declined: Dict[int, int] = {}
         """How often a payload was declined, by its hash. A collision only makes a read run alone."""
         self._logged_errors: Set[type] = set()
+        self.detached_max = min(getattr(adapter, "detached_reads_max", 0), DETACHED_READS_MAX)
+        self._connection: Optional[object] = None
+        """Identifies the current connection, if its manager has asked for detached reads."""
+        self._connection_lock = threading.Lock()
+        self._declined_detached: Deque[bytes] = deque(maxlen=DETACHED_READS_MAX)
+        """Payloads on their way to `_declined`, which the thread of a detached read must not touch."""
 
     def begin(self) -> None:
         """Open a run unless one is open."""
@@ -84,6 +101,8 @@ class Reads:
 
     def is_candidate(self, request: Request) -> bool:
         """Return whether to try a request in a lane. A payload that has just been declined is not tried again."""
+        while self._declined_detached:
+            self._remember(self._declined_detached.popleft())
         payload = request.payload
         return payload.startswith(self.prefixes) and (isinstance(request, Read) or hash(payload) not in self._declined)
 
@@ -98,7 +117,10 @@ class Reads:
 
     def finish(self, job: Job, reply: Optional[bytes]) -> None:
         """Record the result of `run`, and emit the answers that may leave now."""
-        for done in self.schedule.finish(job, reply):
+        self._answer_jobs(self.schedule.finish(job, reply))
+
+    def _answer_jobs(self, jobs: List[Job]) -> None:
+        for done in jobs:
             request = done.request
             if isinstance(request, Execute):
                 self._emit(encode_executed(request.sequence, done.reply or b"", b""))
@@ -125,6 +147,34 @@ class Reads:
         self._declined[hash(payload)] = self._declined.pop(hash(payload), 0) + 1
         if len(self._declined) > DECLINED_MAX:
             del self._declined[next(iter(self._declined))]
+
+    # ── detached reads ──
+
+    def allow_detaching(self) -> None:
+        """Note that the manager of this connection understands `ReadDetached`."""
+        self._connection = self._connection or object()
+
+    def disconnected(self) -> None:
+        """Drop the answers of the reads that are detached now. The next connection may use their tokens again."""
+        with self._connection_lock:
+            self._connection = None
+
+    def detach(self, job: Job) -> bool:
+        """Free the lane of a running job and tell the manager, if that is allowed. Return whether it was."""
+        if self._connection is None or not self.schedule.can_detach(job):
+            return False
+        job.detached_on = self._connection
+        self._emit(encode_frame(ReadDetached(cast(Read, job.request).token)))
+        self._answer_jobs(self.schedule.detach(job))
+        return True
+
+    def answer_detached(self, job: Job, reply: Optional[bytes], write: Callable[[bytes], None]) -> None:
+        """Send the result of a detached job. Another thread may be using the session meanwhile."""
+        if reply is None:
+            self._declined_detached.append(job.request.payload)
+        with self._connection_lock:
+            if job.detached_on is self._connection:
+                write(encode_read_done(cast(Read, job.request).token, reply is not None, reply or b""))
 
 
 def _check_offer(prefixes: Tuple[bytes, ...], lanes: int) -> None:

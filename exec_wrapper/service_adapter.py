@@ -187,6 +187,11 @@ class ConcurrentReader(Protocol):
     whose lanes are not always ready also has the method `ready_lanes(wanted: int) -> int`. It returns at once how many
     lanes can take reads, and may start more if `wanted` is higher. The wrapper calls it in any thread during a run, and
     keeps further reads in their order meanwhile.
+
+    An adapter that can keep a snapshot for a slow read may have the attribute `detached_reads_max: int` and the method
+    `use_detaching(detach: Callable[[int], bool]) -> None`, which the wrapper calls once. Inside `read`, and in its
+    thread, the adapter calls `detach(lane)` when no later change can affect the reply. If that returns True, the lane
+    is free already, and all other methods may run beside the read. Otherwise the adapter may ask again later.
     """
 
     @property

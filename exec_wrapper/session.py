@@ -17,6 +17,7 @@ from exec_wrapper.inbox import Inbox
 from exec_wrapper.lanes import Job, Request
 from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES, encode_executed, encode_frame
 from exec_wrapper.protocol.wire import (
+    DETACH_TOKEN,
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
     READS_TOKEN,
@@ -189,6 +190,7 @@ class Session:
         """Discard all connection state: buffered input, pending output, and any snapshot stream."""
         self._drop_stream()
         self._inbox.disconnected()
+        self.reads.disconnected()
         self._wants_notices = False
         self._held.clear()
         self._output.clear()
@@ -200,6 +202,7 @@ class Session:
         self._held.clear()
         self._output.clear()
         self._inbox.connected(message)
+        self.reads.disconnected()
         self.reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
@@ -245,6 +248,8 @@ class Session:
             self._scrub(message.token == SCRUB_START_TOKEN, may_scrub)
         is_offer = message.token == READS_TOKEN and self.reads.prefixes
         self.emit(encode_frame(Readable(self.reads.lanes, self.reads.prefixes) if is_offer else Pong(message.token)))
+        if message.token == DETACH_TOKEN:
+            self.reads.allow_detaching()
         if message.token == NOTICES_TOKEN:
             self._wants_notices = hasattr(self._adapter, "take_notices")
             self.emit_notices()
@@ -285,6 +290,15 @@ class Session:
     def finish_read(self, job: Job, reply: Optional[bytes]) -> None:
         """Record what `reads.run` returned. When the last lane finishes, unanswered frames go back to the input."""
         self.reads.finish(job, reply)
+        self._maybe_take_back()
+
+    def detach_read(self, job: Job) -> bool:
+        """Let later frames pass a running job, if that is allowed. It then ends with `reads.answer_detached`."""
+        is_detached = self.reads.detach(job)
+        self._maybe_take_back()
+        return is_detached
+
+    def _maybe_take_back(self) -> None:
         if self.reads.schedule.is_idle:
             for message in reversed(self.reads.take_back()):
                 self._messages.appendleft(message)

@@ -34,6 +34,7 @@ from exec_wrapper.protocol.wire import (
     Pong,
     Read,
     Readable,
+    ReadDetached,
     ReadDone,
     Rewind,
     Rewound,
@@ -80,6 +81,7 @@ KIND_REWOUND = 0x49
 KIND_READABLE = 0x4A
 KIND_READ_DONE = 0x4B
 KIND_NOTICE = 0x4C
+KIND_READ_DETACHED = 0x4D
 
 HEADER_LAYOUT = struct.Struct(">IB")
 HELLO_LAYOUT = struct.Struct(">IB8s16s16sHII")
@@ -241,6 +243,7 @@ _ENCODERS: Dict[type, Callable[[Any], bytes]] = {
     Notice: _encode_notice,
     Read: _encode_read,
     Readable: _encode_readable,
+    ReadDetached: lambda m: NUMBER_LAYOUT.pack(9, KIND_READ_DETACHED, m.token),
     ReadDone: lambda m: encode_read_done(*m),
 }
 
@@ -458,6 +461,7 @@ _FROM_WRAPPER: Dict[int, BodyDecoder] = {
     KIND_READABLE: _decode_readable,
     KIND_READ_DONE: _decode_read_done,
     KIND_NOTICE: _decode_notice,
+    KIND_READ_DETACHED: _fixed(NUMBER_LAYOUT, ReadDetached, "ReadDetached"),
 }
 
 Message = TypeVar("Message")

@@ -32,6 +32,10 @@ SCRUB_START_TOKEN, SCRUB_STEP_TOKEN = 2**64 - 4, 2**64 - 5
 The wrapper does a few milliseconds of work, and sends a `ScrubReport` before its `Pong`. If it cannot check its disk,
 it sends only the `Pong`.
 """
+DETACH_TOKEN = 2**64 - 6
+"""After its `Pong` for a `Ping` with this token, a wrapper may send `ReadDetached` frames on this connection."""
+DETACHED_READS_MAX = 64
+"""A wrapper has at most this many detached reads at a time."""
 SCRUB = "scrub"
 """The kind of `Notice` whose text is a `ScrubReport`."""
 SCRUB_RUNNING, SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED = "running", "clean", "damaged", "failed"
@@ -263,6 +267,12 @@ class ReadDone(NamedTuple):
     reply: bytes
 
 
+class ReadDetached(NamedTuple):
+    """The reply to `Read(token)` no longer depends on later frames. Its `ReadDone` may follow their answers."""
+
+    token: int
+
+
 class Notice(NamedTuple):
     """Tells the operator about the service. It is only the domain's claim, and is not voted on.
 
@@ -360,5 +370,17 @@ ToWrapper = Union[
     Read,
 ]
 FromWrapper = Union[
-    WrapperHello, Pong, Executed, Applied, Synced, StatePart, StateSet, Rewound, Failed, Readable, ReadDone, Notice
+    WrapperHello,
+    Pong,
+    Executed,
+    Applied,
+    Synced,
+    StatePart,
+    StateSet,
+    Rewound,
+    Failed,
+    Readable,
+    ReadDone,
+    ReadDetached,
+    Notice,
 ]

@@ -1,4 +1,4 @@
-"""What clients and servers send each other, after both have proved their keys. The tags are 140 to 149."""
+"""What clients and servers send each other, after both have proved their keys. The tags are 139 to 149."""
 
 from hashlib import sha256
 from typing import Annotated
@@ -15,6 +15,10 @@ OPEN_READS_MAX = 1024
 """The unanswered reads of one client."""
 READ_BYTES_MAX, READ_REPLY_BYTES_MAX = 8 * 1024, 1024 * 1024
 """A larger request, or one with a larger reply, is ordered."""
+LONG_READ_BYTES_MAX = 64 * 1024
+"""Replaces `READ_BYTES_MAX` on a link of `link_proof.VERSION_3`."""
+BATCH_BYTES_MAX, OPEN_BYTES_MAX = BATCH_READS_MAX * READ_BYTES_MAX, OPEN_READS_MAX * READ_BYTES_MAX
+"""The size of the reads in a batch, and in all open batches of one client."""
 VOTE_BYTES_MAX = 32
 """No result of `vote_of` is longer."""
 
@@ -96,7 +100,8 @@ class Reads(Value, frozen=True, tag=146):
     """The client's clock."""
     replier: ServerNumber
     payloads: Annotated[
-        tuple[Annotated[bytes, Meta(max_length=READ_BYTES_MAX)], ...], Meta(min_length=1, max_length=BATCH_READS_MAX)
+        tuple[Annotated[bytes, Meta(max_length=LONG_READ_BYTES_MAX)], ...],
+        Meta(min_length=1, max_length=BATCH_READS_MAX),
     ]
 
 
@@ -109,6 +114,13 @@ class ReadResults(Value, frozen=True, tag=147):
     """The last operation in the state, and the time that the reads saw. They decide only who is blamed."""
     results: Annotated[tuple[tuple[Number, bytes | None], ...], Meta(max_length=BATCH_READS_MAX)]
     """By index: the reply from the replier, and its `vote_of` from the others. None if the read must be ordered."""
+
+
+class ReadContinues(Value, frozen=True, tag=139):
+    """The server's domain has detached a read, so no write waits for it. Only on a link of `link_proof.VERSION_3`."""
+
+    random: Random
+    index: Number
 
 
 class ReadsRefused(Value, frozen=True, tag=148):
@@ -127,4 +139,4 @@ def vote_of(reply: bytes | None) -> bytes | None:
 
 
 ToServer = Submit | Recall | Reads | ReadOutvoted | AnyHandover
-ToClient = Reply | Superseded | ReadOffer | ReadResults | ReadsRefused | AnyHandover
+ToClient = Reply | Superseded | ReadOffer | ReadResults | ReadContinues | ReadsRefused | AnyHandover

@@ -13,7 +13,7 @@ from agreement.pbft.messages import Checkpoint, Handover, Request
 from agreement.pbft.output import EpochBegan, Equivocated, Event, Misbehaved, SlotsSkipped, ViewBegan, VoteForgotten
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Delivery
-from exec_wrapper.protocol.wire import Failed, FromWrapper, ReadDone, StatePart, WrapperHello
+from exec_wrapper.protocol.wire import Failed, FromWrapper, ReadDetached, ReadDone, StatePart, WrapperHello
 from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
 from replica_manager.byzantine.client_messages import ReadOutvoted, Reads, Recall, Result, Submit, ToServer
@@ -234,6 +234,7 @@ class ByzantineCore:
         context.send_delayed()
         self.replica.on_timer(now_ms)
         self._domains.on_timer(passed_ms)
+        self._reading.on_timer(passed_ms)
         if now_ms >= self._heartbeat_ms:
             self._heartbeat_ms = now_ms + context.heartbeat_ms
             self._drain()
@@ -294,6 +295,8 @@ class ByzantineCore:
             return True
         if isinstance(frame, Failed):
             self._domains.on_gone(feed, WRAPPER_ERROR.format(text=frame.text))
+        elif isinstance(frame, ReadDetached):
+            self._reading.on_detached(feed, frame.token)
         elif isinstance(frame, StatePart):
             self._donor.on_part(feed.domain, frame)
         elif not self._reading.take_prefixes(feed, frame) and (transfer is None or not transfer.on_frame(frame)):
@@ -539,6 +542,7 @@ class ByzantineCore:
             jobs_wait_for=tuple(self._jobs.holding_back),
             reads_answered=self._reading.answered_count,
             reads_declined=self._reading.declined_count,
+            reads_detached=self._domains.serving.detached_count,
         )
 
     def _member_state(self) -> Literal["voter", "follower", "joining", "leaving", "removed"]:

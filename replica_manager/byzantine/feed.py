@@ -68,6 +68,8 @@ class Feed:
         """Whether it last stopped because it had used up the execution limit."""
         self.reading_count = self.stop_count = 0
         """The unordered reads that it owes, and how often it has stopped."""
+        self.detached_count = 0
+        """How many of these reads it has detached (F6)."""
         self.has_read = False
         self._probe_through = self._refresh_through = self._owed_bytes = 0
         self._owed: deque[tuple[int, int, Outcome | None]] = deque()
@@ -93,8 +95,9 @@ class Feed:
 
     @property
     def is_owing(self) -> bool:
-        """Whether a frame is unanswered."""
-        return bool(self._owed) or self._syncing is not None or self.is_streaming or self.reading_count > 0
+        """Whether a frame is unanswered, other than a detached read."""
+        is_reading = self.reading_count > self.detached_count
+        return bool(self._owed) or self._syncing is not None or self.is_streaming or is_reading
 
     @property
     def is_final(self) -> bool:
@@ -125,7 +128,7 @@ class Feed:
             self._probe_through, self.is_held = max(self._probe_through, self.sent), self.deaths >= DEATHS_MAX
             self.has_hung = self.silent_ms > self._context.settings.execution_limit_ms
         self.power, self.is_streaming, self._syncing, self._owed_bytes = Power.GONE, False, None, 0
-        self.reading_count, self.stop_count = 0, self.stop_count + 1
+        self.reading_count, self.detached_count, self.stop_count = 0, 0, self.stop_count + 1
         self._owed.clear()
 
     def take(self, frame: FromWrapper) -> bool:
@@ -180,7 +183,8 @@ class Feed:
             limit = min(limit, self.deadly - 1)
         if self.power is Power.RUNNING:
             self._send_through(limit)
-        self._plan_power(needs_cpu=not is_lazy or self.sent < limit or self.is_owing or self.sync_wanted is not None)
+        has_work = not is_lazy or self.sent < limit or self.is_owing or self.detached_count > 0
+        self._plan_power(needs_cpu=has_work or self.sync_wanted is not None)
 
     def _stop_at_barred(self, limit: int) -> int:
         """Lower the limit below the next barred operation, and hold that one once the domain has reached it."""

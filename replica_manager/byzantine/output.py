@@ -146,6 +146,8 @@ class CoreStatus(msgspec.Struct, frozen=True):
     reads_answered: int = 0
     reads_declined: int = 0
     """The unordered reads for which it has sent a result since this process started, and the others."""
+    reads_detached: int = 0
+    """The reads that its domain is executing beside ordered operations."""
 
 
 class Explanation(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ A batch of reads waits until the domain has executed its *floor*, the last slot 
 decide when the batch arrived. Every decision has a correct voter in the reader's quorum, so a reply on which that
 quorum agrees is not stale. A server may always refuse, and the client then has the reads ordered.
 
-`replica_manager.client.voting_reads` is the client's part. Rules: `docs/internals/rules.md`, F1 to F5.
+`replica_manager.client.voting_reads` is the client's part. Rules: `docs/internals/rules.md`, F1 to F6.
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §6.1.
 Deviates: a server waits for its floor, so that a write still needs only `f + 1` replies instead of a quorum.
 """
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from hashlib import shake_256
 
 from exec_wrapper.protocol.wire import (
+    DETACHED_READS_MAX,
     READS_TOKEN,
     SEED_BYTES,
     FromWrapper,
@@ -25,8 +26,11 @@ from exec_wrapper.protocol.wire import (
     new_tuple,
 )
 from replica_manager.byzantine.client_messages import (
+    BATCH_BYTES_MAX,
+    OPEN_BYTES_MAX,
     OPEN_READS_MAX,
     READ_REPLY_BYTES_MAX,
+    ReadContinues,
     ReadOffer,
     ReadResults,
     Reads,
@@ -41,7 +45,7 @@ from replica_manager.core.execution.power import Power
 from replica_manager.core.health.slow_requests import Running
 from replica_manager.protocol.reasons import UNREQUESTED
 
-QUEUED_READS_MAX = 4 * OPEN_READS_MAX
+QUEUED_READS_MAX, QUEUED_BYTES_MAX = 4 * OPEN_READS_MAX, 4 * OPEN_BYTES_MAX
 """The unanswered reads of all clients together."""
 RUNNING_READS_MAX = 128
 """Enough to fill the lanes of a wrapper, few enough to bound the size of the replies and the wait of a later write."""
@@ -57,6 +61,7 @@ class _Batch:
     arrived_ms: int
     unsent_count: int
     """The reads whose results the client has not been sent."""
+    byte_count: int
     slot: int = 0
     sequence: int = 0
     time_us: int = 0
@@ -74,7 +79,11 @@ class Reading:
         self._waiting: deque[_Batch] = deque()
         self._running: list[_Batch] = []
         self._tokens: dict[int, tuple[_Batch, int]] = {}
-        """The batch and the index of each read that the domain owes."""
+        """The batch and the index of each read that the domain owes, unless it is detached."""
+        self._detached: dict[int, tuple[_Batch, int, int]] = {}
+        """The same for detached reads, oldest first, with the value of `_clock_ms` at which each was detached."""
+        self._clock_ms = 0
+        self._open_bytes: Counter[str] = Counter()
         self._open: Counter[str] = Counter()
         """By client: the reads of its batches in `_waiting` and `_running`."""
         self._boot = (domains.serving, 0)
@@ -112,10 +121,13 @@ class Reading:
         """Queue a batch behind everything that a client may have seen by now, or refuse it."""
         context, count = self._context, len(reads.payloads)
         has_room = self._open[client] + count <= OPEN_READS_MAX and self._open.total() + count <= QUEUED_READS_MAX
+        size, held = sum(map(len, reads.payloads)), self._open_bytes
+        has_room &= size <= min(BATCH_BYTES_MAX, OPEN_BYTES_MAX - held[client], QUEUED_BYTES_MAX - held.total())
         is_small = max(map(len, reads.payloads)) <= context.agreement.membership.rules.request_bytes_max
         if has_room and is_small and context.replica.can_vouch(reads.epoch) and self._is_timely(reads):
             self._open[client] += count
-            self._waiting.append(_Batch(client, reads, context.replica.floor_slot, context.now_ms, count))
+            held[client] += size
+            self._waiting.append(_Batch(client, reads, context.replica.floor_slot, context.now_ms, count, size))
         else:
             self.declined_count += count
             context.output.replies.append((client, ReadsRefused(reads.random)))
@@ -142,10 +154,33 @@ class Reading:
         """
         token, is_answered, reply = done
         found = self._tokens.pop(token, None) if feed.reading_count else None
+        if found is None and feed.detached_count and token in self._detached:
+            found = self._detached.pop(token)[:2]
+            feed.detached_count -= 1
         if found is None:
             raise FeedMisuse(UNREQUESTED.format(kind="ReadDone"))
         feed.reading_count -= 1
         found[0].results.append((found[1], reply if is_answered and len(reply) <= READ_REPLY_BYTES_MAX else None))
+
+    def on_detached(self, feed: Feed, token: int) -> None:
+        """Note that nothing waits for a read any more, and tell its client (F6).
+
+        Raises:
+            FeedMisuse: the domain has no such read in a lane, or has too many detached ones.
+        """
+        if not feed.reading_count or token not in self._tokens or feed.detached_count >= DETACHED_READS_MAX:
+            raise FeedMisuse(UNREQUESTED.format(kind="ReadDetached"))
+        batch, index = self._tokens.pop(token)
+        self._detached[token] = (batch, index, self._clock_ms)
+        feed.detached_count += 1
+        self._context.output.replies.append((batch.client, ReadContinues(batch.reads.random, index)))
+
+    def on_timer(self, passed_ms: int) -> None:
+        """Stop a domain that withholds a detached read, even if it answers everything else."""
+        self._clock_ms += passed_ms
+        feed, limit_ms = self._domains.serving, self._context.settings.execution_limit_ms
+        if feed.detached_count and self._clock_ms - next(iter(self._detached.values()))[2] > limit_ms:
+            self._domains.on_gone(feed, f"it has not answered a read for {limit_ms} ms")
 
     def take_prefixes(self, feed: Feed, frame: FromWrapper) -> bool:
         """Handle the wrapper's answer on whether it executes reads. Return False for any other frame."""
@@ -187,9 +222,10 @@ class Reading:
         """Give up the reads of a domain that has stopped or was replaced, and ask the next one for its prefixes."""
         context = self._context
         if self._boot != (feed, feed.stop_count):
-            self._has_died_reading |= bool(self._tokens) and self._boot[0] is feed
+            self._has_died_reading |= bool(self._tokens or self._detached) and self._boot[0] is feed
             self._boot, self._prefixes, self._is_asked = (feed, feed.stop_count), None, False
             self._tokens.clear()
+            self._detached.clear()
             while self._running:
                 self._refuse(self._running.pop())
         if not self._is_asked and context.settings.has_reads and feed.has_state and feed.power is Power.RUNNING:
@@ -218,7 +254,7 @@ class Reading:
         if batch.floor_slot > journal.end.slot or feed.power is not Power.RUNNING or not feed.is_final:
             return False
         floor = journal[batch.floor_slot].sequence if batch.floor_slot > journal.base.slot else journal.base.sequence
-        running_count = sum([one.unsent_count for one in self._running])
+        running_count = sum([one.unsent_count for one in self._running]) - len(self._detached)
         return feed.confirmed >= floor and running_count + batch.unsent_count <= RUNNING_READS_MAX
 
     def _start(self, batch: _Batch, feed: Feed) -> None:
@@ -235,7 +271,7 @@ class Reading:
                 frames.append((feed.domain, new_tuple(Read, (self._token, feed.sent + 1, time_us, seed, payload))))
             else:
                 batch.results.append((index, None))
-        feed.reading_count, feed.has_read = len(self._tokens), True
+        feed.reading_count, feed.has_read = len(self._tokens) + len(self._detached), True
         self._running.append(batch)
 
     def _answer(self) -> None:
@@ -265,8 +301,10 @@ class Reading:
     def _close(self, batch: _Batch, count: int) -> None:
         batch.unsent_count -= count
         self._open[batch.client] -= count
+        if not batch.unsent_count:
+            self._open_bytes[batch.client] -= batch.byte_count
         if not self._open[batch.client]:
-            del self._open[batch.client]
+            del self._open[batch.client], self._open_bytes[batch.client]
 
 
 def _split(results: list[tuple[int, bytes | None]]) -> list[list[tuple[int, bytes | None]]]:

@@ -31,6 +31,8 @@ from replica_manager.byzantine.link_proof import (
     LENGTH,
     UNPROVEN_FRAME_BYTES_MAX,
     VERSION_2,
+    VERSION_3,
+    VERSION_3_WITH_SEQUENCES,
     WITH_SEQUENCES,
     LinkProof,
     frame_of,
@@ -96,7 +98,7 @@ class Credentials:
             raise signing_files.SigningFileError(f"the client {name} has no signing key in {place}", hint)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.minimum_version, tls.check_hostname = ssl.TLSVersion.TLSv1_3, False  # the link proof names the server
-        tls.set_alpn_protocols([VERSION_2])
+        tls.set_alpn_protocols([VERSION_3, VERSION_2])
         try:
             tls.load_cert_chain(signing_files.client_certificate(directory, name), password="")
             tls.load_verify_locations(directory / "authority.crt")
@@ -117,6 +119,7 @@ class _Link:
     writer: asyncio.StreamWriter
     binding: bytes
     reads_version_2: bool
+    reads_version_3: bool = False
     proof: LinkProof | None = None
     """The server's last proof, if it is valid."""
     epoch: int = 0
@@ -168,7 +171,7 @@ class VotingClient:
         self._on_ordered = on_ordered
         self._payloads: dict[int, bytes] = {}
         if on_ordered is not None:
-            credentials.tls.set_alpn_protocols([WITH_SEQUENCES, VERSION_2])
+            credentials.tls.set_alpn_protocols([VERSION_3_WITH_SEQUENCES, WITH_SEQUENCES, VERSION_2])
         self._credentials, self._addresses, self._on_note = credentials, dict(addresses), on_note
         self._frame_bytes_max = reply_bytes_max + UNPROVEN_FRAME_BYTES_MAX
         signatures = Signatures(credentials.signer)
@@ -403,6 +406,7 @@ class VotingClient:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
         session = writer.get_extra_info("ssl_object")
         link = _Link(writer, session.get_channel_binding(), session.selected_alpn_protocol() is not None)
+        link.reads_version_3 = session.selected_alpn_protocol() in (VERSION_3, VERSION_3_WITH_SEQUENCES)
         self._prove(link)
         return link
 
@@ -455,6 +459,10 @@ class VotingClient:
         if link.proof is None or not link.proof.fits(self.membership):
             self.core.on_lost(server, monotonic_ms())
         elif server not in self.core.connected:
+            if link.reads_version_3:
+                self.core.reads.current_servers.add(server)
+            else:
+                self.core.reads.current_servers.discard(server)
             self.core.on_connected(server, monotonic_ms())
             self._on_note(Noted("connected", server, ""))
 

@@ -26,6 +26,7 @@ from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigu
 from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.byzantine.client_messages import (
     Ordered,
+    ReadContinues,
     ReadOffer,
     ReadResults,
     ReadsRefused,
@@ -425,7 +426,7 @@ class VotingCore:
             self._on_handover(server, message, now_ms)
         elif server not in self.connected:
             return
-        elif isinstance(message, ReadOffer | ReadResults | ReadsRefused):
+        elif isinstance(message, ReadOffer | ReadResults | ReadContinues | ReadsRefused):
             if self._has_reads:
                 self.reads.receive(server, message, now_ms)
         elif isinstance(message, Reply):

@@ -2,9 +2,9 @@
 
 Only that sentence matters for safety. The rest chooses whom to ask. A batch goes to the quorum that was fastest in the
 last *survey*, a batch that went to all servers with an offer. A server that is late loses its offer, so a dead one is
-waited for only once. Nothing is signed or repeated: the links are authenticated, and ordering is the retry.
+waited for only once. Nothing is signed, as the links are authenticated. Only a detached read is ever tried again.
 
-Pure. `replica_manager.byzantine.reads` is the server's part. Rules: `docs/internals/rules.md`, F1 to F5.
+Pure. `replica_manager.byzantine.reads` is the server's part. Rules: `docs/internals/rules.md`, F1 to F6.
 """
 
 from collections import Counter
@@ -14,10 +14,13 @@ from typing import Protocol
 
 from agreement.pbft.membership import Membership
 from replica_manager.byzantine.client_messages import (
+    BATCH_BYTES_MAX,
     BATCH_READS_MAX,
+    LONG_READ_BYTES_MAX,
     OPEN_READS_MAX,
     READ_BYTES_MAX,
     VOTE_BYTES_MAX,
+    ReadContinues,
     ReadOffer,
     ReadOutvoted,
     ReadResults,
@@ -34,6 +37,10 @@ REST_SURVEYS_MAX = 32
 """A server that has failed is not asked for one survey interval. That doubles up to this many if it keeps failing."""
 CREDIT_MAX, WASTE_COST, WASTE_SURVEYS = 64, 4, 10
 """An answered read earns one credit. If over a fifth write or have no majority, all are ordered for ten intervals."""
+DETACHED_LAG_FACTOR = 2
+"""After `f + 1` results for a detached read, the others may take this many times as long again."""
+RETRIES_MAX, RETRY_SURVEYS = 2, 3
+"""How often a detached read is tried again, and for how many survey intervals it waits for a quorum of offers."""
 
 
 class Owner(Protocol):
@@ -75,6 +82,11 @@ class _Read:
     votes: dict[int, bytes | None]
     reply: bytes = b""
     is_open: bool = True
+    detachers: int = 0
+    """The servers that have detached it, one bit each."""
+    is_detached: bool = False
+    """Whether they are more than `f`."""
+    retry_count: int = 0
 
 
 @dataclass(slots=True)
@@ -91,6 +103,7 @@ class _Batch:
     positions: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The sequence number and the time at which each server says that it has read."""
     dissenters: set[int] = field(default_factory=set)
+    has_detached: bool = False
 
 
 class VotingReads:
@@ -106,6 +119,13 @@ class VotingReads:
         self._batches: dict[bytes, _Batch] = {}
         self._count = self._reply_bytes = 0
         """The reads in `_unsent` and `_batches`, and the size of the replies that await their votes."""
+        self._detached_count = 0
+        """The part of `_count` that is in batches with a detached read."""
+        self._retries: list[_Read] = []
+        self._retries_end_ms = NEVER
+        """When the reads that wait for another attempt are ordered instead."""
+        self.current_servers: set[int] = set()
+        """The servers whose links are of `link_proof.VERSION_3`. The caller maintains it."""
         self._offers: dict[int, tuple[bytes, ...]] = {}
         """The prefixes of each server that may be asked, fastest first."""
         self._prefixes: tuple[bytes, ...] = ()
@@ -120,13 +140,15 @@ class VotingReads:
     def next_timer_ms(self) -> float:
         """When `on_timer` is next due."""
         send_ms = self._unsent[0].submitted_ms + GATHER_MS if self._unsent else NEVER
-        return min([send_ms, *(batch.due_ms for batch in self._batches.values())])
+        return min([send_ms, self._retries_end_ms, *(batch.due_ms for batch in self._batches.values())])
 
     # -- asking ----------------------------------------------------------------------------------------------------
 
     def maybe_open(self, token: int, payload: bytes, now_ms: float) -> bool:
         """Try an operation as a read. Return False if it must be ordered."""
-        if len(payload) > READ_BYTES_MAX or self._count >= OPEN_READS_MAX or now_ms < self._resume_ms:
+        if len(payload) > READ_BYTES_MAX and (len(payload) > LONG_READ_BYTES_MAX or not self._takes_long_reads()):
+            return False
+        if self._count >= OPEN_READS_MAX or now_ms < self._resume_ms:
             return False
         payload = bytes(payload)
         if not payload.startswith(self._prefixes):
@@ -137,16 +159,34 @@ class VotingReads:
 
     def flush(self, now_ms: float) -> None:
         """Send the reads that are due."""
+        if self._retries:
+            self._retry(now_ms)
         while self._unsent and self._is_batch_due(now_ms):
             reads, self._unsent = self._unsent[:BATCH_READS_MAX], self._unsent[BATCH_READS_MAX:]
-            if self._quorum:
-                self._launch(reads, now_ms)
-            else:
-                self._give_up(reads)
+            self._send(reads, now_ms)
+
+    def _retry(self, now_ms: float) -> None:
+        self._retries_end_ms = min(self._retries_end_ms, now_ms + RETRY_SURVEYS * self._limits.survey_ms)
+        if self._quorum or now_ms >= self._retries_end_ms:
+            retries, self._retries, self._retries_end_ms = self._retries, [], NEVER
+            for read in retries:
+                self._send([read], now_ms)
+
+    def _send(self, reads: list[_Read], now_ms: float) -> None:
+        longest = max([len(read.payload) for read in reads])
+        if not self._quorum or (longest > READ_BYTES_MAX and not self._takes_long_reads()):
+            self._give_up(reads)
+            return
+        count = BATCH_BYTES_MAX // max(longest, READ_BYTES_MAX)
+        for first in range(0, len(reads), count):
+            self._launch(reads[first : first + count], now_ms)
+
+    def _takes_long_reads(self) -> bool:
+        return self.current_servers.issuperset(self._offers)
 
     def _is_batch_due(self, now_ms: float) -> bool:
         """Most of the cost is paid per batch, so one should be about as large as all those under way together."""
-        wanted = min(self._count - len(self._unsent) - PROMPT_READS + 1, BATCH_READS_MAX)
+        wanted = min(self._count - self._detached_count - len(self._unsent) - PROMPT_READS + 1, BATCH_READS_MAX)
         return len(self._unsent) >= wanted or now_ms >= self._unsent[0].submitted_ms + GATHER_MS
 
     def _launch(self, reads: list[_Read], now_ms: float) -> None:
@@ -154,8 +194,11 @@ class VotingReads:
         if now_ms >= self._survey_ms:
             self._survey_ms = now_ms + self._limits.survey_ms
             servers = [server for server, prefixes in self._offers.items() if prefixes == self._prefixes]
+        due_ms = now_ms + self._limits.read_ms
+        if reads[0].retry_count:  # It must end within the deadline, which is at least twice `read_ms`.
+            due_ms = min(due_ms, reads[0].submitted_ms + 2 * self._limits.read_ms)
         owed, is_survey = dict.fromkeys(servers, len(reads)), len(servers) > len(self._quorum)
-        self._batches[random] = _Batch(reads, replier, owed, is_survey, now_ms, now_ms + self._limits.read_ms)
+        self._batches[random] = _Batch(reads, replier, owed, is_survey, now_ms, due_ms)
         payloads = tuple([read.payload for read in reads])
         message = Reads(random, self._owner.membership.epoch, self._wall_us(), replier, payloads)
         for server in servers:
@@ -172,7 +215,9 @@ class VotingReads:
 
     # -- counting --------------------------------------------------------------------------------------------------
 
-    def receive(self, server: int, message: ReadOffer | ReadResults | ReadsRefused, now_ms: float) -> None:
+    def receive(
+        self, server: int, message: ReadOffer | ReadResults | ReadContinues | ReadsRefused, now_ms: float
+    ) -> None:
         """Handle a message of a server that has proved its key."""
         if isinstance(message, ReadOffer):
             self._on_offer(server, message, now_ms)
@@ -180,6 +225,8 @@ class VotingReads:
             return
         elif isinstance(message, ReadResults):
             self._on_results(server, batch, message, now_ms)
+        elif isinstance(message, ReadContinues):
+            self._on_detached(server, batch, message.index)
         else:
             if server in self._offers:  # A correct server may withdraw its offer while a batch is on its way.
                 self._rest(server, now_ms)
@@ -192,6 +239,16 @@ class VotingReads:
         else:
             self._offers.pop(server, None)
         self._choose_quorum()
+
+    def _on_detached(self, server: int, batch: _Batch, index: int) -> None:
+        if index >= len(batch.reads):
+            return
+        read = batch.reads[index]
+        read.detachers |= 1 << server
+        read.is_detached = read.detachers.bit_count() >= self._owner.membership.weak_count
+        if read.is_detached and not batch.has_detached:
+            batch.has_detached = True
+            self._detached_count += len(batch.reads)
 
     def _on_results(self, server: int, batch: _Batch, message: ReadResults, now_ms: float) -> None:
         reads, is_replier, asked_count = batch.reads, server == batch.replier, len(batch.owed)
@@ -228,9 +285,11 @@ class VotingReads:
         if len(votes) == 1 and None not in votes:
             self._end(read, read.reply)
             return
-        self._end(read, read.reply if self._is_agreed(batch, read) else None)
         ((vote, count),) = Counter(read.votes.values()).most_common(1)
         has_majority = count > max(self._owner.membership.f, len(read.votes) // 2)
+        # Another attempt can help if it avoids a liar, or if a write has come between the servers' positions.
+        may_retry = vote is not None and (has_majority or len(set(batch.positions.values())) > 1)
+        self._end(read, read.reply if self._is_agreed(batch, read) else None, may_retry=may_retry)
         if has_majority:
             self._judge(batch, read, vote, now_ms)
         if vote is None or not has_majority:
@@ -257,13 +316,17 @@ class VotingReads:
         if not any(batch.owed.values()):
             self._close(key)
         elif len(batch.finished) == self._owner.membership.weak_count:  # One of them is correct.
-            batch.due_ms = min(batch.due_ms, now_ms + max(self._limits.stall_ms, now_ms - batch.sent_ms))
+            lag_ms = (now_ms - batch.sent_ms) * (DETACHED_LAG_FACTOR if batch.has_detached else 1)
+            batch.due_ms = min(batch.due_ms, now_ms + max(self._limits.stall_ms, lag_ms))
 
     # -- servers that fail -----------------------------------------------------------------------------------------
 
     def on_timer(self, now_ms: float) -> None:
         """Give up on the servers that are late. Earlier batches keep their own time, since they may be the cause."""
         overdue = [batch for batch in self._batches.values() if batch.due_ms <= now_ms]
+        for read in [read for batch in overdue for read in batch.reads]:
+            if now_ms >= read.submitted_ms + self._limits.read_ms:
+                read.retry_count = RETRIES_MAX
         for server in sorted({server for batch in overdue for server, count in batch.owed.items() if count}):
             self._rest(server, now_ms)
             self.on_lost(server, min(batch.sent_ms for batch in overdue))
@@ -304,6 +367,7 @@ class VotingReads:
 
     def _close(self, key: bytes) -> None:
         batch = self._batches.pop(key)
+        self._detached_count -= len(batch.reads) * batch.has_detached
         self._give_up(batch.reads)
         if batch.is_survey or batch.dissenters:
             ranked = [*(batch.finished if batch.is_survey else ()), *self._offers]
@@ -315,13 +379,19 @@ class VotingReads:
         self._count -= len(reads)
         for read in reads:
             if read.is_open:
-                self._end(read, None)
+                self._end(read, None, may_retry=True)
 
-    def _end(self, read: _Read, reply: bytes | None) -> None:
+    def _end(self, read: _Read, reply: bytes | None, *, may_retry: bool = False) -> None:
         if not read.is_open:
             return
         self._reply_bytes -= len(read.reply)
         read.is_open, read.reply = False, b""
+        if reply is None and may_retry and read.is_detached and read.retry_count < RETRIES_MAX:
+            self._count += 1  # If it were ordered, all writes would wait for it (F6).
+            self._retries.append(
+                _Read(read.token, read.payload, read.submitted_ms, {}, retry_count=read.retry_count + 1)
+            )
+            return
         if reply is None:
             self.ordered_count += 1
         else:

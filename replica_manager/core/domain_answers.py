@@ -16,6 +16,7 @@ from exec_wrapper.protocol.wire import (
     Notice,
     Pong,
     Readable,
+    ReadDetached,
     ReadDone,
     Rewound,
     StatePart,
@@ -105,7 +106,10 @@ class DomainAnswers:
         try:
             for frame in frames:
                 if type(frame) is ReadDone and self._reads is not None:
+                    was_detached = frame.token in feed.detached
                     self._reads.on_done(feed, frame)
+                    if was_detached:
+                        continue  # its time says nothing about how long a vote may take
                 elif not isinstance(frame, Executed):
                     self._take_other(feed, frame, output)
                     continue
@@ -141,9 +145,11 @@ class DomainAnswers:
                 feed.lanes, feed.read_prefixes, feed.owes_readable = max(1, min(lanes, LANES_MAX)), prefixes, False
             case Pong(token=token) if token == READS_TOKEN and feed.owes_readable:
                 feed.owes_readable = False  # the wrapper has no reads
+            case ReadDetached(token=token) if self._reads is not None:
+                self._reads.on_detached(feed, token)
             case Pong() | StateSet():
                 self._repair.on_frame(feed.domain, frame, output)
-            case WrapperHello() | Readable() | ReadDone() | Notice():
+            case WrapperHello() | Readable() | ReadDone() | ReadDetached() | Notice():
                 raise FeedMisuse(UNREQUESTED.format(kind=type(frame).__name__))
 
     def _on_executed(self, feed: Feed, answer: Executed, output: CoreOutput) -> None:

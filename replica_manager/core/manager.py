@@ -572,7 +572,7 @@ class ManagerCore:
             return (unanswered[0].sequence,)
         if parts.gate.is_full:
             return (parts.admission.answered, parts.buffer.prefix)
-        waiting_count = parts.admission.waiting_count
+        waiting_count = parts.admission.waiting_count - parts.reads.detached_count
         ordered = (one for one in parts.requests.records(parts.buffer.prefix + 1) if not one.is_complete)
         if waiting_count and waiting_count > sum(1 for _ in ordered):
             return (parts.admission.answered, parts.buffer.prefix, self.cell.sequence)

@@ -19,6 +19,7 @@ Never: guesses the meaning of a newer version.
 | 4 | 0.3.0 | a returning server resumes with its own disks |
 | 5 | unreleased | the entries with tags from 80 on |
 | 5 | unreleased | scrubs; a damaged replica does not count as a copy |
+| 5 | unreleased | ordered requests pass detached reads; an unordered read may have 64 KiB |
 
 Version 5 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -98,5 +99,8 @@ RESUMPTION_SINCE = 4
 
 SCRUBS_SINCE = 5
 """The first protocol version that has snapshot positions for scrubs, and does not count damaged copies."""
+
+DETACHED_READS_SINCE = LONG_READS_SINCE = 5
+"""The first protocol version in which ordered requests pass detached reads, and a read may have 64 KiB."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3

@@ -24,6 +24,7 @@ from agreement.pbft.messages import (
     Vote,
 )
 from replica_manager.byzantine.client_messages import (
+    ReadContinues,
     ReadOffer,
     ReadOutvoted,
     ReadResults,
@@ -222,6 +223,7 @@ class WaitingClient:
         self._core.submit(2, b"get c", 0)
         self._core.take_output(0)
         self.traffic += [offer, ReadResults(bytes(16), 1, 1, ((0, b"value"), (1, None))), ReadsRefused(bytes(16))]
+        self.traffic.append(ReadContinues(bytes(16), 0))
 
     def run(self, duration_ms: int) -> None:
         self._now_ms += duration_ms

@@ -22,6 +22,7 @@ from exec_wrapper.protocol.wire import (
     OmitUpdates,
     Ping,
     Read,
+    ReadDetached,
     Rewind,
     Rewound,
     SetPart,
@@ -295,6 +296,7 @@ def from_wrapper_stream() -> list[bytes]:
     while session.step():
         answers.append(session.take_output())
     answers = [answer for answer in answers if answer] + [encode_frame(Rewound(1)), encode_frame(Notice("a", "b"))]
+    answers.append(encode_frame(ReadDetached(1)))
     failed = encode_frame(Failed("the service broke"))
     hello = answers[0]
     return [*answers, *(hello + answer for answer in answers[1:]), hello + b"".join(answers[1:]), hello + failed]

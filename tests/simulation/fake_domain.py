@@ -20,6 +20,7 @@ from exec_wrapper.protocol.wire import (
     Pong,
     Read,
     Readable,
+    ReadDetached,
     ReadDone,
     SetPart,
     SetState,
@@ -33,6 +34,8 @@ from exec_wrapper.protocol.wire import (
 )
 
 ROWS_PER_PART = 8
+SLOWLY = b" slowly"
+"""A read that ends with this is detached."""
 
 
 class DomainDied(Exception):
@@ -99,6 +102,8 @@ class FakeDomain:
         self.previous = self.cursor - 1
         self.executed: list[int] = []
         self.applied: list[int] = []
+        self.detached: list[ReadDone] = []
+        """The answers to its detached reads, which the test delivers when it likes."""
         self.is_blocking = False
         """Whether it executes and applies nothing while it gives its state."""
         self._held: list[ToWrapper] = []
@@ -144,6 +149,9 @@ class FakeDomain:
         if isinstance(frame, Read):
             assert self.read_prefixes, f"{self.name}: was sent a read without having offered any"
             assert frame.sequence > self.previous, f"{self.name}: a read at {frame.sequence} after {self.previous}"
+            if frame.payload.endswith(SLOWLY):
+                self.detached.append(self._read(frame))
+                return [ReadDetached(frame.token)]
             return [self._read(frame)]
         if isinstance(frame, ApplyUpdates):
             self._check_previous(frame.previous)

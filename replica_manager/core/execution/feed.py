@@ -13,6 +13,7 @@ Unordered reads do not move the cursor. They are sent when it has just passed th
 A wrapper that is killed may lose answers that it has not sent yet, so everything that is outstanding shares the blame.
 Requests and unordered reads are therefore never outstanding together, and neither is sent during a blocking snapshot.
 A wrapper could not begin them any earlier, and the wait costs one round trip to the domain.
+The exception is a read that the wrapper has detached: nothing waits for it, and no request is blamed beside it (R6).
 
 There are three special cases:
 
@@ -179,6 +180,10 @@ class Feed:
         """Reads that have not been sent, by ascending position."""
         self.reading: dict[int, tuple[Reads, int]] = {}
         """Reads that were sent and not yet answered, oldest first: token → batch and index."""
+        self.detached: dict[int, tuple[Reads, int]] = {}
+        """The unanswered reads that have left `reading`, because later frames may pass them."""
+        self.reading_bytes = 0
+        """The size of the reads in `reading`."""
         self._read_token = 0
         self.working_since_ms = 0
         """When the domain started to work on its next answer, if a request is outstanding."""
@@ -376,7 +381,7 @@ class Feed:
 
     @property
     def answered_read_count(self) -> int:
-        """How many unordered reads the domain has answered."""
+        """How many unordered reads the domain has answered or detached."""
         return self._read_token - len(self.reading)
 
     @property
@@ -521,7 +526,7 @@ class Feed:
             return True
         busy = self.applying_up_to or self.is_syncing or self.state_point or self.executing or self.is_replaying
         is_sync_wanted = self._has_unsynced and self.synced_cursor <= buffer.wanted_on_disk
-        return bool(busy or self.reading) or is_sync_wanted or self.is_refresh_due(buffer)
+        return bool(busy or self.reading or self.detached) or is_sync_wanted or self.is_refresh_due(buffer)
 
     # -- what to send next -------------------------------------------------------------------------------------
 
@@ -567,11 +572,14 @@ class Feed:
     def _send_reads(self, out: list[ToWrapper]) -> bool:
         if self.executing or self.applying_up_to or self.is_held_up or len(self.reading) >= EXECUTES_IN_FLIGHT_MAX:
             return False
+        if self.reading_bytes >= EXECUTE_BYTES_IN_FLIGHT_MAX:
+            return False
         position, timestamp_us, reads = self.reads.popleft()
         assert position + 1 == self.cursor, "R1: the feed has passed the position of a read"
         for index, payload in enumerate(reads.payloads):
             self._read_token = token = self._read_token + 1
             self.reading[token] = (reads, index)
+            self.reading_bytes += len(payload)
             out.append(Read(token, self.cursor, timestamp_us, sha256(b"%b%d" % (reads.key, index)).digest(), payload))
         return True
 

@@ -61,6 +61,8 @@ class _Waiting:
     behind: tuple[int, int] = (0, 0)
     """The agreed request that waits behind its reads, or 0, and the number of reads that it has answered."""
     behind_since_ms: int = 0
+    detached_since_ms: dict[int, int] = field(default_factory=dict)
+    """When each detached read was first seen, by its token."""
     withheld: dict[str, tuple[object, set[int], int]] = field(default_factory=dict)
     """For a sync and a snapshot part: which is awaited, the unanswered work before it, and when that last existed."""
 
@@ -103,7 +105,9 @@ class DomainWatch:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
                 stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
-            elif feed.reading and self._is_read_overdue(feed, now_ms, is_late):
+            elif (feed.reading and self._is_read_overdue(feed, now_ms, is_late)) or (
+                feed.detached and self._is_detached_overdue(feed, now_ms, is_late)
+            ):
                 stopped.append((feed.domain, READ_OVERDUE))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}
         return stopped
@@ -154,6 +158,13 @@ class DomainWatch:
             waiting.answered_read_count, waiting.answered_ms = answered_count, now_ms
         is_silent = self._scaled_ms(feed, waiting.answered_ms, now_ms) >= limit_ms
         return is_silent or self._scaled_ms(feed, waiting.read_since_ms, now_ms) >= feed.lanes * limit_ms
+
+    def _is_detached_overdue(self, feed: Feed, now_ms: int, is_late: bool) -> bool:
+        """Whether a detached read has exceeded the execution limit. None waits for another, so each is timed (R6)."""
+        waiting = self._waiting[feed.domain]
+        former = {} if is_late else waiting.detached_since_ms
+        waiting.detached_since_ms = since_ms = {token: former.get(token, now_ms) for token in feed.detached}
+        return self._scaled_ms(feed, min(since_ms.values()), now_ms) >= self._settings.execution_limit_ms
 
     def _left_behind(self, feed: Feed, now_ms: int, is_late: bool, stall_limit_ms: int) -> str:
         """Return a complaint if an active domain answers no read, while others have agreed on the next request.

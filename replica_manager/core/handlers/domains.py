@@ -88,6 +88,9 @@ class DomainHandler:
         if feed is None or feed.power is Power.GONE:
             return
         executing = feed.executing[0] if feed.executing else 0
+        if feed.detached:  # A read may be the cause, so no request is blamed (R6).
+            executing = 0
+            core.read_execution.pause_after_crash(now_ms)
         # A wrapper that reports a failure sends its earlier answers first, so the oldest open request caused it. A
         # killed wrapper may lose answers, so any outstanding request may have been the cause.
         through = feed.executing[-1] if executing and not reason.startswith(WRAPPER_FAILED) else executing

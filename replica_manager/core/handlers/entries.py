@@ -97,7 +97,7 @@ class EntryHandler:
             for effect in effects:
                 self._on_effect(sequence, effect, agreed, now_ms)
                 if isinstance(effect, _DISTURBANCES):
-                    core.reads.order_all()
+                    core.reads.order_all(spares_detached=isinstance(effect, RoleChanged | RoundOpened))
             if is_replayed:
                 events[first:] = [ReplayedEvent(*event) for event in events[first:]]
         if core.read_execution.early:

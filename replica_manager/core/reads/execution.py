@@ -4,7 +4,7 @@ from bisect import insort
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 
-from exec_wrapper.protocol.wire import ReadDone
+from exec_wrapper.protocol.wire import DETACHED_READS_MAX, ReadDone
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.feed import Feed, PlacedReads
@@ -15,10 +15,16 @@ from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
 from replica_manager.protocol.reasons import UNREQUESTED
 from replica_manager.protocol.roles import Role
-from replica_manager.protocol.version import READS_SINCE
+from replica_manager.protocol.version import DETACHED_READS_SINCE, READS_SINCE
 
 WAITING_READS_MAX = 4096
 """Reads that may wait for their position, and as many for a slow domain. Further ones are refused."""
+WAITING_BYTES_MAX = 32 * 1024 * 1024
+"""The same limit on their size."""
+DETACHED = b"t"
+"""Passed to `OnOwnVote` instead of a vote, when the local domain has detached the read. No peer is sent this."""
+CRASH_HOLD, CRASH_PAUSE_MS = "crash", 10_000
+"""After a crash with a detached read, all requests are ordered for this long, so that the next has a known cause."""
 
 OnOwnVote = Callable[[Reads, DomainId, int, bytes, bytes], None]
 """Receives a local vote on this server's own read: the batch, the domain, the index, the vote and the reply."""
@@ -43,6 +49,7 @@ class ReadExecution:
         self._is_serving, self._is_from_the_future, self._on_own_vote = is_serving, is_from_the_future, on_own_vote
         self.holds = set(holds)
         """Names of the activities that need every request in the log, such as a recording."""
+        self._resume_ms = 0
         self.early: list[Reads] = []
         """Batches whose position has not been delivered here yet, ascending."""
         self.votes: dict[tuple[bytes, int], tuple[int, ReadVotes]] = {}
@@ -71,6 +78,7 @@ class ReadExecution:
         """Return the keys of the batches that a local domain is executing, or receives when it has answered."""
         busy = [feed for feed in self._feeds.values() if feed.reading or feed.executing or feed.applying_up_to]
         sent = {reads.key for feed in busy for reads, _ in feed.reading.values()}
+        sent |= {reads.key for feed in self._feeds.values() for reads, _ in feed.detached.values()}
         return sent | {placed.reads.key for feed in busy for placed in feed.reads}
 
     def take(self, reads: Reads) -> None:
@@ -107,10 +115,13 @@ class ReadExecution:
             FeedMisuse: the domain has no such read.
         """
         token, is_answered, reply = done
-        found = feed.reading.pop(token, None)
-        if found is None:
+        if token in feed.reading:
+            reads, index = feed.reading.pop(token)
+            feed.reading_bytes -= len(reads.payloads[index])
+        elif token in feed.detached:
+            reads, index = feed.detached.pop(token)
+        else:
             raise FeedMisuse(UNREQUESTED.format(kind="ReadDone"))
-        reads, index = found
         is_voting = self._cell.mode.is_voting
         if not is_answered or len(reply) > LARGE_BYTES:
             vote = DECLINED
@@ -121,6 +132,31 @@ class ReadExecution:
         elif is_voting:
             self._vote(reads, feed.domain, index, vote)
 
+    def on_detached(self, feed: Feed, token: int) -> None:
+        """Let later frames pass a read (R6).
+
+        Raises:
+            FeedMisuse: the domain has no such read in a lane, or has too many detached ones.
+        """
+        if token not in feed.reading or len(feed.detached) >= DETACHED_READS_MAX:
+            raise FeedMisuse(UNREQUESTED.format(kind="ReadDetached"))
+        if self._cell.version < DETACHED_READS_SINCE:
+            return  # An older server would hold the next write back, and its domain would be suspected for that.
+        reads, index = feed.detached[token] = feed.reading.pop(token)
+        feed.reading_bytes -= len(reads.payloads[index])
+        if reads.origin == self._server:
+            self._on_own_vote(reads, feed.domain, index, DETACHED, b"")
+
+    def pause_after_crash(self, now_ms: int) -> None:
+        """Refuse all reads for a while. Every read needs this server, so no domain of the cell detaches one (R6)."""
+        self.holds.add(CRASH_HOLD)
+        self._resume_ms = now_ms + CRASH_PAUSE_MS
+
+    def on_timer(self, now_ms: int) -> None:
+        """End the pause after a crash when that is due."""
+        if now_ms >= self._resume_ms:
+            self.holds.discard(CRASH_HOLD)
+
     def withdraw(self, feed: Feed, *, has_crashed: bool = False, culprit: int = 0) -> None:
         """Refuse the reads that wait for a domain that is no longer active, and report those that it lost.
 
@@ -129,10 +165,14 @@ class ReadExecution:
         while feed.reads:
             self.refuse(feed.reads.popleft().reads)
         if not feed.is_linked:
-            for reads, index in feed.reading.values():
+            for reads, index in [*feed.reading.values(), *feed.detached.values()]:
                 may_be_cause = has_crashed and not 0 < culprit <= reads.position
                 self._vote(reads, feed.domain, index, CRASHED if may_be_cause else REFUSED)
             feed.reading.clear()
+            feed.detached.clear()
+            feed.reading_bytes = 0
+        for reads, index in feed.detached.values():  # Its vote would not count, and may be minutes away.
+            self._vote(reads, feed.domain, index, REFUSED)
 
     def refuse(self, reads: Reads) -> None:
         """Tell the origin to order these requests."""
@@ -162,4 +202,5 @@ class ReadExecution:
 
 
 def _is_full(batches: Iterable[Reads]) -> bool:
-    return sum([len(reads.payloads) for reads in batches]) >= WAITING_READS_MAX
+    sizes = [len(payload) for reads in batches for payload in reads.payloads]
+    return len(sizes) >= WAITING_READS_MAX or sum(sizes) >= WAITING_BYTES_MAX

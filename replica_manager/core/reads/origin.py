@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from hashlib import sha256
 
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import IntakeGate
@@ -12,15 +13,18 @@ from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.stall_clock import StallClock
 from replica_manager.core.output import ClientReply, CoreOutput, NamedEvent
-from replica_manager.core.reads.execution import OnOwnVote, ReadExecution
+from replica_manager.core.reads.execution import DETACHED, OnOwnVote, ReadExecution
 from replica_manager.core.voting.image_rule import lacks_second_image
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import CONFIRMED, CRASHED, DECLINED, REFUSED, Reads, ReadVotes
 from replica_manager.protocol.reasons import READ_DIFFERS
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.roles import Role
+from replica_manager.protocol.version import LONG_READS_SINCE
 
-PAYLOAD_BYTES_MAX = 8 * 1024
+PAYLOAD_BYTES_MAX, LONG_PAYLOAD_BYTES_MAX = 8 * 1024, 64 * 1024
+"""The size of a read, before and from protocol version 5."""
+BATCH_BYTES_MAX, OPEN_BYTES_MAX = 512 * 1024, 16 * 1024 * 1024
 BATCH_READS_MAX = 64
 OPEN_READS_MAX = 1024
 REPLY_BYTES_MAX = 64 * 1024 * 1024
@@ -30,6 +34,10 @@ PAUSE_MS = 1_000
 """
 CREDIT_MAX, DECLINE_COST, WASTE_PAUSE_MS = 64, 4, 10_000
 """An answered read earns one credit. A service that declines more than a fifth of its reads runs out, and pauses."""
+DETACHED_LAG_FACTOR = 2
+"""After the first vote on a detached read, the others may take this many times as long again."""
+RETRIES_MAX, RETRY_MS, RETRY_MS_MAX = 3, 250, 3_000
+"""How often a detached read is tried again, after what delay, and how long it waits for reads to be possible."""
 DISPUTES_MAX = 16
 TICK_MS_MAX = 100
 SUSPICION_PAUSE_MS = 60_000
@@ -50,6 +58,9 @@ class _Read:
     crashes: int = 0
     """The servers whose domain crashed with this read outstanding."""
     voted_ms: int = 0
+    is_detached: bool = False
+    """Whether the local domain has detached it, in this attempt or an earlier one."""
+    retry_count: int = 0
 
 
 @dataclass(slots=True)
@@ -59,6 +70,7 @@ class _Batch:
     opened_ms: int
     reads: dict[int, _Read] = field(default_factory=dict)
     """The reads that still lack votes, by index."""
+    byte_count: int = 0
     position: int = 0
     domains: set[DomainId] = field(default_factory=set)
     """The domains that have voted."""
@@ -104,6 +116,10 @@ class ReadOrigin:
         self._batches: dict[bytes, _Batch] = {}
         self.open: dict[ClientId, _Read] = {}
         """Per client: its latest read, until that is answered or ordered."""
+        self._retries: deque[tuple[int, _Read]] = deque()
+        """The detached reads that wait for another attempt, each with the time at which the last one ended."""
+        self.detached_count = self._open_bytes = 0
+        """How many of the open reads are detached, and the size of all open reads."""
         self._answered: dict[ClientId, int] = {}
         """Per client: the number of the last read that was answered here."""
         self._everyone = (1 << cell.mode.server_count) - 1
@@ -122,12 +138,14 @@ class ReadOrigin:
         """Try a request as a read. Return False if it must be ordered."""
         client, number, payload = submission
         admission, cell = self._admission, self._cell
-        if len(payload) > PAYLOAD_BYTES_MAX or not payload.startswith(self.prefixes):
+        bytes_max = LONG_PAYLOAD_BYTES_MAX if cell.version >= LONG_READS_SINCE else PAYLOAD_BYTES_MAX
+        if len(payload) > bytes_max or not payload.startswith(self.prefixes):
             return False
         last_number, last_sequence = cell.clients.last_request(client)
         # Only an ordered request supersedes an unfinished one, or keeps the client's id from being evicted (R2).
         follows = last_number == number - 1 or (last_number < number and self._answered.get(client) == number - 1)
-        is_ageing = cell.sequence - last_sequence > cell.clients.entries_max // 2
+        half = cell.clients.entries_max // 2
+        is_ageing = cell.sequence - last_sequence > half and len(cell.clients) > half
         if not follows or is_ageing or not last_sequence or admission.is_waiting(client):
             return False
         running = self.open.get(client)
@@ -136,11 +154,16 @@ class ReadOrigin:
             return True
         if admission.reading_count >= OPEN_READS_MAX or len(payload) > admission.request_bytes_max:
             return False
-        if not self.unsent or len(self.unsent[-1].reads) >= BATCH_READS_MAX:
+        if self._open_bytes >= OPEN_BYTES_MAX:
+            return False
+        last = self.unsent[-1] if self.unsent else None
+        if last is None or len(last.reads) >= BATCH_READS_MAX or last.byte_count >= BATCH_BYTES_MAX:
             self.unsent.append(_Batch(random, now_us, self.now_ms))
         batch = self.unsent[-1]
         batch.reads[len(batch.reads)] = self.open[client] = _Read(sink, submission, random, batch)
         admission.reading_count += 1
+        batch.byte_count += len(payload)
+        self._open_bytes += len(payload)
         return True
 
     def send(self, output: CoreOutput) -> None:
@@ -170,6 +193,10 @@ class ReadOrigin:
         batch = self._batches.get(reads.key)
         if batch is None or index not in batch.reads:
             return
+        if vote == DETACHED:
+            self.detached_count += not batch.reads[index].is_detached
+            batch.reads[index].is_detached = True
+            return
         if not self._is_valid(batch, reads.position, domain) or self._reply_bytes > REPLY_BYTES_MAX:
             vote = CRASHED if vote == CRASHED else REFUSED
         elif not batch.reads[index].voters & 1 << self._server:
@@ -192,13 +219,13 @@ class ReadOrigin:
             return
         if not read.voters:
             read.voted_ms = self.now_ms
-        elif self.now_ms > read.voted_ms and len(vote) > 1 and read.vote:
+        elif self.now_ms > read.voted_ms and len(vote) > 1 and read.vote and not read.is_detached:
             self._clock.note_lag(DomainId(domain), self.now_ms - read.voted_ms, self.now_ms)
         read.voters |= bit
         if vote == CRASHED or read.crashes:
             self._count_crash(batch, index, bit if vote == CRASHED else 0)
-        elif batch.is_spoiled:
-            self._order(self._close(batch, index))
+        elif batch.is_spoiled or (vote == REFUSED and read.is_detached):
+            self._retry_or_order(self._close(batch, index))
         elif vote == REFUSED:
             self._pause(PAUSE_MS)
             self._order(self._close(batch, index))
@@ -254,18 +281,18 @@ class ReadOrigin:
             assert not read.batch.is_spoiled, "R1: a change of roles or members voids the votes on a read"
             client, number, _ = read.submission
             answered[client] = number
-            self.open.pop(client, None)
+            self._finish(read)
             self.answered_count += 1
             self._admission.answered += 1
             self._credit += self._credit < CREDIT_MAX
-            self._reply_bytes -= len(read.reply)
-            self._admission.reading_count -= 1
             output.replies.append(ClientReply(read.sink, client, number, Outcome.ANSWERED, read.reply))
 
     def _finish(self, read: _Read, outcome: Outcome | None = None) -> None:
         self.open.pop(read.submission[0], None)
         self._reply_bytes -= len(read.reply)
         self._admission.reading_count -= 1
+        self._open_bytes -= len(read.submission[2])
+        self.detached_count -= read.is_detached
         if outcome is not None:
             self._admission.refuse(self._output(), read.sink, read.submission, outcome)
 
@@ -273,6 +300,27 @@ class ReadOrigin:
         self._finish(read)
         self.ordered_count += 1
         self._gate.submit(read.sink, read.submission, read.batch.now_us, read.random, self._output())
+
+    def _retry_or_order(self, read: _Read) -> None:
+        """End an attempt that no domain is to blame for. If a detached read were ordered, writes would wait (R7)."""
+        if read.is_detached and read.retry_count < RETRIES_MAX:
+            self._retries.append((self.now_ms, read))
+        else:
+            self._order(read)
+
+    def _retry_due(self) -> None:
+        while self._retries and self.now_ms - self._retries[0][0] >= (RETRY_MS if self.prefixes else RETRY_MS_MAX):
+            read = self._retries.popleft()[1]
+            if not self.prefixes or self._is_overtaken(read):
+                self._order(read)
+                continue
+            # With a new key, no vote of an earlier attempt counts.
+            key = sha256(read.batch.key + read.random).digest()[: len(read.random)]
+            read.batch = _Batch(key, read.batch.now_us, self.now_ms, {0: read})
+            read.batch.byte_count = BATCH_BYTES_MAX  # No new read may join it, because its time is old.
+            self._reply_bytes -= len(read.reply)
+            read.reply, read.vote, read.voters, read.retry_count = b"", b"", 0, read.retry_count + 1
+            self.unsent.append(read.batch)
 
     def _pause(self, pause_ms: int) -> None:
         self._paused_until_ms = max(self._paused_until_ms, self.now_ms + pause_ms)
@@ -307,19 +355,29 @@ class ReadOrigin:
             reason = READ_DIFFERS.format(sequence=record.sequence)
             output.proposals += [encode_entry(Suspected(domain, reason, self._cell.sequence)) for domain in domains]
 
-    def order_all(self) -> None:
-        """Order every open read, because its votes may no longer count. One that may be deadly waits (R3)."""
+    def order_all(self, *, spares_detached: bool = False) -> None:
+        """Order every open read, because its votes may no longer count. One that may be deadly waits (R3).
+
+        A detached read is tried again instead. With `spares_detached`, it continues if its votes are unaffected (R7).
+        """
         self.prefixes = ()
         while self.agreed:
-            self._order(self.agreed.popleft())
+            self._retry_or_order(self.agreed.popleft())
         self._batches.update((batch.key, batch) for batch in self.unsent)
         self.unsent.clear()
         for batch in self._batches.values():
-            batch.is_spoiled = True
-        self._order_where(lambda read: not read.crashes)
+            batch.is_spoiled |= not (spares_detached and self._is_unaffected(batch))
+        for read in self._close_where(lambda read: read.batch.is_spoiled and not read.crashes):
+            self._retry_or_order(read)
 
-    def _order_where(self, is_due: Callable[[_Read], bool]) -> bool:
-        """Order the reads that are due, except those that a local domain executes and that no domain has survived.
+    def _is_unaffected(self, batch: _Batch) -> bool:
+        """Whether a batch has a detached read, was sent for a position that is stable, and has only active voters."""
+        if not 0 < batch.position <= self._buffer.prefix or not any(one.is_detached for one in batch.reads.values()):
+            return False
+        return batch.domains <= {record.domain for record in self._cell.domains_in(Role.ACTIVE)}
+
+    def _close_where(self, is_due: Callable[[_Read], bool]) -> list[_Read]:
+        """Close the reads that are due, except those that a local domain executes and that no domain has survived.
 
         Such a read may hang every domain. It ends with a vote or at the execution limit.
         """
@@ -330,15 +388,14 @@ class ReadOrigin:
             for index, read in batch.reads.items()
             if is_due(read) and (read.vote or batch.key not in executing)
         ]
-        for batch, index in due:
-            self._order(self._close(batch, index))
-        return bool(due)
+        return [self._close(batch, index) for batch, index in due]
 
     def on_timer(self, now_ms: int, longest_ms: int) -> None:
         """Order the reads that are late, and decide whether to try new ones. `longest_ms` limits a first vote."""
         passed_ms, self._looked_ms, self.now_ms = min(now_ms - self._looked_ms, TICK_MS_MAX), now_ms, now_ms
         if self._batches:
             self._order_late(passed_ms, longest_ms)
+        self.execution.on_timer(now_ms)
         cell, reader = self._cell, self.execution.reader()
         is_possible = (
             now_ms >= self._paused_until_ms
@@ -347,18 +404,22 @@ class ReadOrigin:
             and len({record.server for record in cell.domains_in(Role.ACTIVE)}) == cell.mode.server_count
         )
         self.prefixes = reader.read_prefixes if reader is not None and is_possible else ()
+        self._retry_due()
 
     def _order_late(self, passed_ms: int, longest_ms: int) -> None:
         now_ms, limit_ms, delivered = self.now_ms, self._clock.limit_ms, self._cell.sequence
 
         def is_late(read: _Read) -> bool:
+            if read.vote and read.is_detached:
+                return now_ms - read.voted_ms >= limit_ms + DETACHED_LAG_FACTOR * (read.voted_ms - read.batch.opened_ms)
             if read.vote:  # Replicas differ more on a slow read. A faulty one cannot delay the first vote.
                 return now_ms - read.voted_ms >= max(limit_ms, min(read.voted_ms - read.batch.opened_ms, longest_ms))
             if read.batch.position > delivered:
                 return now_ms - read.batch.opened_ms >= limit_ms
             return now_ms - (read.voted_ms if read.crashes else read.batch.opened_ms) >= longest_ms
 
-        if any(read.vote for batch in self._batches.values() for read in batch.reads.values()):
+        if any(read.vote and not read.is_detached for batch in self._batches.values() for read in batch.reads.values()):
             self._clock.note_wait(passed_ms)
-        if self._order_where(is_late):
+        for read in self._close_where(is_late):
+            self._order(read)
             self._pause(PAUSE_MS)

@@ -16,10 +16,12 @@ from agreement.identifiers import MemberId
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
-from replica_manager.byzantine.client_messages import Ordered, ReadOffer, Reply, ToClient, ToServer
+from replica_manager.byzantine.client_messages import Ordered, ReadContinues, ReadOffer, Reply, ToClient, ToServer
 from replica_manager.byzantine.link_proof import (
     UNPROVEN_FRAME_BYTES_MAX,
     VERSION_2,
+    VERSION_3,
+    VERSION_3_WITH_SEQUENCES,
     WITH_SEQUENCES,
     Admission,
     LinkProof,
@@ -50,12 +52,14 @@ class _Session(PeerLink):
         super().__init__(context, is_dialer=is_dialer, accept=cast(Callable[[str], MemberId], None), frame_bytes_max=0)
         self.plain = self._plain
         self.identity, self.binding, self.reads_version_2 = "", b"", False
-        self.wants_sequences = False
+        self.wants_sequences = self.reads_version_3 = False
 
     def _greet(self) -> None:
         self.identity, self.binding = peer_identity(self._tls), self._tls.get_channel_binding() or b""
-        self.reads_version_2 = self._tls.selected_alpn_protocol() in (VERSION_2, WITH_SEQUENCES)
-        self.wants_sequences = self._tls.selected_alpn_protocol() == WITH_SEQUENCES
+        protocol = self._tls.selected_alpn_protocol()
+        self.reads_version_3 = protocol in (VERSION_3, VERSION_3_WITH_SEQUENCES)
+        self.reads_version_2 = self.reads_version_3 or protocol in (VERSION_2, WITH_SEQUENCES)
+        self.wants_sequences = protocol in (WITH_SEQUENCES, VERSION_3_WITH_SEQUENCES)
         self.is_open = True
 
     def _take_frames(self) -> list[bytes]:
@@ -261,6 +265,8 @@ class Links:
 
     def _post(self, link: Link, message: object) -> None:
         if not link.session.reads_version_2 and (message := in_version_1(message)) is None:
+            return
+        if type(message) is ReadContinues and not link.session.reads_version_3:
             return
         if self._encoded[0] is not message:
             self._encoded = (message, msgspec.msgpack.encode(message))

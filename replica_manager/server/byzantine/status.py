@@ -206,7 +206,11 @@ class StatusSource:
             **self._recovery(status),
             "import": None if server.state_import is None else server.state_import.report(),
             "certificate": certificate_report(member_files(CellPaths.of(config).keys, self._own)),
-            "reads": {"answered": status.reads_answered, "ordered": status.reads_declined},
+            "reads": {
+                "answered": status.reads_answered,
+                "ordered": status.reads_declined,
+                "detached": status.reads_detached,
+            },
             "counters": self._counters(status),
             "uptime_s": round(time.monotonic() - server.started_s, 1),
             **usage_report(),

@@ -57,6 +57,7 @@ _SERVER_MEASURES = (
     _Measure("spare_stability_threshold", "Matching votes that make a reply stable.", ("threshold",)),
     _Measure("spare_delivered_sequence", "Newest sequence number delivered by the agreement.", ("delivered",)),
     _Measure("spare_stable_sequence", "Sequence number up to which all requests are stable.", ("stable",)),
+    _Measure("spare_detached_reads", "Slow reads that are running beside writes.", ("reads", "detached")),
     _Measure("spare_clients", "Clients whose last request the cell remembers.", ("clients",)),
     _Measure("spare_update_buffer_updates", "Stable updates buffered for the passive replica.", ("buffer", "updates")),
     _Measure("spare_update_buffer_bytes", "Bytes of updates buffered for the passive replica.", ("buffer", "bytes")),
@@ -265,7 +266,7 @@ def _tallies(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _histogram("spare_request_duration_seconds", "Time from arrival to reply, of answered requests.", latency)
     text = "Requests to this server: answered, refused before ordering, or failed."
     yield _counts("spare_client_requests", text, "outcome", status.get("requests", {}))
-    reads = {key: n for key, n in status.get("reads", {}).items() if key != "executing"}
+    reads = {key: n for key, n in status.get("reads", {}).items() if key in ("answered", "ordered")}
     yield _counts("spare_reads", "Attempted unordered reads, by whether they had to be ordered.", "outcome", reads)
     ended = {key: n for key, n in status.get("recoveries_ended", {}).items() if key in ("complete", "incomplete")}
     yield _counts("spare_recoveries_ended", "Proactive recoveries, complete or incomplete.", "outcome", ended)

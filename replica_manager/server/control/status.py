@@ -61,6 +61,7 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
         "reads": {
             "answered": status.reads_answered,
             "ordered": status.reads_ordered,
+            "detached": sum(len(feed.detached) for feed in core.feeds.values()),
             "executing": sum(
                 len(feed.reading) + sum(len(one.reads.payloads) for one in feed.reads) for feed in core.feeds.values()
             ),

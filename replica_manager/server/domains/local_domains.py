@@ -494,6 +494,7 @@ def wrapper_connector(config: Config, new_buffer: NewBuffer, watch: ServiceWatch
     ) -> tuple[DomainLink, WrapperHello]:
         link = UnixWrapperLink(spec.channel_path, settings, on_frames, lambda end: on_closed(str(end)))
         hello = await link.open(os.urandom(16))
+        link.ask_for_detaching()
         if watch is not None:
             link.ask_for_notices(watch.listener(spec.domain_id))
         return link, hello

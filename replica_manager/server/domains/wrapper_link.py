@@ -155,6 +155,9 @@ class _Connection(asyncio.Protocol):
     def ask_for_notices(self, on_notice: Callable[[Notice], None]) -> None:
         self.send_frames(self._session.ask_for_notices(on_notice))
 
+    def ask_for_detaching(self) -> None:
+        self.send_frames(self._session.ask_for_detaching())
+
     def send_frames(self, frames: bytes) -> None:
         if self.end is not None:
             return
@@ -262,6 +265,11 @@ class _StreamLink:
         """Pass the notices of the wrapper on this connection to `on_notice`."""
         if self._connection is not None:
             self._connection.ask_for_notices(on_notice)
+
+    def ask_for_detaching(self) -> None:
+        """Let the wrapper detach slow reads on this connection."""
+        if self._connection is not None:
+            self._connection.ask_for_detaching()
 
     def send(self, message: ToWrapper) -> None:
         """See `WrapperLink`."""

@@ -23,6 +23,7 @@ from exec_wrapper.protocol.framing import (
     encode_frame,
 )
 from exec_wrapper.protocol.wire import (
+    DETACH_TOKEN,
     EPOCH_BYTES,
     NOTICES_TOKEN,
     PROTOCOL_VERSION,
@@ -109,12 +110,18 @@ class WrapperSession:
         self._is_echo_found = False
         self._before_echo = b""
         self._on_notice: Callable[[Notice], None] | None = None
-        self._owes_pong = False
+        self._owed_pongs: set[int] = set()
 
     def ask_for_notices(self, on_notice: Callable[[Notice], None]) -> bytes:
         """Return the frame to send. `receive` returns neither its answer nor the notices."""
-        self._on_notice, self._owes_pong = on_notice, True
+        self._on_notice = on_notice
+        self._owed_pongs.add(NOTICES_TOKEN)
         return encode_frame(Ping(NOTICES_TOKEN))
+
+    def ask_for_detaching(self) -> bytes:
+        """Return the frame that allows `ReadDetached`. `receive` does not return its answer."""
+        self._owed_pongs.add(DETACH_TOKEN)
+        return encode_frame(Ping(DETACH_TOKEN))
 
     def opening_frame(self) -> bytes:
         """Return the first frame of the connection. The caller must send nothing else until `hello` is set."""
@@ -169,7 +176,7 @@ class WrapperSession:
         for position, message in enumerate(messages):
             if type(message) is Executed:  # the common case
                 continue
-            has_notices |= self._owes_pong or type(message) is Notice
+            has_notices |= bool(self._owed_pongs) or type(message) is Notice
             fault = self._fault_of(message)
             if fault is not None:
                 self._misbehave(*fault)
@@ -187,9 +194,10 @@ class WrapperSession:
         if type(message) is Notice and self._on_notice is not None:
             self._on_notice(message)
             return True
-        is_answer = self._owes_pong and type(message) is Pong and message.token == NOTICES_TOKEN
-        self._owes_pong &= not is_answer
-        return is_answer
+        if type(message) is Pong and message.token in self._owed_pongs:
+            self._owed_pongs.remove(message.token)
+            return True
+        return False
 
     def _fault_of(self, message: FromWrapper) -> tuple[MisbehaviourKind, str] | None:
         if isinstance(message, WrapperHello):

@@ -58,8 +58,10 @@ def _circumstances(core: ManagerCore, history: History) -> list[str]:
 def is_idle(core: ManagerCore) -> bool:
     """Whether a server keeps nothing for any read."""
     origin, execution = core.parts.reads, core.parts.read_execution
-    queues = (origin.unsent, origin.agreed, origin._batches, execution.early, execution.votes)
-    return not any((*queues, origin._reply_bytes, core.parts.admission.reading_count))
+    queues = (origin.unsent, origin.agreed, origin._batches, origin._retries, execution.early, execution.votes)
+    return not any(
+        (*queues, origin._reply_bytes, origin._open_bytes, origin.detached_count, core.parts.admission.reading_count)
+    )
 
 
 def check_reads(history: History, model: Model, server_count: int) -> None:
