@@ -71,6 +71,7 @@
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/ties.c"
+#include "preload/catalogs.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

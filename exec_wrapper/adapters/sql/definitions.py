@@ -9,19 +9,22 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Set, Tuple
+from itertools import groupby
+from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Optional, Set, Tuple
 
 from exec_wrapper.stores.postgresql.locales import require_same_locale
 from exec_wrapper.stores.sql_servers import DEFAULT_LOCALE
 from exec_wrapper.stores.store import StoreError
 
 if TYPE_CHECKING:
-    from exec_wrapper.stores.postgresql.session import Session
+    from exec_wrapper.adapters.sql.postgresql_session import SqlSession
 
 FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""
 Rows = Counter[Tuple[str, str]]
 """Each row with the name of its catalog."""
+Entry = Tuple[str, Optional[str]]
+"""A row, and its *detail*: the words of its item in the other fields of `Definitions`, if it has one."""
 Unbuilt = List[Tuple[int, int, str]]
 """Indexes that must be built before their tables are used: the OIDs of the table and the index, and its name."""
 LOCAL_COLUMNS = {
@@ -48,10 +51,10 @@ _FILTERS = {
     "pg_db_role_setting": "setrole <> 'root'::regrole",
 }
 _COLUMNS = """
-    SELECT relname, array_agg(ARRAY[attname::text, format_type(atttypid, NULL)] ORDER BY attnum)
+    SELECT relname, c.oid, array_agg(ARRAY[attname::text, format_type(atttypid, NULL)] ORDER BY attnum)
     FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 WHERE relnamespace = 11 AND relkind = 'r'
     AND relname !~ '^pg_(statistic$|statistic_ext_data|largeobject|replication|subscription|tablespace)'
-    GROUP BY 1 ORDER BY 1
+    GROUP BY 1, 2 ORDER BY 1
 """
 # The text of a privilege would stay the same if its role were replaced by another with the same name.
 _AS_BYTES = "spare_capture.from_anyarray(%s)::text"
@@ -63,7 +66,7 @@ _PARSED = {
     "aclitem[]": "spare_capture.to_privileges(%s::bytea)",
 }
 # What the rows assume about an image. `initdb` numbers collations and some views, and may do so differently later.
-_REQUIRED = "required"
+REQUIRED = "required"
 _LOCALE = "the locale "
 _REQUIREMENTS = """
     SELECT 'required', 'PostgreSQL ' || current_setting('server_version_num')::int / 10000
@@ -74,7 +77,7 @@ _REQUIREMENTS = """
 _FILES = "SELECT oid, relfilenode, relkind = 'i' FROM pg_class WHERE oid >= %d AND relfilenode <> 0" % FIRST_OID
 _COMPUTED_INDEXES = """
     SELECT indexrelid, relfilenode FROM pg_index JOIN pg_class ON oid = indexrelid
-    WHERE num_nonnulls(indexprs, indpred) > 0
+    WHERE num_nonnulls(indexprs, indpred) > 0 AND relfilenode <> 0
 """
 # The store itself rewrites the rows of generated columns, and of some with a variable length. Changing the type of the
 # latter without a new file does not affect the text of their values.
@@ -83,17 +86,33 @@ _VERSIONS = """
     WHERE attrelid >= {0} AND attnum > 0 AND attlen > 0 AND attgenerated = ''
     UNION ALL SELECT enumtypid, oid, xmin::text FROM pg_enum
 """.format(FIRST_OID)
+_DETAILS = {
+    "pg_class": """CASE WHEN relkind <> 'i' THEN 'table ' ELSE (
+        SELECT 'index ' FROM pg_index WHERE indexrelid = oid AND num_nonnulls(indexprs, indpred) > 0
+    ) END || oid || ' ' || nullif(relfilenode, 0)""",
+    "pg_attribute": """CASE WHEN attnum > 0 AND attlen > 0 AND attgenerated = ''
+        THEN concat_ws(' ', 'version', attrelid, attnum, xmin) END""",
+    "pg_enum": "concat_ws(' ', 'version', enumtypid, oid, xmin)",
+}
+_CHANGED_PLACES = "SELECT pg_current_logfile('%s')"  # See `changed_places` in preload/catalogs.c.
+_FILES_OF = "SELECT relfilenode FROM pg_class WHERE oid = ANY ($1::oid[]) AND relfilenode <> 0"
 # An update of its row in `pg_class` makes the server forget what it has cached about a relation.
 _ADJUST = """
+    WITH columns AS (DELETE FROM pg_statistic WHERE starelid = ANY ($2::oid[])),
+    objects AS (DELETE FROM pg_statistic_ext_data WHERE stxoid > 0 AND stxoid NOT IN (
+        SELECT oid FROM pg_statistic_ext WHERE oid > 0 AND stxrelid <> ALL ($2::oid[])))
     UPDATE pg_class SET relfilenode = CASE WHEN relfilenode = 0 AND relkind IN ('r', 'm', 't', 'S', 'i')
-        THEN spare_capture.displaced(oid) ELSE relfilenode END WHERE oid >= %(first)s;
-    DELETE FROM pg_statistic WHERE starelid = ANY (%(changed)s::oid[]);
-    DELETE FROM pg_statistic_ext_data WHERE stxoid NOT IN (
-        SELECT oid FROM pg_statistic_ext WHERE stxrelid <> ALL (%(changed)s::oid[]));
-    SELECT spare_capture.remove_file(file) FROM unnest(%(removed)s::oid[]) file;
-    SELECT spare_capture.create_file(c) FROM pg_class c WHERE oid = ANY (%(emptied)s::oid[]);
-    SELECT indrelid, indexrelid, indexrelid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
-    WHERE relkind = 'i' AND (relfilenode = spare_capture.displaced(oid) OR indrelid = ANY (%(emptied)s::oid[]))
+        THEN spare_capture.displaced(oid) ELSE relfilenode END
+    WHERE oid = ANY ($1::oid[] || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY ($3::oid[])))
+"""
+_REPLACE_FILES = """
+    SELECT spare_capture.remove_file(file) FROM unnest($1::oid[]) file
+    UNION ALL SELECT spare_capture.create_file(c) FROM pg_class c WHERE oid = ANY ($2::oid[])
+"""
+_UNBUILT = """
+    SELECT indrelid, indexrelid, indexrelid::regclass::text
+    FROM pg_index, LATERAL (SELECT * FROM pg_class WHERE oid = indexrelid OFFSET 0) c WHERE indrelid = ANY ($1::oid[])
+    AND relkind = 'i' AND (relfilenode = spare_capture.displaced(oid) OR indrelid = ANY ($2::oid[]))
     ORDER BY relnamespace <> 99, num_nonnulls(indexprs, indpred)
 """
 
@@ -113,62 +132,93 @@ class Definitions(NamedTuple):
 class Catalogs:
     """The system catalogs, as one connection of the store sees them."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SqlSession") -> None:
         self._session = session
+        self.columns: Dict[str, List[str]] = {}
+        """The names of the values in the rows of each catalog."""
+        self._names: Dict[str, str] = {}
+        self._reads: Dict[str, str] = {}
         self._statements: Dict[str, Tuple[str, str]] = {}
         selects = []
-        for name, listed in session.query(_COLUMNS):
+        for name, oid, listed in session.query(_COLUMNS):
             types, local = dict(listed), LOCAL_COLUMNS.get(name, {})
             shared = [column for column in types if column not in local]
             image = "to_json(ARRAY[%s])::text" % ",".join(_PRINTED.get(types[one], "%s::text") % one for one in shared)
             image = image.replace("indisvalid", _IS_VALID)
-            rows = "FROM %s WHERE %s" % (name, _FILTERS.get(name) or _OF_CLIENTS.format(shared[0]))
+            # IS TRUE keeps the planner from preferring an index to the places.
+            rows = "FROM %s WHERE (%s) IS TRUE" % (name, _FILTERS.get(name) or _OF_CLIENTS.format(shared[0]))
             written = [*shared, *local]
             values = (
                 _PARSED.get(types[one], "%s::" + types[one]) % ("(r->>%d)" % at) for at, one in enumerate(written)
             )
             returned = ",".join(one + "::text" for one in (shared[0], *local))
             selects.append("SELECT '%s', %s %s" % (name, image, rows))
+            self.columns[name], self._names[str(oid)] = shared, name
+            self._reads[name] = "SELECT ctid, %s, %s %s" % (image, _DETAILS.get(name, "NULL"), rows)
             self._statements[name] = (
-                "DELETE %s AND %s = ANY (%%s) RETURNING %s" % (rows, image, returned),
-                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements(%%s) r RETURNING %s"
+                "DELETE FROM %s WHERE ctid = ANY ($1::tid[]) RETURNING %s" % (name, returned),
+                "INSERT INTO %s (%s) SELECT %s FROM jsonb_array_elements($1) r RETURNING %s"
                 % (name, ",".join(written), ",".join(values), image),
             )
-        session.query("PREPARE definitions AS (%s) UNION ALL %s" % (_REQUIREMENTS, " UNION ALL ".join(selects)))
+        self._read_all = "(%s) UNION ALL %s" % (_REQUIREMENTS, " UNION ALL ".join(selects))
 
     def read(self) -> Definitions:
-        """Return the current definitions."""
+        """Return the current definitions, without relying on an earlier read."""
         files = {oid: file for oid, file, is_index in self._session.query(_FILES) if not is_index}
-        rows = Counter(self._session.query("EXECUTE definitions"))
+        rows = Counter(self._session.query(self._read_all))
         index_files = {row[0]: row[1] for row in self._session.query(_COMPUTED_INDEXES)}
         return Definitions(rows, files, frozenset(self._session.query(_VERSIONS)), index_files)
 
-    def write(self, current: Rows, wanted: Rows, emptied: List[int]) -> Unbuilt:
-        """Within a transaction, change the definitions, and give the `emptied` relations new files."""
-        require_same_locale(_locale(wanted), _locale(current))  # The wanted row of `pg_database` would replace it.
-        for name, row in wanted - current:
-            if name == _REQUIRED and row.startswith("PostgreSQL "):
-                require(current, wanted)
-        changed = difference(current, wanted)
-        remaining = {int(json.loads(row)[0]) for name, row in wanted if name == "pg_class"}.difference(emptied)
-        removed = [file for oid, file, _ in self._session.query(_FILES) if oid not in remaining]
-        self.write_rows(changed, wanted)
-        values = {"changed": [*reshaped(changed), *emptied], "removed": removed, "emptied": emptied}
-        return self._session.query(_ADJUST, {"first": FIRST_OID, **values})  # type: ignore[arg-type]
-
-    def write_rows(self, subjects: Iterable[Tuple[str, str]], wanted: Rows) -> None:
-        """Within a transaction, delete some rows, and insert each of them as often as it is wanted."""
+    def changed_places(self) -> Dict[str, List[str]]:
+        """Return the places in each catalog that have changed since the previous call."""
         changed: Dict[str, List[str]] = {}
-        for name, row in subjects:
-            changed.setdefault(name, []).append(row)
-        names = [name for name in self._statements if name in changed]
-        saved = {name: self._session.query(self._statements[name][0], [changed[name]]) for name in names}
-        for name in names:
-            local, initial = {key: rest for key, *rest in saved[name]}, [*LOCAL_COLUMNS.get(name, {}).values()]
-            rows = [row for row in sorted(changed[name]) for _ in range(wanted[name, row])]
+        for word in self._session.query(_CHANGED_PLACES % " ".join(self._names))[0][0].split():
+            oid, place = word.split(":")
+            changed.setdefault(self._names[oid], []).append(place)
+        return changed
+
+    def read_places(self, name: str, places: Optional[List[str]]) -> Dict[str, Entry]:
+        """Return the definitions that are in some places of a catalog, or in all."""
+        session, read = self._session, self._reads[name]
+        found = session.query(read) if places is None else session.look_up(read + " AND ctid = ANY ($1::tid[])", places)
+        return {place: (row, detail) for place, row, detail in found}
+
+    def read_requirements(self) -> Dict[str, Entry]:
+        """Like `read_places`, for what the definitions require of an image."""
+        return {row: (row, None) for _, row in self._session.query(_REQUIREMENTS)}
+
+    def write(self, gone: Rows, new: Rows, emptied: List[int]) -> Unbuilt:
+        """Within a transaction, remove and add definitions, and give the `emptied` relations new files."""
+        require_same_locale(_locale(new), _locale(gone))  # The new row of `pg_database` would replace it.
+        if any(name == REQUIRED and row.startswith("PostgreSQL ") for name, row in new):
+            require(gone, new)
+        session, replaced = self._session, [*_relations(gone) - _relations(new), *emptied]
+        removed = [file for (file,) in session.look_up(_FILES_OF, replaced)] if replaced else []
+        self.write_rows(gone, new)
+        affected = session.dependents.affected(gone, new)
+        relations = [*(session.all_relations() if affected is None else affected), *emptied]
+        session.look_up(_ADJUST, relations, [*reshaped([*gone, *new]), *emptied], emptied)
+        if removed or emptied:
+            session.look_up(_REPLACE_FILES, removed, emptied)
+        return session.look_up(_UNBUILT, relations, emptied)  # type: ignore[return-value]
+
+    def write_rows(self, gone: Rows, new: Rows) -> None:
+        """Within a transaction, delete and insert rows. The former must not have moved since the mirror saw them."""
+        look_up, places = self._session.look_up, self._session.mirror.places(gone)
+        saved = {name: look_up(self._statements[name][0], places[name]) for name in self.columns if name in places}
+        for name, group in groupby(sorted(new.elements()), lambda row: row[0]):
+            if name not in self.columns:
+                continue
+            local, initial = {key: rest for key, *rest in saved.get(name, ())}, [*LOCAL_COLUMNS.get(name, {}).values()]
+            rows = [row for _, row in group]
             complete = [row + local.get(row[0], initial) for row in map(json.loads, rows)]
-            if [row for (row,) in self._session.query(self._statements[name][1], [json.dumps(complete)])] != rows:
+            if [row for (row,) in look_up(self._statements[name][1], json.dumps(complete))] != rows:
                 raise StoreError("the system catalog %s differs from what was written to it" % name)
+
+
+def may_be_requirement(row: Tuple[str, str]) -> bool:
+    """Return whether a row bears on `Catalogs.read_requirements`."""
+    return row[0] == "pg_database" or (row[0] == "pg_depend" and 12000 <= int(json.loads(row[1])[4]) < FIRST_OID)
 
 
 def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
@@ -190,12 +240,16 @@ def narrowed(old: Rows, new: Rows) -> Set[int]:
 def require(found: Rows, wanted: Rows) -> None:
     """Raise `StoreError` unless the database has the wanted definitions."""
     for name, row in wanted - found:
-        if name == _REQUIRED:
+        if name == REQUIRED:
             raise StoreError("the state needs %s, which this image lacks; move the database with pg_dump" % row)
     for name, _ in difference(found, wanted):
         raise StoreError("the system catalog %s differs from what was written to it" % name)
 
 
+def _relations(rows: Rows) -> Set[int]:
+    return {int(json.loads(row)[0]) for name, row in rows if name == "pg_class"}
+
+
 def _locale(rows: Rows) -> str:
-    named = (row[len(_LOCALE) :] for name, row in rows if name == _REQUIRED and row.startswith(_LOCALE))
+    named = (row[len(_LOCALE) :] for name, row in rows if name == REQUIRED and row.startswith(_LOCALE))
     return next(named, DEFAULT_LOCALE)

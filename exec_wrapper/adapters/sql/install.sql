@@ -253,32 +253,6 @@ BEGIN
     DROP MATERIALIZED VIEW spare_capture.carrier;
 END $$;
 
--- Runs after a client has changed the catalogs. Gives each table a hidden trigger, which has the table's own OID.
-CREATE FUNCTION spare_capture.normalize() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE unfinished regclass;
-BEGIN
-    PERFORM spare_capture.settle_indexes();
-    FOR unfinished IN SELECT oid FROM pg_index JOIN pg_class ON oid = indexrelid WHERE relkind = 'i' AND NOT indisvalid
-        AND oid NOT IN (SELECT index FROM spare_capture.incomplete_indexes)
-    LOOP
-        EXECUTE 'DROP INDEX ' || unfinished;
-    END LOOP;
-    -- The trigger does not depend on its table, because the server refuses to drop one from a materialized view.
-    DELETE FROM pg_trigger WHERE oid = tgrelid AND oid NOT IN (SELECT oid FROM pg_class);
-    INSERT INTO pg_trigger SELECT oid, oid, 0, 'spare_capture', 7002, 29, 'O', true, 0, 0, 0, false, false, 0, '', ''
-    FROM pg_class WHERE oid >= 1000000000 AND relkind IN ('r', 'm') AND oid NOT IN (SELECT oid FROM pg_trigger);
-    UPDATE pg_trigger SET tgfoid = 14003 - tgfoid::int WHERE oid = tgrelid AND (tgfoid = 7002) <> EXISTS (
-        SELECT FROM pg_attribute WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped
-        AND atttypid <> ALL ('{bool, int2, int4, int8, numeric, text, varchar, bpchar, uuid, json, jsonb}'::regtype[])
-    );
-    -- The server clears these hints only when it vacuums, and sets the first even in a transaction that rolls back.
-    UPDATE pg_class c SET (relhasindex, relhastriggers, relhasrules, relhassubclass) = (i, t, r, s) FROM (
-        SELECT oid, oid IN (SELECT indrelid FROM pg_index) i, oid IN (SELECT tgrelid FROM pg_trigger) t,
-            oid IN (SELECT ev_class FROM pg_rewrite) r, oid IN (SELECT inhparent FROM pg_inherits) s
-        FROM pg_class WHERE oid >= 1000000000
-    ) exact WHERE c.oid = exact.oid AND (relhasindex, relhastriggers, relhasrules, relhassubclass) <> (i, t, r, s);
-END $$;
-
 -- The server would let a table's owner drop the hidden trigger, and the rest of that transaction would not be logged.
 -- Some drops fire no event, so the store also copies every table that has lost its trigger.
 CREATE FUNCTION spare_capture.keep_triggers() RETURNS event_trigger LANGUAGE plpgsql
@@ -289,17 +263,7 @@ BEGIN
 END $$;
 CREATE EVENT TRIGGER spare_keep_triggers ON sql_drop EXECUTE FUNCTION spare_capture.keep_triggers();
 
--- From 15.20 on, the server marks a new column with its position in the WAL, as a version that composite values repeat.
--- This replaces it with an agreed number that is below every such position, and above the table's earlier versions.
-CREATE FUNCTION spare_capture.agree_on_versions() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp AS $$
-DECLARE drawn int := 1 + floor(random() * 500000);
-BEGIN
-    UPDATE pg_attribute a SET attoptions = regexp_replace(attoptions::text, 'pg_attver=\d+', 'pg_attver=' || coalesce((
-        SELECT max(substring(attoptions::text, 'pg_attver=(\d{1,6})\M')::int) + 1 + drawn % 200
-        FROM pg_attribute WHERE attrelid = a.attrelid
-    ), drawn))::text[] WHERE attrelid >= 1000000000 AND attoptions::text ~ 'pg_attver=\d{7}';
-END $$;
+-- See `normalize.sql`.
 CREATE EVENT TRIGGER spare_capture ON ddl_command_end EXECUTE FUNCTION spare_capture.agree_on_versions();
 UPDATE pg_attribute SET attoptions = '{pg_attver=1}' WHERE attrelid >= 16384 AND attoptions IS NOT NULL;
 

@@ -15,13 +15,14 @@ from typing import (
     Iterator,
     List,
     Mapping,
-    Optional,
     Set,
+    Tuple,
 )
 
 from exec_wrapper.adapters.shim import LanePage, SqlFields
 from exec_wrapper.adapters.sql import definitions
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions, Rows
+from exec_wrapper.adapters.sql.catalog_mirror import Difference
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, Rows
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_staging import Staging
@@ -43,22 +44,20 @@ class Schema:
         self, connection: Connection[SqlSession], rows: SqlRowCapture, staging: Staging, options: Mapping[str, Any]
     ) -> None:
         self._connection, self._rows, self._staging, self._options = connection, rows, staging, options
-        self.definitions = Definitions(Counter(), {})
-        """Replaced only if the definitions differ, so `is` tells whether they have changed."""
-        self.fingerprint = ""
+        self._fingerprint = ""
         self.version = 0
         """Counts how often this replica has found other definitions."""
         self.local_columns: FrozenSet[int] = frozenset()
         """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
         self.temporary_schemas: List[int] = []
-        self._sequence_words: Set[bytes] = set()
+        self._sequence_words: Counter[bytes] = Counter()
         self._page = SqlFields()
 
     # ── reading ──
 
     def reset(self) -> None:
-        """For a new session, forget the definitions and map the page that the server's shim writes."""
-        self.definitions = Definitions(Counter(), {})
+        """For a new session, forget the sequences and map the page that the server's shim writes."""
+        self._sequence_words = Counter([b"pg_sequences", b"pg_sequence_last_value"])
         self._page = LanePage(Path(self._options["run_directory"]), 0).sql
 
     @property
@@ -66,9 +65,15 @@ class Schema:
         """Whether a client may have changed definitions or replaced files since the last capture."""
         return bool(self._page.has_changed_catalog)
 
+    @property
+    def fingerprint(self) -> str:
+        """A text that changes with the definitions. It is computed only when a mark needs it."""
+        self._fingerprint = self._fingerprint or self._session.fingerprint(self._session.mirror.whole())
+        return self._fingerprint
+
     def may_read_sequence(self, text: bytes) -> bool:
         """Return whether SQL text may name a sequence, or a view of them."""
-        return not self._sequence_words.isdisjoint(WORD.findall(text.lower()))
+        return not self._sequence_words.keys().isdisjoint(WORD.findall(text.lower()))
 
     def changes_sorted_view(self, update: bytes) -> bool:
         """Return whether an update has rows of a sorted materialized view."""
@@ -83,17 +88,36 @@ class Schema:
         self._staging.read_hold()
         self.load_next_oid()
 
-    def read_definitions(self) -> None:
-        """Read the system catalogs, and update what follows from them."""
-        session, found = self._session, self._session.catalogs.read()
-        if found != self.definitions:
-            session.read_catalog()
-            self.definitions, self.fingerprint = found, session.fingerprint(found)
+    def read_definitions(self) -> Difference:
+        """Read what has changed in the system catalogs, and update what follows from it."""
+        self._session.mirror.refresh()
+        return self._follow(self._session.mirror.take())
+
+    def read_change(self) -> Tuple[Difference, Set[int]]:
+        """After a client's change, normalize and read the definitions. Also return tables with an incomplete log."""
+        session = self._session
+        session.mirror.refresh()
+        described = list(session.dependents.described(session.mirror.pending_rows()))
+        unwatched = session.unwatched_tables(described)
+        if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0]:
+            session.mirror.refresh()
+        self.save_next_oid()
+        return self._follow(session.mirror.take()), unwatched
+
+    def _follow(self, difference: Difference) -> Difference:
+        if difference.is_empty:
+            return difference
+        session, before = self._session, self._session.catalog.sequences
+        session.follow(difference)
+        if (after := session.catalog.sequences) is not before:
+            self._sequence_words.update(_last_words(after.keys() - before.keys()))
+            self._sequence_words -= Counter(_last_words(before.keys() - after.keys()))
             self.local_columns = session.local_columns()
+        if any(name in ("pg_namespace", "pg_database") for name, _ in difference.rows):
             self.temporary_schemas = session.temporary_schemas()
-            names = [*session.catalog.sequences, "pg_sequences", "pg_sequence_last_value"]
-            self._sequence_words = {word for name in names for word in WORD.findall(name.encode().lower())[-1:]}
-            self.version += 1
+        self._fingerprint = ""
+        self.version += 1
+        return difference
 
     def note_own_rebuilds(self) -> None:
         """Keep the files of indexes that only this replica has rebuilt from counting as part of the next change."""
@@ -104,8 +128,8 @@ class Schema:
 
     def save_next_oid(self) -> None:
         """Copy the shim's counter of object ids to the sequence that replicates it."""
-        save = "SELECT setval('{0}', greatest(last_value, {1}), false), spare_capture.normalize() FROM {0}"
-        self._session.query(save.format(NEXT_OID, self._page.next_oid))
+        save = "SELECT setval('{0}', greatest(last_value, $1), false) FROM {0}"
+        self._session.look_up(save.format(NEXT_OID), self._page.next_oid)
         self._page.has_changed_catalog = False
 
     def load_next_oid(self) -> None:
@@ -128,12 +152,14 @@ class Schema:
     def load_snapshot(self, records: Iterable[bytes]) -> None:
         """Replace all definitions and all content."""
         self._page.has_changed_catalog = True  # A load that fails leaves dead catalog rows; see `free_oids`.
-        self.replace(records, None)
+        self.read_definitions()
+        self.replace(records, is_snapshot=True)
 
-    def replace(self, records: Iterable[bytes], base: Optional[Rows]) -> None:
-        """Apply records that change the definitions from `base` on, or without a base, a snapshot."""
+    def replace(self, records: Iterable[bytes], is_snapshot: bool = False) -> None:
+        """Apply records that change the definitions, or those of a snapshot."""
         session, fields = self._session, map(unpack_fields, records)
-        wanted, emptied = Counter(base), []
+        wanted: Rows = Counter()
+        wanted.subtract(session.mirror.whole().rows if is_snapshot else ())
         for kind, name, *rows in fields:
             if kind == b"empty":
                 emptied = [int(oid) for oid in rows]
@@ -142,22 +168,45 @@ class Schema:
         else:
             raise StoreError("the records are not those of a database with `serve = true`; move it with pg_dump")
         self._connection.history.clear()
+        session.mirror.refresh()  # A suspension moves rows.
+        sequences = session.catalog.sequences
         with session.transaction():
-            if base is None:
+            if is_snapshot:
                 session.query("TRUNCATE " + STAGED)
-            unbuilt = session.catalogs.write(base or session.catalogs.read().rows, +wanted, emptied)
-            definitions.require(session.catalogs.read().rows, +wanted)
-            session.read_catalog()
-            with session.suspended(session.tables):
+            unbuilt = session.catalogs.write(-wanted, +wanted, emptied)
+            session.mirror.refresh()
+            difference = session.mirror.take()
+            definitions.require(difference.new.rows, +wanted)
+            definitions.require(difference.old.rows, -wanted)
+            self._follow(difference)
+            names = self._tables_to_suspend(records, [*emptied, *(table for table, _, _ in unbuilt)])
+            with session.suspended(names):
                 if failed := session.build_indexes(unbuilt, emptied):
-                    self.refill(failed, +wanted)
+                    self.refill(failed)
                 written = set()
                 for record in fields:
                     self._rows.write([record])
                     written.add(record[1].decode())
-                self._restore_view_orders(written, set(failed), emptied, +wanted)
+                self._restore_view_orders(written, set(failed), emptied)
                 session.rebuild_indexes(emptied)
-        self.start_capture()
+        if not isinstance(records, list):
+            self.start_capture()
+            return
+        self.read_definitions()
+        if session.catalog.sequences is not sequences:  # An update sets each sequence that has a new name.
+            self._rows.sequences = {name: self._rows.sequences[name] for name in session.catalog.sequences}
+        if STAGED in written:
+            self._staging.read_hold()
+        self.load_next_oid()
+
+    def _tables_to_suspend(self, records: Iterable[bytes], rebuilt: List[int]) -> Iterable[str]:
+        """A stream of records may write any table, and the function of an index may read any."""
+        tables = self._session.tables
+        if not isinstance(records, list):
+            return tables
+        subjects = (unpack_fields(record)[1].decode() for record in records)
+        names = {*filter(tables.__contains__, subjects), *self._session.names_of(rebuilt)}
+        return tables if any(tables[name].calls_functions for name in names) else sorted(names)
 
     def reorder(self, text: bytes) -> None:
         """Between transactions, rewrite the tables that `text` may read in canonical order, and analyze them."""
@@ -169,38 +218,38 @@ class Schema:
                 if self._session.query("SELECT real_pg_table_size(%d)" % table.oid)[0][0] <= REORDERED_BYTES_MAX:
                     with spooled(row_records(b"rows", name, self._session.read_rows(name))) as rows:
                         emptying = emptying_records(self._session.files(name))
-                        self.replace(chain(emptying, rows), self.definitions.rows)
+                        self.replace(chain(emptying, rows))
                     self._session.analyze(name)
             if any(word.startswith((b"pg_", b"information_schema")) for word in words):
-                self._session.reorder_catalogs([*{name for name, _ in self.definitions.rows}])
+                self._session.reorder_catalogs([*{name for name, _ in self._session.mirror.whole().rows}])
 
-    def refill(self, unbuilt: Dict[str, List[int]], rows: Rows) -> None:
+    def refill(self, unbuilt: Dict[str, List[int]]) -> None:
         """Move the rows of suspended tables to new files with `Session.insert`, which tolerates more than REINDEX.
 
-        `unbuilt` has each table with those of its indexes that have no file. `rows` are the current definitions.
+        `unbuilt` has each table with those of its indexes that have no file.
         """
-        self._rewrite(list(unbuilt), lambda name: self._session.read_unindexed(name, unbuilt[name]), rows)
+        self._rewrite(list(unbuilt), lambda name: self._session.read_unindexed(name, unbuilt[name]))
 
-    def sort_views(self, names: List[str], rows: Rows) -> None:
-        """Rewrite suspended materialized views in their order. `rows` are the current definitions."""
-        self._rewrite(names, self._session.fetch_sorted, rows)
+    def sort_views(self, names: List[str]) -> None:
+        """Rewrite suspended materialized views in their order."""
+        self._rewrite(names, self._session.fetch_sorted)
 
-    def _restore_view_orders(self, written: Set[str], refilled: Set[str], emptied: List[int], rows: Rows) -> None:
+    def _restore_view_orders(self, written: Set[str], refilled: Set[str], emptied: List[int]) -> None:
         """Only release 0.3.0 has updates with single rows of a sorted view. They must end like its snapshots."""
         session = self._session
         for name in sorted((written | refilled) & session.tables.keys()):
             order = session.view_orders.get(oid := session.tables[name].oid)
             if order and not order.is_recorded:
-                self.sort_views([name], rows)
+                self.sort_views([name])
             elif order and name in written and oid not in emptied:
-                self._rewrite([name], session.fetch_canonical, rows)
+                self._rewrite([name], session.fetch_canonical)
 
-    def _rewrite(self, names: List[str], read: Callable[[str], Iterator[bytes]], rows: Rows) -> None:
+    def _rewrite(self, names: List[str], read: Callable[[str], Iterator[bytes]]) -> None:
         session = self._session
         files = [oid for name in names for oid in session.files(name)]
         tables = (row_records(b"rows", name, read(name)) for name in names)
         with spooled(chain.from_iterable(tables)) as records:
-            session.build_indexes(session.catalogs.write(rows, rows, files), files)
+            session.build_indexes(session.catalogs.write(Counter(), Counter(), files), files)
             self._rows.write(map(unpack_fields, records))
 
     @property
@@ -219,3 +268,7 @@ def definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator
 def emptying_records(emptied: Iterable[int]) -> Iterator[bytes]:
     """Yield what must precede the rows for `Schema.replace` if no definition changes."""
     return definition_records(Counter(), Counter(), emptied)
+
+
+def _last_words(names: Iterable[str]) -> List[bytes]:
+    return [word for name in names for word in WORD.findall(name.encode().lower())[-1:]]

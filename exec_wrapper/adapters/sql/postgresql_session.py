@@ -5,36 +5,43 @@
 import hashlib
 from collections import Counter
 from contextlib import contextmanager, suppress
-from typing import Collection, Container, Dict, FrozenSet, Iterator, List, Optional, Set, Tuple
+from typing import Any, Collection, Container, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
+from exec_wrapper.adapters.sql.catalog_mirror import CatalogMirror, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
+from exec_wrapper.adapters.sql.dependents import Dependents
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.protocol.sql.statements import WORD
-from exec_wrapper.stores.postgresql.catalog import CONTAINING_TYPES, read_catalog
+from exec_wrapper.stores.postgresql.catalog import PARTS, Catalog, SequenceInfo, Table, read_tables
 from exec_wrapper.stores.postgresql.session import COPY_FUNCTIONS, Session, is_operating_error, read_scripts
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 STAGED, NEXT_OID, RESULT = "spare_capture.staged", "spare_capture.next_oid", "spare_capture.result"
 Log = Dict[str, Tuple[List[bytes], List[bytes]]]
 """The removed and the added rows of each table."""
+Logged = Dict[int, Tuple[Optional[int], bool]]
+"""The tables in the log, each with its TOAST table (None if dropped) and whether other objects affect its text."""
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
 _VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
 """A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
-_RELATIONS = """
-    SELECT oid, oid::regclass::text, translate(relkind::text, 'm', 'r'), false, 1, false FROM pg_class
-    WHERE relkind IN ('r', 'm', 'S') AND (oid >= %d OR oid IN ('%s'::regclass, '%s'::regclass, '%s'::regclass))
-""" % (FIRST_OID, STAGED, NEXT_OID, RESULT)
+# The statistics of the system catalogs date from when they were small.
+_PLANNER = "SET LOCAL enable_seqscan = {0}; SET LOCAL enable_hashjoin = {0}; SET LOCAL enable_mergejoin = {0};"
+_ALL_RELATIONS = "SELECT oid FROM pg_class WHERE oid >= %d" % FIRST_OID
 # Only a table takes rows, and some triggers and rules fire even on a replica.
-_SUSPENSIONS = """
-    SELECT oid::regclass::text, relispopulated, format(statement, 'r', false, false, oid),
-        format(statement, relkind, relhasrules, relhastriggers, oid)
-    FROM pg_class,
-        concat('UPDATE pg_class SET relkind = %L, relhasrules = %L, relhastriggers = %L WHERE oid = %s;') statement
-    WHERE relkind = 'm' OR relkind = 'r' AND oid IN (
-        SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R')
-        UNION SELECT ev_class FROM pg_rewrite WHERE ev_enabled IN ('A', 'R'))
+_RELATIONS = """
+    SELECT oid, oid::regclass::text, relkind, relispopulated,
+        (SELECT seqcache > 1 FROM pg_sequence WHERE seqrelid = oid),
+        CASE WHEN relkind = 'm' OR EXISTS (
+            SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R')
+            UNION ALL SELECT FROM pg_rewrite WHERE ev_class = c.oid AND ev_enabled IN ('A', 'R')
+        ) THEN ARRAY[format({0}, 'r', false, false, oid), format({0}, relkind, relhasrules, relhastriggers, oid)] END
+    FROM pg_class c WHERE oid = ANY ($1::oid[]) AND relkind IN ('r', 'm', 'S')
+""".format("'UPDATE pg_class SET relkind = %L, relhasrules = %L, relhastriggers = %L WHERE oid = %s;'")
+_SYMPTOMS = """
+    DELETE FROM spare_capture.symptoms WHERE relation = ANY (%s::oid[]); INSERT INTO spare_capture.symptoms
+    SELECT relation, spare_capture.symptom(printer) FROM unnest(%s::oid[], %s::text[]) tables (relation, printer)
 """
 _PLAIN_STORAGE = """
     SELECT format(statement, 'x', attrelid, attnum), format(statement, 'p', attrelid, attnum)
@@ -51,27 +58,32 @@ _NULL_PREDICATE = (
     " :constvalue <>}"
 )
 # The text of these types is a name that can become ambiguous or unknown. They may be at any depth of a column's type.
-_NAMING_TABLES = "SELECT oid FROM pg_class WHERE oid = ANY (%%s::oid[]) AND reltype IN (%s)" % CONTAINING_TYPES.format(
-    "SELECT unnest('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[])::oid"
-)
+_NAMING_TABLES = """
+    SELECT oid FROM pg_class WHERE oid = ANY ($1::oid[]) AND EXISTS (
+        %s SELECT FROM parts WHERE type = ANY ('{regproc, regprocedure, regoper, regcollation, aclitem}'::regtype[]))
+""" % PARTS.format("reltype")
 _USERS_OF_TYPES = """
-    SELECT DISTINCT coalesce(indrelid, attrelid) FROM pg_attribute LEFT JOIN pg_index ON indexrelid = attrelid
-    WHERE atttypid IN (%s)
-""" % CONTAINING_TYPES.format("SELECT reltype FROM pg_class WHERE oid = ANY (%s::oid[]) AND reltype <> 0")
+    SELECT coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = attrelid), attrelid) FROM pg_attribute
+    WHERE attrelid = ANY ($1::oid[]) AND atttypid >= 16384 AND EXISTS (
+        %s SELECT FROM parts WHERE (SELECT typrelid FROM pg_type WHERE oid = type) = ANY ($2::oid[]))
+""" % PARTS.format("atttypid")
 _UNWATCHED_TABLES = """
-    SELECT oid FROM pg_class WHERE oid >= %d AND relkind IN ('r', 'm') AND NOT (relhastriggers AND oid IN (
-        SELECT oid FROM pg_trigger WHERE oid = tgrelid AND tgenabled = 'O' AND tgfoid IN (7001, 7002)))
+    SELECT oid FROM pg_class c WHERE oid = ANY ($1::oid[]) AND relkind IN ('r', 'm')
+    AND NOT (relhastriggers AND EXISTS (SELECT FROM pg_trigger
+        WHERE oid = c.oid AND oid = tgrelid AND tgenabled = 'O' AND tgfoid IN (7001, 7002) OFFSET 0))
 """
 # A value that may be moved out of its row takes at most 24 bytes there. A page has 7,936 for the values of any row.
 _WIDE_TABLES = """
-    SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid JOIN pg_type t ON t.oid = atttypid
-    WHERE attrelid = ANY (%s::oid[]) AND attnum > 0 AND relkind IN ('r', 'm') GROUP BY 1 HAVING sum(CASE
+    SELECT attrelid FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 AND NOT attisdropped
+    GROUP BY 1 HAVING sum(CASE
         WHEN attlen > 0 THEN attlen + CASE attalign WHEN 'd' THEN 7 ELSE 3 END
-        WHEN typstorage = 'p' OR attstorage = 'p' AND reltoastrelid = 0 THEN 8192 ELSE 24 END) > 7936
+        WHEN (SELECT typstorage FROM pg_type WHERE oid = atttypid) = 'p' THEN 8192
+        WHEN attstorage = 'p' AND (SELECT reltoastrelid FROM pg_class WHERE oid = attrelid) = 0 THEN 8192
+        ELSE 24 END) > 7936
 """
 _MISSING_VALUES = """
     SELECT attrelid, array_agg(array_to_string(attmissingval, '') ORDER BY attnum) FROM pg_attribute
-    WHERE attrelid = ANY (%s::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY 1 HAVING bool_or(atthasmissing)
+    WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY 1 HAVING bool_or(atthasmissing)
 """
 _TAKE_LOG = """
     SET plan_cache_mode = force_generic_plan; DEALLOCATE take_log; PREPARE take_log (bigint, bigint) AS
@@ -81,10 +93,10 @@ _TAKE_LOG = """
     SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), ARRAY[%s] FROM taken
 """
 _LOGGED_TABLES = """
-    SELECT c.oid, reltoastrelid, EXISTS (
-        SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-        WHERE attrelid = c.oid AND (t.oid >= 16384 OR typname ~ '^_?(reg|aclitem)')
-    ) FROM pg_class c WHERE c.oid IN (SELECT DISTINCT relation FROM spare_capture.changed_rows)
+    SELECT relation, (SELECT reltoastrelid FROM pg_class WHERE oid = relation), EXISTS (
+        SELECT FROM pg_attribute WHERE attrelid = relation
+        AND (atttypid >= 16384 OR (SELECT typname FROM pg_type WHERE oid = atttypid) ~ '^_?(reg|aclitem)') OFFSET 0
+    ) FROM (SELECT DISTINCT relation FROM spare_capture.changed_rows) logged
 """
 _NET_EFFECT = """
     SELECT image FROM (
@@ -115,8 +127,7 @@ _CATALOG_KEYS = """
 """
 _LOCAL_COLUMNS = """
     SELECT attrelid::bigint << 16 | attnum FROM pg_attribute
-    WHERE attrelid IN (1259, 1262) AND attname = ANY (%s) AND attlen = 4
-    UNION ALL SELECT seqrelid::bigint << 16 | 2 FROM pg_sequence
+    WHERE attrelid IN (1259, 1262) AND attname = ANY ($1::name[]) AND attlen = 4
 """
 
 
@@ -124,7 +135,9 @@ class SqlSession(Session):
     """Installs `install.sql` in a new database."""
 
     _script = "CREATE SCHEMA spare_capture;" + read_scripts("stores/postgresql/suspension") + COPY_FUNCTIONS
-    _script += read_scripts("adapters/sql/temporary", "adapters/sql/inputs", "adapters/sql/install")
+    _script += read_scripts(
+        "adapters/sql/normalize", "adapters/sql/temporary", "adapters/sql/inputs", "adapters/sql/install"
+    )
 
     def __init__(self, socket_directory: str, database: str, password: str) -> None:
         """`password` is for the owner of a new database."""
@@ -133,30 +146,109 @@ class SqlSession(Session):
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
         self.query("PREPARE take_log AS SELECT")
         self._names: Dict[int, str] = {}
+        self._sequence_names: Dict[int, str] = {}
+        self._look_ups: Dict[str, str] = {}
+        self.query("SET plan_cache_mode = force_generic_plan")
         self.catalogs = Catalogs(self)
-        self.has_cached_sequences = False
+        self.mirror, self.dependents = CatalogMirror(self.catalogs), Dependents(self.catalogs.columns)
+        self._affected: Set[int] = set()
+        self._cached_sequences: Set[int] = set()
         self.view_orders: Dict[int, ViewOrder] = {}
         """Of the sorted materialized views, by their OIDs."""
-        self._naming: Optional[Set[str]] = None
+        self.naming_tables: Set[str] = set()
+        """Those whose rows may cease to read back when a function, an operator or a role changes."""
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
         self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
 
-    def read_catalog(self) -> None:
-        """See `Session`. A materialized view counts as a table, and no sequence needs its cached values discarded."""
-        self.catalog = read_catalog(self.query, _RELATIONS)
-        tables, self._unpopulated = self.catalog.tables, set()
-        tables.update({name: table._replace(restored_columns=table.columns) for name, table in tables.items()})
-        for name, is_populated, suspend, restore in self.query(_SUSPENSIONS):
-            tables[name] = tables[name]._replace(suspensions={**tables[name].suspensions, suspend: restore})
-            self._unpopulated.update([] if is_populated else [name])
+    def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]:
+        """Execute a statement on the system catalogs, with a lasting plan that uses their indexes.
+
+        The items of a list among the arguments must have neither quotes nor backslashes.
+        """
+        if statement not in self._look_ups:
+            self.query("PREPARE look_up_%d AS %s" % (len(self._look_ups), statement))
+            marks = "(%s)" % ",".join(["%s"] * len(arguments)) if arguments else ""
+            self._look_ups[statement] = "EXECUTE look_up_%d %s" % (len(self._look_ups), marks)
+        values = ["{%s}" % ",".join(map('"{}"'.format, one)) if isinstance(one, list) else one for one in arguments]
+        rows = self.query(_PLANNER.format("off") + self._look_ups[statement], values)
+        if self._connection.get_transaction_status():
+            self.query(_PLANNER.format("DEFAULT"))
+        return rows
+
+    # ── definitions ──
+
+    @property
+    def has_cached_sequences(self) -> bool:
+        """Whether a sequence has a CACHE above 1."""
+        return bool(self._cached_sequences)
+
+    def all_relations(self) -> Set[int]:
+        """Return the OIDs of the clients' relations."""
+        return {oid for (oid,) in self.query(_ALL_RELATIONS)}
+
+    def names_of(self, oids: Iterable[int]) -> List[str]:
+        """Return the sorted names of those relations that are tables."""
+        return sorted({self._names[oid] for oid in oids if oid in self._names})
+
+    def renewed_sequences(self, earlier: Dict[str, SequenceInfo], new_files: Iterable[int]) -> Set[str]:
+        """Return the sequences that have a new file, or another name than in an `earlier` catalog."""
+        renamed = () if earlier is self.catalog.sequences else self.catalog.sequences.items() - earlier.items()
+        return {name for name, _ in renamed} | set(filter(None, map(self._sequence_names.get, new_files)))
+
+    def follow(self, difference: Difference) -> None:
+        """Update `catalog` and all else that follows from the definitions. A materialized view counts as a table."""
+        gone, new, is_first = difference.old.rows, difference.new.rows, not self._names
+        affected = None if is_first else self.dependents.affected(gone, new)
+        self.dependents.record(gone, new)
+        if is_first:
+            own = self.query("SELECT %s::regclass[]::oid[]", [[STAGED, NEXT_OID, RESULT]])[0][0]
+            self.query("DELETE FROM spare_capture.symptoms")
+            self._affected = self.all_relations().union(own)
+        else:
+            self._affected = (
+                self.all_relations().union(self._names, self._sequence_names) if affected is None else affected
+            )
+        found = self.look_up(_RELATIONS, list(self._affected)) if self._affected else []
+        tables = self._follow_tables([row for row in found if row[2] != "S"])
+        self.catalog = Catalog(tables, self._follow_sequences([row for row in found if row[2] == "S"]))
         reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
         self.query(_TAKE_LOG % reads)
-        self._names, self._naming = {table.oid: name for name, table in tables.items()}, None
-        self.view_orders = dict(self._read_view_orders())
-        self.note_symptoms()
-        self.has_cached_sequences = bool(self.query("SELECT 1 FROM pg_sequence WHERE seqcache > 1 LIMIT 1"))
-        self._changes[""] += _VACUUM_ROWS_MIN
+        if any(row[2] == "m" for row in found) or any(name == "pg_rewrite" for name, _ in difference.rows):
+            self.view_orders = dict(self._read_view_orders())
+        self._changes.update(name for name, _ in gone if name in self.catalogs.columns)
+        self._changes[""] += 0 if is_first else len(new)
+
+    def _follow_tables(self, found: List[Tuple[Any, ...]]) -> Dict[str, Table]:
+        tables = dict(self.tables)
+        former = {self._names.pop(oid) for oid in self._affected if oid in self._names}
+        printed = [tables[name].oid for name in former if tables[name].printers]
+        self._unpopulated -= former
+        self.naming_tables -= former
+        read = read_tables(self.look_up, [row[0] for row in found]) if found else {}
+        for oid, name, _, is_populated, _, suspension in found:
+            suspensions = {**read[oid].suspensions, **dict([suspension] if suspension else [])}
+            tables[name] = read[oid]._replace(restored_columns=read[oid].columns, suspensions=suspensions)
+            self._names[oid] = name
+            self._unpopulated.update([] if is_populated else [name])
+        if unusual := [oid for oid, table in read.items() if not table.has_plain_types]:
+            self.naming_tables.update(self._names[oid] for (oid,) in self.look_up(_NAMING_TABLES, unusual))
+        printers = {oid: "".join(table.printers.values()) for oid, table in read.items() if table.printers}
+        if printed or printers:
+            self.query(_SYMPTOMS, [printed, list(printers), list(printers.values())])
+        has_same_names = former == {row[1] for row in found}
+        return tables if has_same_names else {name: tables[name] for name in sorted(self._names.values())}
+
+    def _follow_sequences(self, found: List[Tuple[Any, ...]]) -> Dict[str, SequenceInfo]:
+        """Return the same object if no name has changed. No sequence needs its cached values discarded."""
+        former = {oid: self._sequence_names.pop(oid) for oid in self._affected if oid in self._sequence_names}
+        self._sequence_names.update(names := {row[0]: row[1] for row in found})
+        self._cached_sequences -= self._affected
+        self._cached_sequences.update(oid for oid, _, _, _, is_cached, _ in found if is_cached)
+        if names == former:
+            return self.catalog.sequences
+        known = {**self.catalog.sequences, **{name: SequenceInfo(oid, False, 1) for oid, name in names.items()}}
+        return {name: known[name] for name in sorted(self._sequence_names.values())}
 
     def schema_changes(self) -> Tuple[List[str], str]:
         """See `Session`."""
@@ -183,7 +275,8 @@ class SqlSession(Session):
     def local_columns(self) -> FrozenSet[int]:
         """See `Schema.local_columns`."""
         names = [name for columns in LOCAL_COLUMNS.values() for name in columns]
-        return frozenset(number for (number,) in self.query(_LOCAL_COLUMNS, [names]))
+        of_catalogs = [number for (number,) in self.look_up(_LOCAL_COLUMNS, names)]
+        return frozenset(of_catalogs + [one.oid << 16 | 2 for one in self.catalog.sequences.values()])
 
     # ── rows ──
 
@@ -203,8 +296,8 @@ class SqlSession(Session):
 
     def files(self, name: str) -> List[int]:
         """Return the OIDs of a table and of its TOAST table."""
-        select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = %d"
-        return list(self.query(select % self.tables[name].oid)[0][0])
+        select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = $1"
+        return list(self.look_up(select, self.tables[name].oid)[0][0])
 
     def take_log(self, mark: int, bytes_max: int) -> Tuple[Optional[Log], Dict[str, str]]:
         """Like `History.take_log` and `sequences` in one round trip. A log that exceeds the limit is left as it is."""
@@ -214,9 +307,9 @@ class SqlSession(Session):
             log.setdefault(self._names[int(oid)], ([], []))[is_new == "true"].append(image.encode())
         return log if fits else None, {name: values[index] for index, name in enumerate(self.catalog.sequences)}
 
-    def logged_tables(self) -> Dict[int, Tuple[int, bool]]:
-        """Return the tables in the log, each with its TOAST table and whether other objects affect its rows' text."""
-        return {oid: (toast, is_affected) for oid, toast, is_affected in self.query(_LOGGED_TABLES)}
+    def logged_tables(self) -> Logged:
+        """Return the tables that have rows in the log."""
+        return {oid: (toast, is_affected) for oid, toast, is_affected in self.look_up(_LOGGED_TABLES)}
 
     def read_log(self, table: int, is_new: bool) -> Iterator[bytes]:
         """Yield one half of `net_effect` for a table, without holding the log in memory."""
@@ -339,32 +432,28 @@ class SqlSession(Session):
                 raise UnsupportedChange("the indexes of table %s cannot be rebuilt; drop them first" % name)
 
     def users_of(self, relations: Collection[int]) -> List[str]:
-        """Return the tables whose columns or keys contain the row type of one of the relations."""
-        found = self.query(_USERS_OF_TYPES, [list(relations)]) if relations else []
-        return sorted(self._names[oid] for (oid,) in found if oid in self._names)
+        """Return the tables whose columns or keys contain the row type of a relation that has just changed."""
+        found = self.look_up(_USERS_OF_TYPES, list(self._affected), list(relations)) if relations else []
+        return self.names_of(oid for (oid,) in found)
 
-    def unwatched_tables(self) -> Set[int]:
-        """Return the tables without a working trigger. No client can restore one, so the others have a whole log."""
-        return {oid for (oid,) in self.query(_UNWATCHED_TABLES % FIRST_OID)}
-
-    def naming_tables(self) -> Set[str]:
-        """Return the tables whose rows may cease to read back when a function, an operator or a role changes."""
-        if self._naming is None:
-            oids = [table.oid for table in self.tables.values() if not table.has_plain_types]
-            self._naming = {self._names[oid] for (oid,) in self.query(_NAMING_TABLES, [oids])} if oids else set()
-        return self._naming
+    def unwatched_tables(self, oids: List[int]) -> Set[int]:
+        """Return the tables among these without a working trigger. No client can restore one, so others have a log."""
+        return {oid for (oid,) in self.look_up(_UNWATCHED_TABLES, oids)}
 
     def wide_tables(self, oids: Collection[int]) -> List[str]:
         """Return those of the tables whose rows may be too large for a page."""
-        return sorted(self._names[oid] for (oid,) in self.query(_WIDE_TABLES, [list(oids)]))
+        return self.names_of(oid for (oid,) in self._look_up_tables(_WIDE_TABLES, oids))
 
     def missing_values(self, oids: Collection[int]) -> Dict[str, bytes]:
         """For those of the tables that have any, return a row of the values that added columns have in older rows."""
         return {
             self._names[oid]: self.query("SELECT ROW(%s)::text" % ",".join(map(self._literal, values)))[0][0].encode()
-            for oid, values in self.query(_MISSING_VALUES, [list(oids)])
-            if oid in self._names
+            for oid, values in self._look_up_tables(_MISSING_VALUES, oids)
         }
+
+    def _look_up_tables(self, statement: str, relations: Collection[int]) -> List[Tuple[Any, ...]]:
+        tables = [oid for oid in relations if oid in self._names]
+        return self.look_up(statement, tables) if tables else []
 
     # ── vacuuming ──
 

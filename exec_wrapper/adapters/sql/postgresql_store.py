@@ -32,7 +32,8 @@ from typing import (
     Tuple,
 )
 
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, Definitions
+from exec_wrapper.adapters.sql.catalog_mirror import NO_DIFFERENCE, Difference
+from exec_wrapper.adapters.sql.definitions import FIRST_OID
 from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
 from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records
@@ -70,8 +71,8 @@ class SqlStore(BaseStore[SqlSession]):
         self._large_changes = LargeChanges(self._connection, self._rows, self.schema)
         self.ahead: Optional[Spool] = None
         """The update that is being staged, on a replica that has executed it."""
-        self._former: Optional[Tuple[Definitions, Dict[str, str]]] = None
-        """The definitions and sequences before the last `prepare`, unless its change has destroyed unlogged content."""
+        self._former: Optional[Tuple[Difference, Dict[str, str]]] = None
+        """What the last `prepare` has found and the sequences before it, unless unlogged content was destroyed."""
         self._prepared: Optional[Change] = None
         self._deferred: List[List[bytes]] = []
         self._deferred_bytes = 0
@@ -83,6 +84,7 @@ class SqlStore(BaseStore[SqlSession]):
         with self._connection.errors():
             self._connect()
             self._history.clear()
+            self._session.query("SELECT spare_capture.normalize()")
             self.schema.save_next_oid()
             self.schema.start_capture()
 
@@ -132,13 +134,13 @@ class SqlStore(BaseStore[SqlSession]):
             return
         with self._connection.errors():
             if update == _APPLY_STAGED:
-                self.schema.replace(self.staging.read_update(), self.schema.definitions.rows)
+                self.schema.replace(self.staging.read_update())
                 self.staging.end_hold()
             elif unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
-                self.schema.replace(unpack_fields(update), self.schema.definitions.rows)
+                self.schema.replace(unpack_fields(update))
             elif self._session.view_orders and self.schema.changes_sorted_view(update):
                 records = chain(emptying_records([]), unpack_fields(update))
-                self.schema.replace(records, self.schema.definitions.rows)
+                self.schema.replace(records)
             else:
                 self._rows.apply(unpack_fields(update))
                 self.schema.load_next_oid()
@@ -198,26 +200,27 @@ class SqlStore(BaseStore[SqlSession]):
             UnsupportedChange: other replicas could not copy the change. Unless it is undone, a rebuild must follow.
         """
         with self._connection.errors():
-            session, old, before = self._session, self.schema.definitions, self._rows.sequences
+            session, difference, before = self._session, NO_DIFFERENCE, self._rows.sequences
             self.ahead = Spool()  # If reading fails, so does the next capture, and the store is rebuilt.
             self._former = None
             unwatched: Set[int] = set()
             unsorted: List[str] = []
+            renewed: Set[str] = set()
             if self.schema.has_changed_catalog:
-                unwatched, orders = session.unwatched_tables(), session.view_orders
-                self.schema.save_next_oid()
-                self.schema.read_definitions()
-                unsorted = list(self._large_changes.unsorted_views(old, orders))
+                orders, sequences = session.view_orders, session.catalog.sequences
+                difference, unwatched = self.schema.read_change()
+                renewed = session.renewed_sequences(sequences, difference.new.files)
+                unsorted = list(self._large_changes.unsorted_views(difference, orders))
                 unwatched.update(session.tables[name].oid for name in unsorted)
-            has_only_rows = old is self.schema.definitions and not unwatched
+            has_only_rows = difference.is_empty and not unwatched
             log, self._rows.sequences = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
             moved = [name for name, value in self._rows.sequences.items() if before.get(name) != value]
             try:
                 if log is not None:
                     self._prepared, self.ahead = self._rows.logged_change(log, before, moved), None
-                    self._former = old, before
+                    self._former = difference, before
                 else:
-                    self._prepare_large(old, before, unwatched, unsorted)
+                    self._prepare_large(difference, before, sorted(renewed.union(moved)), unwatched, unsorted)
             except UndoneChange:
                 if not has_only_rows:
                     self._renew_session()
@@ -331,11 +334,16 @@ class SqlStore(BaseStore[SqlSession]):
         return self.schema.fingerprint
 
     def _prepare_large(
-        self, old: Definitions, sequences: Dict[str, str], unwatched: Set[int], unsorted: List[str]
+        self,
+        difference: Difference,
+        sequences: Dict[str, str],
+        moved: List[str],
+        unwatched: Set[int],
+        unsorted: List[str],
     ) -> None:
-        update, can_undo = self._large_changes.capture(old, sequences, unwatched, unsorted)
+        update, can_undo = self._large_changes.capture(difference, sequences, moved, unwatched, unsorted)
         if can_undo:
-            self._former = old, sequences
+            self._former = difference, sequences
         if update.size > PART_BYTES:
             self.ahead = update
         else:

@@ -21,11 +21,15 @@ Tables and sequences are named as `schema.name`, quoted where SQL needs it.
 
 # ruff: noqa: S608 - the queries are put together from constants
 
+import re
+from collections import defaultdict
 from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Tuple
 
 from exec_wrapper.stores.store import UnsupportedChange
 
 Query = Callable[[str], List[Tuple[Any, ...]]]
+LookUp = Callable[..., List[Tuple[Any, ...]]]
+"""Executes a query whose parameters `$1` and `$2` are lists of OIDs."""
 
 OF_SERVICE = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'spare_capture')"
 """The condition on `pg_namespace n` for a schema of the service."""
@@ -45,63 +49,54 @@ _PLAIN_TYPES = "{bool,int2,int4,int8,float4,float8,numeric,text,varchar,bpchar,b
 That is not true of JSON, which can be nested too deeply, of `timetz`, which can have too large an offset, or of a
 timestamp with a precision, which can be rounded beyond the last valid one.
 """
+PARTS = """
+    WITH RECURSIVE parts (type) AS (
+        SELECT {} UNION SELECT unnest(ARRAY[p.typelem, p.typbasetype]
+            || ARRAY(SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = p.typrelid AND a.attnum > 0)
+            || ARRAY(SELECT rngsubtype FROM pg_range WHERE type IN (rngtypid, rngmultitypid)))
+        FROM parts JOIN pg_type p ON p.oid = type
+    )
+"""
+"""Defines `parts` as a type and those that it has at any depth."""
+# In the following queries, `$1` has the tables. They reach all rows through indexes, so other tables cost nothing.
+# OFFSET keeps the planner from reading a whole catalog instead.
 _TABLES = """
     SELECT c.oid,
-        ARRAY(SELECT quote_ident(attname) FROM pg_attribute
-              WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
-        ARRAY(SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> ''),
-        ARRAY(SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND NOT c.relispartition ORDER BY inhseqno),
-        ARRAY(SELECT quote_ident(attname) FROM unnest(i.indkey) WITH ORDINALITY k (number, position)
-              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE position <= i.indnkeyatts
-              ORDER BY position),
-        (SELECT quote_ident(relname) FROM pg_class WHERE oid = i.indexrelid),
-        EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
-        (SELECT json_object_agg(quote_ident(attname), attnum) FROM pg_attribute
-         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
-        (
-            SELECT json_object_agg(quote_ident(attname), concat_ws(' ', atttypid, atttypmod, (
-                WITH RECURSIVE parts (type) AS (
-                    SELECT t.oid UNION SELECT unnest(ARRAY[p.typelem, p.typbasetype]
-                        || ARRAY(SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = p.typrelid)
-                        || ARRAY(SELECT rngsubtype FROM pg_range WHERE type IN (rngtypid, rngmultitypid)))
-                    FROM parts JOIN pg_type p ON p.oid = type
-                ) SELECT sum((SELECT relnatts FROM pg_class WHERE reltype = type)) FROM parts WHERE type >= 16384
-            )))
-            FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
-            AND typtype <> 'e' AND NOT (t.oid = ANY ('{{timestamp,timestamptz}}'::regtype[]) AND atttypmod IN (-1, 6))
-            AND (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) <> ALL ('{plain}'::regtype[])
-        ),
-        EXISTS (
-            SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-            WHERE attrelid = c.oid AND t.oid >= 16384 AND typtype <> 'e'
-        ),
-        ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class x ON x.oid = indexrelid JOIN pg_am a ON a.oid = x.relam
-              WHERE indrelid = c.oid AND (num_nonnulls(indexprs, indpred) > 0 OR amname = 'gist'))
-    FROM pg_class c LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary
-    WHERE c.relkind IN ('r', 'm') AND c.oid >= 16384
+        ARRAY(SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND NOT relispartition ORDER BY inhseqno),
+        EXISTS (SELECT FROM pg_depend WHERE (refclassid, refobjid) = (c.tableoid, c.oid)
+                AND (SELECT confrelid FROM pg_constraint WHERE (tableoid, oid) = (classid, objid)) = c.oid OFFSET 0),
+        EXISTS (SELECT FROM pg_statistic_ext WHERE stxrelid = c.oid OFFSET 0)
+    FROM pg_class c WHERE c.oid = ANY ($1::oid[])
+"""
+_COLUMNS = """
+    SELECT attrelid, attnum, quote_ident(attname), attgenerated <> '', t.oid >= 16384 AND typtype <> 'e',
+        typtype = 'e' OR t.oid = ANY ('{{timestamp,timestamptz}}'::regtype[]) AND atttypmod IN (-1, 6)
+            OR (CASE typcategory WHEN 'A' THEN typelem ELSE t.oid END) = ANY ('{plain}'::regtype[]),
+        CASE WHEN t.oid <> ALL ('{{bool,int4,int8,text,varchar}}'::regtype[])
+            THEN spare_capture.printer(atttypid, 't.' || quote_ident(attname)) END
+    FROM pg_attribute, LATERAL (SELECT * FROM pg_type WHERE oid = atttypid OFFSET 0) t
+    WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 ORDER BY 1, 2
 """.format(plain=_PLAIN_TYPES)
-CONTAINING_TYPES = """
-    WITH RECURSIVE parts (whole, part) AS MATERIALIZED (
-        SELECT oid, unnest(ARRAY[typelem, typbasetype]) FROM pg_type WHERE typelem <> 0 OR typbasetype <> 0
-        UNION ALL SELECT reltype, atttypid FROM pg_attribute JOIN pg_class ON oid = attrelid
-        WHERE attnum > 0 AND reltype <> 0
-        UNION ALL SELECT unnest(ARRAY[rngtypid, rngmultitypid]), rngsubtype FROM pg_range
-    ), containing (type) AS ({} UNION SELECT whole FROM containing JOIN parts ON part = type) TABLE containing
+_INDEXES = """
+    SELECT indrelid, indexrelid, quote_ident(relname), CASE WHEN indisprimary THEN indkey[:indnkeyatts - 1] END,
+        num_nonnulls(indexprs, indpred) > 0 OR relam = (SELECT oid FROM pg_am WHERE amname = 'gist')
+    FROM pg_index, LATERAL (SELECT * FROM pg_class WHERE oid = indexrelid OFFSET 0) c
+    WHERE indrelid = ANY ($1::oid[]) ORDER BY indexrelid::bigint
 """
-"""The types that a query selects, and those that have one of them at any depth."""
+_TYPE_VERSIONS = """
+    SELECT attrelid, attnum, concat_ws(' ', atttypid, atttypmod, CASE WHEN atttypid >= 16384 THEN (
+        %s SELECT sum((SELECT relnatts FROM pg_class WHERE oid = (SELECT typrelid FROM pg_type WHERE oid = type)))
+        FROM parts WHERE type >= 16384
+    ) END) FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attnum > 0
+""" % PARTS.format("atttypid")
 # Dropping an attribute can make keys equal, and release 0.3.0 has accepted that.
-_AMBIGUOUS_INDEXES = "SELECT attrelid FROM pg_attribute WHERE attrelid >= 16384 AND atttypid IN (%s)" % (
-    CONTAINING_TYPES.format(
-        "SELECT reltype FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE attrelid >= 16384 AND attisdropped"
-    )
-)
-_PRINTERS = """
-    SELECT attrelid, quote_ident(attname), printer FROM (
-        SELECT attrelid, attname, spare_capture.printer(atttypid, 't.' || quote_ident(attname))
-        FROM pg_attribute JOIN pg_class ON oid = attrelid
-        WHERE attrelid >= 16384 AND relkind IN ('r', 'm') AND attnum > 0 AND NOT attisdropped OFFSET 0
-    ) columns WHERE printer IS NOT NULL
-"""
+_AMBIGUOUS_INDEXES = """
+    SELECT attrelid FROM pg_attribute
+    WHERE attrelid = ANY (ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY ($1::oid[]))) AND EXISTS (
+        %s SELECT FROM parts WHERE EXISTS (SELECT FROM pg_attribute
+            WHERE attrelid = (SELECT typrelid FROM pg_type WHERE oid = type) AND attisdropped OFFSET 0))
+""" % PARTS.format("atttypid")
+_CALLERS = "SELECT relation FROM spare_capture.index_functions WHERE relation = ANY ($1::oid[])"
 CONVERTED_TYPES = """
     SELECT castsource FROM pg_cast WHERE castcontext = 'i' AND castsource >= 16384 AND castsource <> opcintype
 """
@@ -110,67 +105,77 @@ ambiguous."""
 # The operator is the one of the index, which need not be in the search path. A domain over an enum has no operators,
 # so both sides are cast to the base type. The text of a `tsquery` omits parentheses by which its operators compare.
 _LOOKUPS = """
-    WITH RECURSIVE bases (domain, base) AS (
-        SELECT oid, typbasetype FROM pg_type WHERE typtype = 'd'
-        UNION ALL SELECT domain, typbasetype FROM bases JOIN pg_type ON oid = base AND typtype = 'd'
-    )
-    SELECT DISTINCT ON (indrelid) indrelid, string_agg(format(
-        't.%1$I::%2$s OPERATOR(%3$s.%4$s) given.%1$I::%2$s',
-        attname, format_type(coalesce(base, atttypid), -1), oprnamespace::regnamespace, oprname
-    ), ' AND ')
-    FROM pg_index CROSS JOIN generate_series(0, indnkeyatts - 1) position
-    JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[position]
-    JOIN pg_opclass c ON c.oid = indclass[position]
-    JOIN pg_amop ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
-    JOIN pg_operator o ON o.oid = amopopr
-    LEFT JOIN (bases JOIN pg_type b ON b.oid = base AND b.typtype <> 'd') ON domain = atttypid
-    WHERE indrelid >= 16384 AND indisunique AND indisvalid AND num_nonnulls(indexprs, indpred) = 0
-        AND indexrelid <> ALL ({ambiguous})
-    GROUP BY indrelid, indexrelid, indisprimary
-    HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position] AND opcname <> 'tsquery_ops')
-        AND NOT bool_or(coalesce(base, atttypid) IN ({converted}))
-    ORDER BY indrelid, indisprimary DESC, indexrelid
-"""
+    SELECT c.oid, (
+        SELECT condition FROM (
+            SELECT * FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid
+            AND num_nonnulls(indexprs, indpred) = 0 AND indexrelid <> ALL ($2::oid[])
+            ORDER BY indisprimary DESC, indexrelid OFFSET 0
+        ) i, LATERAL (
+            SELECT string_agg(format(
+                't.%1$I::%2$s OPERATOR(%3$s) given.%1$I::%2$s', attname, format_type(base, -1),
+                (SELECT concat(oprnamespace::regnamespace, '.', oprname) FROM pg_operator WHERE oid = amopopr)
+            ), ' AND ' ORDER BY position)
+            FROM generate_series(0, indnkeyatts - 1) position,
+            LATERAL (SELECT * FROM pg_attribute WHERE attrelid = indrelid AND attnum = indkey[position] OFFSET 0) a,
+            LATERAL (SELECT * FROM pg_opclass WHERE oid = indclass[position] OFFSET 0) class,
+            LATERAL (
+                SELECT amopopr FROM pg_amop WHERE (amopfamily, amoplefttype, amoprighttype, amopstrategy)
+                    = (opcfamily, opcintype, opcintype, 3) OFFSET 0
+            ) o, LATERAL (
+                WITH RECURSIVE bases (base, next) AS (
+                    SELECT 0::oid, atttypid
+                    UNION ALL SELECT next, (SELECT typbasetype FROM pg_type WHERE oid = next) FROM bases WHERE next <> 0
+                ) SELECT base FROM bases WHERE next = 0
+            ) b
+            HAVING bool_and(attnotnull AND opcdefault AND attcollation = indcollation[position]
+                AND opcname <> 'tsquery_ops' AND base NOT IN ({converted}))
+        ) usable (condition) ORDER BY indisprimary DESC, indexrelid LIMIT 1
+    ) FROM unnest($1::oid[]) c (oid)
+""".format(converted=CONVERTED_TYPES)
 # Each row has a table (or NULL for a domain), a statement that suspends something, and one that restores it. An update
 # of a row in pg_class or pg_index also makes the server forget the expressions that it has cached for the relation.
-_SUSPENSIONS = """
-    WITH changes (relation, catalog, row, suspended, restored) AS (
+_SWITCHES = """
+    SELECT relation, format('UPDATE %s SET %s WHERE %s;', catalog, suspended, row),
+        format('UPDATE %s SET %s WHERE %s;', catalog, restored, row)
+    FROM ({}) changes (relation, catalog, row, suspended, restored)
+"""
+_SUSPENSIONS = _SWITCHES.format("""
         SELECT oid, 'pg_class', 'oid = ' || oid, 'relchecks = 0, relispartition = false',
             format('relchecks = %s, relispartition = %L', relchecks, relispartition)
-        FROM pg_class WHERE relkind = 'r' AND (relchecks > 0 OR relispartition OR EXISTS (TABLE pg_publication))
+        FROM pg_class WHERE oid = ANY ($1::oid[]) AND relkind = 'r'
+            AND (relchecks > 0 OR relispartition OR EXISTS (SELECT FROM pg_publication WHERE oid > 0))
         UNION ALL
         SELECT attrelid, 'pg_attribute', format('attrelid = %s AND attnum = %s', attrelid, attnum),
             'attgenerated = ''''', format('attgenerated = %L', attgenerated)
-        FROM pg_attribute WHERE attgenerated <> ''
+        FROM pg_attribute WHERE attrelid = ANY ($1::oid[]) AND attgenerated <> ''
         UNION ALL
         SELECT indrelid, 'pg_index', 'indexrelid = ' || indexrelid, 'indisunique = false, indisexclusion = false',
             format('indisunique = %L, indisexclusion = %L', indisunique, indisexclusion)
-        FROM pg_index WHERE num_nonnulls(indexprs, indpred) > 0 OR indisexclusion OR indexrelid = ANY ({ambiguous})
-            OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass)
+        FROM pg_index WHERE indrelid = ANY ($1::oid[]) AND (
+            num_nonnulls(indexprs, indpred) > 0 OR indisexclusion OR indexrelid = ANY ($2::oid[])
+            OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass))
         UNION ALL
         SELECT c.oid, 'pg_publication', 'oid = ' || p.oid, 'pubdelete = false', 'pubdelete = true'
-        FROM pg_publication p, pg_class c WHERE pubdelete AND relkind = 'r'
-        UNION ALL
+        FROM pg_publication p, pg_class c WHERE p.oid > 0 AND pubdelete AND c.oid = ANY ($1::oid[]) AND relkind = 'r'
+""")
+_DOMAIN_SUSPENSIONS = _SWITCHES.format("""
         SELECT NULL, 'pg_constraint', 'oid = ' || oid, 'contype = ''x''', 'contype = ''c'''
         FROM pg_constraint WHERE contypid >= 16384 AND contype = 'c'
         UNION ALL
         SELECT NULL, 'pg_type', 'oid = ' || oid, 'typnotnull = false', 'typnotnull = true'
         FROM pg_type WHERE oid >= 16384 AND typnotnull
-    )
-    SELECT relation, format('UPDATE %s SET %s WHERE %s;', catalog, suspended, row),
-        format('UPDATE %s SET %s WHERE %s;', catalog, restored, row)
-    FROM changes
-"""
+""")
 # The planner evaluates the constant parts of a table's valid indexes and of its statistics objects, which may fail.
 _EXPRESSIONS = """
     SELECT indrelid, format(statement, false, indexrelid),
         format(statement, indisvalid OR indexrelid IN (SELECT index FROM spare_capture.incomplete_indexes), indexrelid)
     FROM pg_index, concat('UPDATE pg_index SET indisvalid = %L WHERE indexrelid = %s;') statement
-    WHERE num_nonnulls(indexprs, indpred) > 0 AND indrelid IN (SELECT relation FROM spare_capture.index_functions)
+    WHERE num_nonnulls(indexprs, indpred) > 0 AND indrelid = ANY ($2::oid[])
     UNION ALL SELECT stxrelid, format(statement, spare_capture.displaced(stxrelid), oid, stxrelid),
         format(statement, stxrelid, oid, stxrelid)
     FROM pg_statistic_ext, concat('UPDATE pg_statistic_ext SET stxrelid = %s WHERE oid = %s;',
-        'UPDATE pg_class SET relname = relname WHERE oid = %s;') statement WHERE stxexprs IS NOT NULL
+        'UPDATE pg_class SET relname = relname WHERE oid = %s;') statement
+    WHERE stxrelid = ANY ($1::oid[]) AND stxexprs IS NOT NULL
 """
 
 
@@ -229,9 +234,13 @@ def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
     Raises:
         UnsupportedChange: the database has a relation that cannot be replicated.
     """
-    catalog = Catalog({}, {})
-    tables = _read_tables(query)
-    for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in sorted(query(relations), key=lambda r: r[1]):
+
+    def look_up(statement: str, *lists: List[int]) -> List[Tuple[Any, ...]]:
+        return query(re.sub(r"\$(\d)", lambda found: "'{%s}'" % str(lists[int(found[1]) - 1])[1:-1], statement))
+
+    catalog, listed = Catalog({}, {}), sorted(query(relations), key=lambda row: row[1])
+    tables = read_tables(look_up, [row[0] for row in listed if row[2] == "r"])
+    for oid, name, kind, is_unlogged, cache_size, fires_on_replicas in listed:
         if kind in _UNSUPPORTED_KINDS:
             raise UnsupportedChange("%s is %s, which cannot be replicated" % (name, _UNSUPPORTED_KINDS[kind]))
         if fires_on_replicas:
@@ -243,44 +252,64 @@ def read_catalog(query: Query, relations: str = _RELATIONS) -> Catalog:
     return catalog
 
 
-def _read_tables(query: Query) -> Dict[int, Table]:
-    ambiguous = "ARRAY%s::oid[]" % [oid for (oid,) in query(_AMBIGUOUS_INDEXES)]
-    lookups = {row[0]: row[1] for row in query(_LOOKUPS.format(ambiguous=ambiguous, converted=CONVERTED_TYPES))}
-    suspensions: Dict[Optional[int], Dict[str, str]] = {None: {}}
-    expressions = query(_EXPRESSIONS)
-    for oid, suspend, restore in query(_SUSPENSIONS.format(ambiguous=ambiguous)) + expressions:
-        suspensions.setdefault(oid, {})[suspend] = restore
-    callers = {row[0] for row in query("TABLE spare_capture.index_functions") + expressions}
-    printers: Dict[int, Dict[str, str]] = {}
-    for oid, column, printer in query(_PRINTERS):
-        printers.setdefault(oid, {})[column] = printer
-    rows = query(_TABLES)
-    inheritance = {oid: (columns, parents) for oid, columns, _, parents, *_ in rows}
-    return {
-        oid: Table(
+class _Column(NamedTuple):
+    number: int
+    name: str
+    is_generated: bool
+    has_own_type: bool
+    is_plain: bool
+    printer: Optional[str]
+
+
+def read_tables(look_up: LookUp, oids: List[int]) -> Dict[int, Table]:
+    """Return some tables. `restored_columns` is right only if their parents are among them."""
+
+    def by_table(statement: str, tables: List[int], *more: List[int]) -> Dict[int, List[Any]]:
+        found: Dict[int, List[Any]] = defaultdict(list)
+        for row in look_up(statement, tables, *more) if tables else ():
+            found[row[0]].append(row[1:])
+        return found
+
+    rows, indexes, listed = look_up(_TABLES, oids), by_table(_INDEXES, oids), by_table(_COLUMNS, oids)
+    columns = {oid: [_Column(*row) for row in listed[oid]] for oid in oids}
+    computed = {oid: [index for index, _, _, is_computed in indexes[oid] if is_computed] for oid in oids}
+    with_domains = {oid for oid in oids if computed[oid] or any(one.has_own_type for one in columns[oid])}
+    with_expressions = [oid for oid, _, _, has_statistics in rows if has_statistics or computed[oid]]
+    versions = by_table(_TYPE_VERSIONS, [oid for oid in oids if not all(one.is_plain for one in columns[oid])])
+    ambiguous = list(by_table(_AMBIGUOUS_INDEXES, list(with_domains)))
+    lookups, suspensions = by_table(_LOOKUPS, oids, ambiguous), by_table(_SUSPENSIONS, oids, ambiguous)
+    callers = by_table(_CALLERS, with_expressions)
+    expressions = by_table(_EXPRESSIONS, with_expressions, list(callers))
+    of_domains = {row[1]: row[2] for row in look_up(_DOMAIN_SUSPENSIONS)} if with_domains else {}
+    inheritance = {oid: ([one.name for one in columns[oid]], parents) for oid, parents, _, _ in rows}
+    tables = {}
+    for oid, _, is_referenced, _ in rows:
+        names, version_of = {one.number: one.name for one in columns[oid]}, dict(versions[oid])
+        key_index, key = next(((name, key) for _, name, key, _ in indexes[oid] if key), (None, []))
+        domain_suspensions = of_domains if oid in with_domains else {}
+        tables[oid] = Table(
             oid=oid,
-            columns=columns,
+            columns=list(names.values()),
             restored_columns=_restored_columns(oid, inheritance),
-            generated_columns=generated,
-            key=key,
+            generated_columns=[one.name for one in columns[oid] if one.is_generated],
+            key=[names[number] for number in key],
             key_index=key_index,
-            lookup=lookups.get(oid),
+            lookup=lookups[oid][0][0],
             is_referenced=is_referenced,
-            has_plain_types=not unusual,
-            column_numbers=numbers or {},
-            unusual_types=unusual or {},
-            printers=printers.get(oid, {}),
-            computed_indexes=indexes,
-            calls_functions=oid in callers,
-            suspensions={**suspensions.get(oid, {}), **(suspensions[None] if indexes or has_own_types else {})},
-            domain_suspensions=suspensions[None] if indexes or has_own_types else {},
+            has_plain_types=not version_of,
+            column_numbers={name: number for number, name in names.items()},
+            unusual_types={one.name: version_of[one.number] for one in columns[oid] if not one.is_plain},
+            printers={one.name: one.printer for one in columns[oid] if one.printer},
+            computed_indexes=computed[oid],
+            calls_functions=oid in callers or bool(expressions[oid]),
+            suspensions={**dict(suspensions[oid] + expressions[oid]), **domain_suspensions},
+            domain_suspensions=domain_suspensions,
         )
-        for oid, columns, generated, _, key, key_index, is_referenced, numbers, unusual, has_own_types, indexes in rows
-    }
+    return tables
 
 
 def _restored_columns(oid: int, inheritance: Dict[int, Tuple[List[str], List[int]]]) -> List[str]:
     """`CREATE TABLE ... INHERITS` puts inherited columns first, even if the parent got them after the child's own."""
-    columns, parents = inheritance[oid]
+    columns, parents = inheritance.get(oid, ([], []))
     inherited = [column for parent in parents for column in _restored_columns(parent, inheritance)]
     return list(dict.fromkeys(inherited + columns))

@@ -31,6 +31,7 @@ static void observe_client(void);
 static void protect_store(void);
 static void confine_clients(void);
 static void allow_appending(void);
+static void watch_catalogs(void);
 static void break_ties(void);
 static long on_executor_start(EIGHT_WORDS);
 
@@ -146,6 +147,7 @@ static void observe_sql_session(void) {
         if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client();
         else allow_appending();
         protect_store();
+        watch_catalogs();
         confine_clients();
         break_ties();
     }

@@ -1,0 +1,109 @@
+"""Keeps a copy of the definitions up to date by reading only the catalog rows that have changed.
+
+The shim reports the *places* (`ctid`) whose rows differ from its previous look, whoever has changed them; see
+preload/catalogs.c. It remembers that look in the server's process, so a mirror belongs to one connection.
+"""
+
+from collections import Counter
+from typing import Dict, Iterable, List, NamedTuple, Optional, Tuple
+
+from exec_wrapper.adapters.sql.definitions import REQUIRED, Catalogs, Definitions, Entry, Rows, may_be_requirement
+from exec_wrapper.stores.store import StoreError
+
+
+class Difference(NamedTuple):
+    """What only the earlier definitions have, and what only the later ones have."""
+
+    old: Definitions
+    new: Definitions
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the definitions are equal."""
+        return self.old == self.new
+
+    @property
+    def rows(self) -> List[Tuple[str, str]]:
+        """Those that were removed or added."""
+        return [*self.old.rows, *self.new.rows]
+
+
+NO_DIFFERENCE = Difference(Definitions(Counter(), {}), Definitions(Counter(), {}))
+
+
+class CatalogMirror:
+    """The definitions as of the latest `refresh`. It starts empty."""
+
+    def __init__(self, catalogs: Catalogs) -> None:
+        self._catalogs = catalogs
+        self._entries: Dict[str, Dict[str, Entry]] = {}
+        """By catalog and place."""
+        self._places: Dict[Tuple[str, str], List[str]] = {}
+        self._rows: Rows = Counter()
+        self._details: Counter[str] = Counter()
+        """These two count what was added since `take`. What was removed counts as negative."""
+        self._is_incomplete = False
+
+    def refresh(self) -> None:
+        """Catch up with the database."""
+        if self._is_incomplete:  # The shim reports each change only once.
+            raise StoreError("an earlier read of the system catalogs has failed")
+        self._is_incomplete, is_first = True, not self._entries
+        changed = self._catalogs.changed_places()
+        for name in self._catalogs.columns if is_first else changed:
+            self._replace(name, changed.get(name, []), self._catalogs.read_places(name, changed.get(name)))
+        if is_first or any(map(may_be_requirement, self._rows)):
+            self._replace(REQUIRED, list(self._entries.get(REQUIRED, ())), self._catalogs.read_requirements())
+        self._is_incomplete = False
+
+    def pending_rows(self) -> List[Tuple[str, str]]:
+        """Return the rows that were removed or added since `take`."""
+        return [row for row, count in self._rows.items() if count]
+
+    def take(self) -> Difference:
+        """Return the net change since the previous call."""
+        rows, details, self._rows, self._details = self._rows, self._details, Counter(), Counter()
+        return Difference(_definitions(-rows, -details), _definitions(+rows, +details))
+
+    def whole(self) -> Definitions:
+        """Return all definitions."""
+        rows = Counter({row: len(places) for row, places in self._places.items()})
+        return _definitions(rows, (detail for known in self._entries.values() for _, detail in known.values()))
+
+    def places(self, rows: Rows) -> Dict[str, List[str]]:
+        """Return where rows are, by their catalogs."""
+        found: Dict[str, List[str]] = {}
+        for row, count in rows.items():
+            if len(places := self._places.get(row, [])) < count:
+                raise StoreError("the system catalog %s lacks a row that an update replaces" % row[0])
+            found.setdefault(row[0], []).extend(places[:count])
+        return found
+
+    def _replace(self, name: str, places: List[str], found: Dict[str, Entry]) -> None:
+        known = self._entries.setdefault(name, {})
+        for place in filter(known.__contains__, places):
+            row, detail = known.pop(place)
+            self._count((name, row), detail, -1)
+            self._places[name, row].remove(place)
+            if not self._places[name, row]:
+                del self._places[name, row]
+        for place, (row, detail) in found.items():
+            self._count((name, row), detail, 1)
+            self._places.setdefault((name, row), []).append(place)
+        known.update(found)
+
+    def _count(self, row: Tuple[str, str], detail: Optional[str], step: int) -> None:
+        self._rows[row] += step
+        if detail:
+            self._details[detail] += step
+
+
+def _definitions(rows: Rows, details: Iterable[Optional[str]]) -> Definitions:
+    files: Dict[str, Dict[int, int]] = {"table": {}, "index": {}}
+    versions = set()
+    for kind, oid, number, *xmin in map(str.split, filter(None, details)):
+        if kind in files:
+            files[kind][int(oid)] = int(number)
+        else:
+            versions.add((int(oid), int(number), xmin[0]))
+    return Definitions(rows, files["table"], frozenset(versions), files["index"])
