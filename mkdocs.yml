@@ -91,6 +91,7 @@ nav:
               - internals/rules/agreement.md
               - internals/rules/voting.md
               - internals/rules/reads.md
+              - internals/rules/groups.md
               - internals/rules/faults.md
               - internals/rules/membership.md
               - internals/rules/planned-work.md

@@ -76,6 +76,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """From the service description; absent in images of release 0.2.0."""
     command_timeout_s: int | msgspec.UnsetType = msgspec.UNSET
     """The longest timeout of a management command; absent likewise."""
+    executes_groups: bool | msgspec.UnsetType = msgspec.UNSET
+    """Present if the cell may send the image envelopes of grouped writes."""
 
     @property
     def has_generic_adapter(self) -> bool:

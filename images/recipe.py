@@ -118,6 +118,7 @@ class WrappedService(msgspec.Struct, frozen=True):
     """The longest timeout of a management command."""
     npm_lock: str = ""
     """The guest's path of a lock file in the recipe, whose packages are installed next to it."""
+    executes_groups: bool = False
 
     def __repr__(self) -> str:
         return f"WrappedService(secrets={sorted(self.secrets)})"

@@ -21,7 +21,8 @@ def describe_update(update: bytes) -> Iterator[Tuple[str, bytes]]:
     A malformed update may raise any exception.
     """
     fields = iter(unpack_fields(update))
-    for name, content in zip(map(text, fields), fields):  # noqa: B905 - a guest may have Python 3.9
+    entries = dict(zip(map(text, fields), fields))  # noqa: B905 - a guest may have Python 3.9
+    for name, content in entries.items():
         databases = {"mariadb": describe_mariadb, "postgresql": describe_postgresql, "redis": describe_redis}
         records = unpack_fields(content)
         describe = databases[name] if name in databases and not _are_file_edits(records) else _describe_files

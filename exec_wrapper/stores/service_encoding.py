@@ -22,6 +22,16 @@ def join_updates(updates: Mapping[str, bytes]) -> bytes:
     return pack_fields(field for name in sorted(updates) if updates[name] for field in (name.encode(), updates[name]))
 
 
+def with_digest(update: bytes, digest: bytes, names: Sequence[str]) -> bytes:
+    """Add a digest that has no effect on the stores, but makes updates differ if it differs.
+
+    It is an entry that the next entry overrides, so that the images of all releases can apply the update. An empty
+    update gets an empty entry for the first of the stores `names`.
+    """
+    name, *rest = unpack_fields(update) or [names[0].encode(), b""]
+    return pack_fields([name, digest, name, *rest])
+
+
 def split_update(update: bytes, names: Sequence[str]) -> Dict[str, bytes]:
     """Reverse `join_updates` for a service with the stores `names`."""
     fields = unpack_fields(update)

@@ -33,6 +33,7 @@ from typing import (
     Sequence,
     Set,
     Tuple,
+    runtime_checkable,
 )
 
 from exec_wrapper.errors import UpdateNotApplied
@@ -53,6 +54,7 @@ from exec_wrapper.stores.service_encoding import (
     split_state,
     split_update,
     state_fields,
+    with_digest,
 )
 from exec_wrapper.stores.store import (
     Change,
@@ -101,6 +103,15 @@ class DatabaseServers(Protocol):
         ...
 
 
+@runtime_checkable
+class JoiningStore(Protocol):
+    """A database whose changes of several requests can form one update."""
+
+    def can_join(self, update: bytes) -> bool:
+        """Return whether applying a concatenation of such updates equals applying each. The same holds for undo."""
+        ...
+
+
 def changed_places(labels: Iterable[str]) -> str:
     """Return a short list of files and rows, given the labels of `ServiceState.describe_update`."""
     places = list(dict.fromkeys(label.removesuffix(" (metadata)") for label in labels))
@@ -144,6 +155,8 @@ class ServiceState:
         self._rejected: Dict[str, Change] = {}
         """Changes that were read from their stores but belong to no request; `discard` undoes them."""
         self._included: Dict[str, Change] = {}
+        self._gathered: Dict[str, Change] = {}
+        """The changes of the databases by the members of a group, until `capture_group` or `discard`."""
         self._copies = LiveCopies(directory, live_directories or {})
         self._resumable = {
             name: store
@@ -233,7 +246,7 @@ class ServiceState:
     def reopen(self) -> None:
         """Open the stores again and rebuild them at `cursor()`, for example after a database server was restarted."""
         self._unknown.update(self._names)
-        self._rejected = {}
+        self._rejected, self._gathered = {}, {}
         self._close_stores()
         for store in self.stores.values():
             store.open()
@@ -288,6 +301,26 @@ class ServiceState:
             update = join_updates({name: change.update for name, change in self._rejected.items()})
             places = changed_places(label for label, _ in self.describe_update(update))
             raise StrayChange("a store changed between requests: %s" % places)
+
+    def gather(self) -> None:
+        """End one member of a group. A database must be read now, to find open transactions and rows out of order.
+
+        Raises:
+            UnsupportedChange: as for `capture`, and if the change needs an update of its own.
+        """
+        self._read_changes([name for name in self._names if name not in self._file_names])
+        for name, change in list(self._rejected.items()):
+            store, earlier = self.stores[name], self._gathered.get(name, Change(b"", b""))
+            if not (isinstance(store, JoiningStore) and store.can_join(change.update)):
+                raise UnsupportedChange("its change to the store %s needs an update of its own" % name)
+            undo = None if change.undo is None or earlier.undo is None else change.undo + earlier.undo
+            self._gathered[name] = Change(earlier.update + self._rejected.pop(name).update, undo)
+
+    def capture_group(self, sequence: int, digest: bytes) -> bytes:
+        """Like `capture`, after `gather` was called for each member. The update includes `digest`."""
+        self._read_changes(self._file_names)
+        self._included, self._gathered, self._rejected = {**self._gathered, **self._rejected}, {}, {}
+        return with_digest(self.capture(sequence, []), digest, sorted(self._names, key=self._optional.__contains__))
 
     def capture(self, sequence: int, names: Optional[List[str]] = None) -> bytes:
         """Return the update of the request that has just ended, and move the cursor past it.
@@ -596,14 +629,14 @@ class ServiceState:
     def _undo_uncaptured(self) -> bool:
         has_changed = bool(self._unknown or self._rejected)
         for name in self._names:
-            earlier = self._rejected.pop(name, None)
+            earlier, gathered = self._rejected.pop(name, None), self._gathered.pop(name, None)
             if name in self._unknown:
                 continue
             try:
                 self._read_change(name)
             except StoreError:
                 has_changed = True
-            for change in (self._rejected.pop(name, None), earlier):
+            for change in (self._rejected.pop(name, None), earlier, gathered):
                 if change is not None:
                     has_changed = True
                     self._undo(name, change.undo)

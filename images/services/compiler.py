@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from exec_wrapper.protocol import description as guest
+from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
@@ -104,7 +105,9 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
     recipe = compile_recipe(service, directory, keys, certificate)
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
-    wrapped = WrappedService(secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "")
+    wrapped = WrappedService(
+        secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "", executes_groups(service)
+    )
     return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
 
 
@@ -234,6 +237,12 @@ def read_prefixes(service: ServiceDescription) -> list[str]:
     """Return the beginnings of the requests that are first tried in a lane."""
     methods = {prefix: [""] if " " in prefix else [f"{one} " for one in READ_METHODS] for prefix in service.reads}
     return [method + prefix for prefix in service.reads for method in methods[prefix]]
+
+
+def executes_groups(service: ServiceDescription) -> bool:
+    """Return whether writes may be grouped: nothing must happen between two, and no read may look like one."""
+    has_similar_reads = any(prefix.encode().startswith(groups.METHODS) for prefix in read_prefixes(service))
+    return not (service.served_database or has_similar_reads) and service.restart_after == "never"
 
 
 def database_server(kind: str, database: Database, release: str = "bookworm") -> tuple[guest.Process, guest.StoreSpec]:

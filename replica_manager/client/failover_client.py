@@ -263,6 +263,11 @@ class FailoverClient:
         """Stop using a client id. Its last request must have an outcome."""
         self.core.retire(client)
 
+    def takes_groups(self) -> bool:
+        """Return whether the cell has last said that it takes envelopes of grouped writes from this client."""
+        self._touch()
+        return self.core.takes_groups(monotonic_ms())
+
     # -- coroutine interface -----------------------------------------------------------------------------------
 
     async def open_session(self) -> "ClientSession":

@@ -38,7 +38,15 @@ from replica_manager.client.failover_values import (
     Opened,
     Send,
 )
-from replica_manager.protocol.framed_messages import IS_RUNNING, ClientOpened, OpenClient, Reply, Request, ToClient
+from replica_manager.protocol.framed_messages import (
+    IS_RUNNING,
+    TAKES_GROUPS,
+    ClientOpened,
+    OpenClient,
+    Reply,
+    Request,
+    ToClient,
+)
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
 from replica_manager.protocol.large_values import is_view
 from replica_manager.protocol.requests import Outcome
@@ -46,6 +54,8 @@ from replica_manager.protocol.requests import Outcome
 _FINAL_OUTCOMES = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LOST, Outcome.VOID, Outcome.DISPUTED))
 _OUTCOMES = frozenset(Outcome)
 _ATTEMPT_JITTER = 0.25
+OFFER_MS = 1000
+"""The shortest time between two questions whether the cell takes groups."""
 
 _Key = ClientId | int
 """Identifies an operation: the client id for a request (one at a time per id), or the token for an `OpenClient`."""
@@ -89,6 +99,7 @@ class FailoverCore:
         self._timer_count = 0
         self._output: list[Action] = []
         self._payload_bytes = 0
+        self._takes_groups, self._ask_ms = False, now_ms
         self.repeated = 0
         """The total number of retries."""
 
@@ -150,6 +161,13 @@ class FailoverCore:
         """Forget a client id. Its last request must have an outcome."""
         assert client not in self._operations, "the client still has a pending request"
         del self._numbers[client]
+
+    def takes_groups(self, now_ms: float) -> bool:
+        """Return the last answer to `TAKES_GROUPS`, and ask again if it is old. A server checks each envelope too."""
+        if now_ms >= self._ask_ms and (server := self._choice.pick()) is not None:
+            self._ask_ms = now_ms + OFFER_MS
+            self._output.append(Send(server, TAKES_GROUPS))
+        return self._takes_groups
 
     def _is_full(self, payload_bytes: int) -> bool:
         is_over_bytes = self._payload_bytes + payload_bytes > self._settings.open_bytes_max
@@ -286,6 +304,9 @@ class FailoverCore:
             fault = self._on_opened(server, message, now_ms)
         elif message.client == IS_RUNNING:
             self._on_running(server, message, now_ms)
+            return
+        elif message.client == TAKES_GROUPS.client:
+            self._takes_groups = message.outcome == Outcome.ANSWERED
             return
         else:
             fault = self._on_reply(server, message, now_ms)

@@ -6,6 +6,7 @@ that is repeated with the same number and payload, even to another server, is an
 
 import msgspec
 
+from exec_wrapper.protocol import groups
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import (
     LARGE_BYTES,
@@ -98,6 +99,12 @@ IS_RUNNING = b"is running"
 
 If it is, the server sends `Reply(IS_RUNNING, 0, ANSWERED, client id)`, and otherwise nothing. Releases up to 0.3.0
 refuse the question as an invalid request, without closing the connection.
+"""
+
+TAKES_GROUPS = Request(b"takes groups", 0, groups.PREFIX)
+"""Proxy → server: may this connection send envelopes of grouped writes?
+
+The `Reply` has the outcome `ANSWERED` if so. Releases up to 0.3.0 refuse the question, without closing the connection.
 """
 
 ToServer = OpenClient | Request

@@ -6,13 +6,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from replica_manager.client.failover_client import Dial, FailoverClient
+from replica_manager.client.failover_client import Dial, FailoverClient, monotonic_ms
 from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.intake.front_door import FrontDoor
+from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.gateway.part import GatewayHooks
 from replica_manager.proxy.http.part import HttpSettings
-from replica_manager.proxy.http.port import LargeUploads, ProxyPort
+from replica_manager.proxy.http.port import GroupingSender, LargeUploads, ProxyPort, RequestSender
 from replica_manager.proxy.link import dial_plain
 from replica_manager.proxy.listeners import BaseProxy
 from replica_manager.proxy.postgresql.part import PostgresSettings
@@ -59,9 +60,12 @@ class FailoverProxy(BaseProxy):
             on_note=self._on_note,
             new_buffer=self._door.new_buffer,
             dial=settings.dial,
-            on_ordered=self._on_ordered,
+            on_ordered=None if self._on_ordered is None else self._report_sequence,
         )
-        sender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
+        self._writes = WriteGroups(self._client.takes_groups, monotonic_ms, self._loop.call_later)
+        sender: RequestSender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
+        if settings.postgres is None:
+            sender = GroupingSender(sender, self._writes)
         self.port = ProxyPort(sender, self._loop.call_soon)
         wanted = [HttpSettings(None), settings.gateway, settings.postgres, *settings.parts]
         self._create_parts(wanted, settings.request_bytes_max, settings.connections_max)
@@ -73,6 +77,11 @@ class FailoverProxy(BaseProxy):
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]
             await self._serve(*following)
+
+    def _report_sequence(self, payload: bytes, sequence: int) -> None:
+        assert self._on_ordered is not None
+        for request in self._writes.requests_in(payload):
+            self._on_ordered(request, sequence)
 
     def _links(self) -> tuple[int, str]:
         connected = set(filter(self._client.is_connected, range(self._server_count)))

@@ -46,6 +46,7 @@ from replica_manager.server.domains.provisioner import Provisioner
 from replica_manager.server.domains.service_watch import UNAPPLIED_FILE
 from replica_manager.server.domains.set_aside import SetAside
 from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.group_ports import group_intake
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.lifecycle import Lifecycle, StartOptions
 from replica_manager.server.listeners import ClientPorts, ProcessSockets, ServerListeners
@@ -196,6 +197,7 @@ class ServerAssembly:
             self._stack,
             self.events.record,
             self._on_listening,
+            group_intake(self._config, self.server),
         )
         self._set_aside = SetAside(self._config, core, self.events.record)
         self._audit.open(self._log.member_state.value, core.cell, is_loss=self._log.has_loss)

@@ -16,14 +16,16 @@ from replica_manager.intake.forwarding import IpAddress
 from replica_manager.intake.framed_listener import FramedListener, Untrusted
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import HttpListener
-from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads
+from replica_manager.intake.http_payloads import HttpPayloads, UntrustedPayloads, is_one_request
 from replica_manager.intake.kept_sockets import KeptSockets
 from replica_manager.intake.link_admission import ProxyJudge, ProxyLinks
 from replica_manager.intake.port import IntakePort
+from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import NewBuffer
+from replica_manager.server.group_ports import EnvelopePort, GroupingPort, GroupIntake
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.settings import request_bytes_max
@@ -91,22 +93,29 @@ class ServerListeners:
                 lambda reason: self._record("site_certificate_refused", reason=reason),
             )
 
-    def http(self, port: IntakePort, connections_max: int) -> HttpListener:
-        """Return the listener for HTTP clients."""
+    def http(self, port: IntakePort, connections_max: int, groups: GroupIntake | None = None) -> HttpListener:
+        """Return the listener for HTTP clients. With `groups`, it groups their writes."""
+        if groups is not None:
+            writes = WriteGroups(groups.is_offered, monotonic_ms, asyncio.get_running_loop().call_later)
+            port = GroupingPort(EnvelopePort(port, groups), writes)
         limit = self._config.limits.request_bytes_max
         return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door)
 
-    def framed(self, port: IntakePort, connections_max: int) -> FramedListener:
-        """Return the listener for `spare proxy` and framed clients."""
+    def framed(self, port: IntakePort, connections_max: int, groups: GroupIntake | None = None) -> FramedListener:
+        """Return the listener for `spare proxy` and framed clients. With `groups`, trusted ones may send envelopes."""
         limit = request_bytes_max(self._config)
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
         untrusted = None
         if self._door.forwards_headers:
             untrusted = Untrusted(UntrustedPayloads(port, limit, self._door.new_buffer, heads), self._is_trusted)
-        parts = (checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
         # A proxy with a key has checked each request without privileges, so this process need not parse it as root.
-        links = ProxyLinks(self._judge, ClientPayloads(port), self._config.front.is_enabled)
+        keyed: IntakePort = ClientPayloads(port)
+        if groups is not None:
+            keyed = EnvelopePort(keyed, groups)
+            checked = EnvelopePort(checked, groups, lambda member: is_one_request(member, limit, heads))
+        parts = (checked, limit, connections_max, self._rejected, monotonic_ms, self._door)
+        links = ProxyLinks(self._judge, keyed, self._config.front.is_enabled)
         return FramedListener(
             *parts,
             untrusted=untrusted,
@@ -147,11 +156,12 @@ class ClientPorts:
         stack: contextlib.AsyncExitStack,
         record: Callable[..., None],
         on_listening: Callable[[], None],
+        groups: GroupIntake | None = None,
     ) -> None:
         """Requests go to `port`. `stack` closes the listeners. `on_listening` is called when the public port opens."""
         self._config, self._id, self._listeners, self._port = config, server_id, listeners, port
         self._sockets, self._lifecycle, self._stack = sockets, lifecycle, stack
-        self._record, self._on_listening = record, on_listening
+        self._record, self._on_listening, self._groups = record, on_listening, groups
         self._opened: list[HttpListener | FramedListener] = []
         self._accepting: list[asyncio.Server] = []
 
@@ -185,13 +195,13 @@ class ClientPorts:
         public, framed = _main_address(self._config, self._id), framed_address(self._config, self._id)
         if public == framed:
             await self._open_listener(
-                self._listeners.framed(ClientPayloads(self._port), self._admit_connections(1)), public
+                self._listeners.framed(ClientPayloads(self._port), self._admit_connections(1), self._groups), public
             )
             return
         connections_max = self._admit_connections(1 if framed is None else 2)
         if framed is not None:
-            await self._open_listener(self._listeners.framed(self._port, connections_max), framed)
-        await self._open_listener(self._listeners.http(self._port, connections_max), public)
+            await self._open_listener(self._listeners.framed(self._port, connections_max, self._groups), framed)
+        await self._open_listener(self._listeners.http(self._port, connections_max, self._groups), public)
 
     def _admit_connections(self, listener_count: int) -> int:
         """Return the connection limit per listener, lowered if the limit on open files requires it."""

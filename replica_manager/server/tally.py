@@ -5,7 +5,9 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from exec_wrapper.protocol.groups import decode_replies
 from replica_manager.core.output import ClientReply
+from replica_manager.intake.write_groups import WITHOUT_EFFECT
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.alarms import ALARM_KINDS, alarm_of
 from replica_manager.system.histogram import DurationHistogram
@@ -34,6 +36,10 @@ class Tally:
         """Client id and request number → `time.perf_counter()` at arrival, for requests that await their outcome."""
         self.uncounted: set[tuple[bytes, int]] = set()
         """The same for a gateway's messages. On a quiet site, its polls would hide the clients' errors and delays."""
+        self._groups: dict[tuple[bytes, int], int] = {}
+        """The number of members of each envelope in `arrivals`."""
+        self.grouped_surplus = 0
+        """How many more requests than envelopes have ended in groups."""
         self.outcomes = [0] * len(Outcome)
         self._latency = DurationHistogram()
         self.slowest_ms = 0.0
@@ -54,12 +60,31 @@ class Tally:
             if self.uncounted and (reply.client, reply.number) in self.uncounted:
                 self.uncounted.remove((reply.client, reply.number))
                 continue
+            if self._groups and (reply.client, reply.number) in self._groups:
+                self._count_group(reply, now_s)
+                continue
             self.outcomes[reply.outcome] += 1
             arrived_s = self.arrivals.pop((reply.client, reply.number), None)
             if arrived_s is not None and reply.outcome is Outcome.ANSWERED:
                 self._latency.observe(waited_ms := (now_s - arrived_s) * 1000)
                 if waited_ms > self.slowest_ms:  # `max` would cost a call per request
                     self.slowest_ms = waited_ms
+
+    def note_group(self, client: bytes, number: int, member_count: int) -> None:
+        """Have a request that was just submitted count as its members."""
+        if (client, number) in self.arrivals:
+            self._groups[client, number] = member_count
+
+    def _count_group(self, reply: ClientReply, now_s: float) -> None:
+        """A member that has had no effect comes again alone, and counts then."""
+        key = (reply.client, reply.number)
+        count, waited_ms = self._groups.pop(key), (now_s - self.arrivals.pop(key)) * 1000
+        if reply.outcome is Outcome.ANSWERED or reply.outcome in WITHOUT_EFFECT:
+            count = len(decode_replies(reply.reply))
+            for _ in range(count):
+                self._latency.observe(waited_ms)
+        self.outcomes[reply.outcome] += count
+        self.grouped_surplus += max(0, count - 1)
 
     def on_event(self, kind: str, data: Mapping[str, Any]) -> None:
         """Count an event, whether or not the rate limit suppresses it. A drill's faults are incidents, not alarms."""

@@ -5,6 +5,7 @@ and returns a fixed error reply with an empty update. Any client can send such a
 replica, so it must not stop the domain. A change that no request has caused is undone too, because no vote covers it.
 """
 
+import hashlib
 import json
 import logging
 import os
@@ -37,6 +38,7 @@ from exec_wrapper.adapters.strays import Strays
 from exec_wrapper.adapters.workers import dead_jobs
 from exec_wrapper.adapters.workers.workers import Workers
 from exec_wrapper.errors import AdapterError
+from exec_wrapper.protocol import groups
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     NO_READS_VARIABLE,
@@ -64,6 +66,8 @@ _NOTICES_MAX = 64
 """A manager of an earlier release never asks for them."""
 _ATTEMPTS_MAX = 3
 """How often a request is executed while timers keep writing during it."""
+_GROUP_REPLY_BYTES = 256 * 1024
+"""A group ends early once its replies have this size."""
 _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
     DiskFull: http.DISK_FULL,
@@ -136,6 +140,9 @@ class GenericAdapter:
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""
+        members = groups.decode_envelope(request)
+        if members is not None:
+            return self._execute_group(members, context)
         step = self._keeper.begin(request, context)
         if isinstance(step, Verdict):
             has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
@@ -506,6 +513,70 @@ class GenericAdapter:
         # The domain still serves: the cause may be in the state, which only a running cell can repair.
         self._notices.append(Notice(WARM_UP_FAILED, failure))
 
+    # ── groups ──
+
+    def _execute_group(self, members: List[bytes], context: RequestContext) -> Outcome:
+        """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
+        outcome = None
+        if self._description.http_address and not self._ledger.is_held:
+            with self._strays.held():
+                self._prepare_service()
+                outcome = self._attempt_group(members, context)
+            self._service.resume_application()
+        self._last_write = context if outcome else None
+        self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
+        if outcome is None:
+            self._state.skip(context.sequence)
+        return outcome or Outcome(groups.encode_replies([]), b"")
+
+    def _attempt_group(self, members: List[bytes], context: RequestContext) -> Optional[Outcome]:
+        try:
+            reply = groups.encode_replies(self._run_members(members, context))
+            update = self._state.capture_group(context.sequence, hashlib.sha256(context.seed + reply).digest())  # W3
+        except (Parked, RequestFailed, UnsupportedChange) as error:
+            _logger.info("undoing group %d: %s: %s", context.sequence, type(error).__name__, error)
+            self._service.kill_callers()  # They may remember the members that have succeeded.
+            self._exits.has_used_workers = False
+            self._end_statements()
+            self._undo(WorkerCrashed("a member waits for an answer") if isinstance(error, Parked) else error)
+            return None
+        if self._strays.remember_writer():
+            self._strays.expect()
+        elif len(reply) + len(update) + http.ERROR_REPLY_BYTES_MAX <= self._result_bytes_max:
+            return Outcome(reply, update)
+        self._service.kill_callers()
+        self.rewind(context.sequence)
+        return None
+
+    def _run_members(self, members: List[bytes], context: RequestContext) -> List[bytes]:
+        replies: List[bytes] = []
+        deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
+        for member, own in zip(members, member_contexts(context, len(members))):  # noqa: B905 - for Python 3.9
+            if self._exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:
+                break
+            if time.monotonic() > deadline_s:  # The cell limits the total time.
+                raise RequestTimeout("its members together exceed the time for one request")
+            reply = self._run_member(cast(Execution, self._ledger.begin(member, own)))
+            self._failures.count(reply)
+            replies.append(http.canonical_reply(reply, b"POST", own.timestamp_us, self._result_bytes_max))
+        return replies
+
+    def _run_member(self, execution: Execution) -> http.HttpReply:
+        work = self._plan(execution.request)
+        if isinstance(work, http.HttpReply):
+            return work
+        self._begin_request(execution.ordered)
+        with self._exits.open_for(execution):
+            reply = work(execution.ordered)
+        self._require_no_lost_write()
+        verdict = self._ledger.finish(execution, reply, has_changes=False)
+        assert verdict.keeps_changes, "a group begins only while no request has the hold"
+        self._keeper.write(verdict)
+        messages = self._service.shim.database_messages
+        self._state.gather()
+        self._captured_messages = messages
+        return verdict.reply
+
     # ── reads ──
 
     def begin_reads(self) -> None:
@@ -624,6 +695,13 @@ class GenericAdapter:
                 "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
                 % (state_format, self.service, self.state_format)
             )
+
+
+def member_contexts(context: RequestContext, count: int) -> Iterator[RequestContext]:
+    """Yield a time and a seed for each member of an envelope. The cell has reserved the times before its own."""
+    for index in range(count):
+        seed = hashlib.sha256(b"member %d " % index + context.seed).digest()
+        yield context._replace(timestamp_us=context.timestamp_us - (count - 1 - index), seed=seed)
 
 
 def _version(path: str) -> Optional[Tuple[int, int, int]]:

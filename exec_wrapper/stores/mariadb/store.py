@@ -146,6 +146,10 @@ class MariaDbStore:
         with self._errors():
             return self._tracker.capture(self._update_bytes_max)
 
+    def can_join(self, update: bytes) -> bool:
+        """See `JoiningStore`. `apply` would move later rows before a schema change."""
+        return all(unpack_fields(record)[0] in (b"events", b"counter") for record in unpack_fields(update))
+
     def apply(self, update: bytes) -> None:
         """See `Store`."""
         with self._errors():

@@ -125,6 +125,14 @@ class PostgreSqlStore(BaseStore[Session]):
             commands = self._schema_changes(self._session)
             return self._read_schema_change(", ".join(commands[:5])) if commands else self._read_change()
 
+    def can_join(self, update: bytes) -> bool:
+        """See `JoiningStore`. The functions of a table could fail on the rows that later requests leave elsewhere."""
+        tables = self._session.tables
+        return all(
+            kind == b"sequence" or (kind in (b"rows", b"delete") and not tables[subject.decode()].calls_functions)
+            for kind, subject, *_ in map(unpack_fields, unpack_fields(update))
+        )
+
     def apply(self, update: bytes) -> None:
         """See `Store`."""
         records = unpack_fields(update)

@@ -68,6 +68,10 @@ class RedisStore:
         self.apply(undo)
         raise UndoneChange(message)
 
+    def can_join(self, update: bytes) -> bool:
+        """See `JoiningStore`. An update is a list of commands."""
+        return True
+
     def apply(self, update: bytes) -> None:
         """See `Store`."""
         self._apply(unpack_fields(update))

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
 from exec_wrapper.stores.labels import describe_update
 from replica_manager.admin.disputes.sql_evidence import SqlEvidence, is_sql
@@ -179,6 +180,9 @@ def masked_request_line(request: bytes) -> bytes:
 
 def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     """Return the masked request, and the credentials in it."""
+    if groups.is_envelope(request):
+        masked, known = _masked_members(request, key, [])
+        return masked_request_line(request) + masked, known
     if request.startswith(_COMMAND):
         line, _, rest = request.partition(b"\r\n")
         command = decode_operator_request(request)
@@ -190,7 +194,19 @@ def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     return mask(head, key, known) + mask(body, key, known, is_form=is_form), known
 
 
+def _masked_members(data: bytes, key: bytes, known: list[bytes]) -> tuple[bytes, list[bytes]]:
+    """Mask each message in an envelope or its reply. Return them, and the credentials that are known afterwards."""
+    members = [_decode(one, key, EXAMINED_BYTES_MAX // groups.MEMBERS_MAX) for one in groups.messages_in(data)]
+    for head, body, is_form in members:
+        known = known + credentials_in(head) + credentials_in(body, is_form=is_form)
+    texts = (mask(head, key, known) + mask(body, key, known, is_form=is_form) for head, body, is_form in members)
+    return b"".join(b"\r\n-- member %d --\r\n%s" % numbered for numbered in enumerate(texts, 1)), known
+
+
 def _masked_parts(reply: _Message, update: bytes, key: bytes, known: list[bytes]) -> dict[str, bytes]:
+    if not reply.head and groups.decode_replies(reply.body):
+        body, known = _masked_members(reply.body, key, known)
+        return {"head": b"", "body": body, "update": mask(update, key, known)}
     known = known + credentials_in(reply.head)
     return {
         "head": mask(reply.head, key, known),

@@ -7,8 +7,10 @@ much, and would evict other clients from the cell's client table.
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple, Protocol
 
+from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import LARGE_BYTES
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
@@ -139,6 +141,18 @@ class ProxyPort:
 
 NOT_YET = ClientId(b"")
 """The placeholder for an id that has been requested but not yet issued."""
+
+
+class GroupingSender:
+    """A `RequestSender` that groups writes in front of another sender."""
+
+    def __init__(self, sender: RequestSender, writes: WriteGroups) -> None:
+        self._sender, self._writes = sender, writes
+        self.open_client, self.retire = sender.open_client, sender.retire
+
+    def submit(self, client: ClientId, payload: bytes, on_decided: Callable[[Outcome, bytes], None]) -> None:
+        """Send the next request of a client id."""
+        self._writes.submit(payload, partial(self._sender.submit, client), on_decided)
 
 
 # -- sending large requests one at a time ----------------------------------------------------------------------

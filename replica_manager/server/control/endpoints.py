@@ -263,7 +263,7 @@ class ServerHandlers:
             "syncs": storage.sync_count,
             "log_bytes": storage.byte_count,
             "votes": server.peers.vote_count,
-            "answered": status.answered_count,
+            "answered": status.answered_count + server.tally.grouped_surplus,
             "peer_frames_sent": peers.sent_frame_count,
             "peer_bytes_sent": peers.sent_byte_count,
             "peer_frames_dropped": peers.dropped_frame_count,

@@ -104,6 +104,41 @@ class StoreContract:
             assert first.store.capture().update == b""
         assert content(first) == content(second)
 
+    @long
+    def test_a_group_is_applied_and_undone_like_its_members(
+        self, make_subject: MakeSubject, start: Callable[[Subject, Path], ServiceState], tmp_path: Path
+    ) -> None:
+        """Rule W2. The second replica executes the members one by one, rewinds, and applies their joint update."""
+        subject, twin = make_subject(), make_subject()
+        grouped, single = start(subject, tmp_path / "grouped"), start(twin, tmp_path / "single")
+
+        def execute_group(seeds: range) -> None:
+            for seed in seeds:
+                subject.change(seed)
+                grouped.gather()
+
+        joined_count = 0
+        for seeds in [range(0), *(range(first, first + 3) for first in range(0, 24, 3))]:
+            cursor, before = grouped.cursor(), parts_of(grouped)
+            try:
+                execute_group(seeds)
+            except UnsupportedChange:
+                grouped.discard()
+                assert parts_of(grouped) == before
+                continue
+            joined_count += 1
+            update = grouped.capture_group(cursor, b"digest")
+            for seed in seeds:
+                execute(single, twin, seed)
+            after = parts_of(single)
+            assert parts_of(grouped) == after
+            for state in (grouped, single):
+                state.rewind(cursor)
+                assert parts_of(state) == before
+                state.apply_updates([SequencedUpdate(cursor, update)], cursor)
+                assert parts_of(state) == after
+        assert joined_count > 2
+
     def test_applying_equals_executing_also_for_later_requests(self, opened: MakeSubject) -> None:
         active, passive = opened(), opened()
         for seed in range(12):

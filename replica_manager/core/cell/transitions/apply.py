@@ -13,6 +13,7 @@ from typing import assert_never
 import msgspec
 
 from agreement.changes import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
+from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.core.cell.effects import (
     ClientIssued,
@@ -252,6 +253,8 @@ def _apply_request(cell: CellState, sequence: int, request: Request) -> Effect:
         if cell.clock_start_us and not cell.last_timestamp_us:
             cell.clock_offset_us = cell.clock_start_us - request.timestamp_us
         timestamp_us = max(request.timestamp_us + cell.clock_offset_us, cell.last_timestamp_us + 1)
+        if cell.mode.is_best_effort and groups.is_envelope(request.payload):  # Its members get the times before it.
+            timestamp_us = max(timestamp_us, cell.last_timestamp_us + groups.MEMBERS_MAX)
         cell.last_timestamp_us = timestamp_us
         seed = sha256(request.random + _SEQUENCE.pack(sequence)).digest()
         return new_tuple(RequestAccepted, (client, request.number, timestamp_us, seed, request.payload))

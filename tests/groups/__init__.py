@@ -1,0 +1,1 @@
+"""Checks that grouped writes do what the same requests do one by one."""
