@@ -65,6 +65,8 @@ class Process:
     """With `replace_workers`: the process itself may cache data, so it is restarted after a snapshot is loaded."""
     is_stateless: bool = False
     """It only passes requests on, so it keeps running when the other processes are replaced after an outside call."""
+    caches_only_files: bool = False
+    """With `replace_workers`: its workers keep no rows between requests, so a lane's survive a write to a database."""
 
 
 @dataclass(frozen=True)

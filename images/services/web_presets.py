@@ -278,6 +278,7 @@ def php_tier(service: ServiceDescription, php: Php) -> WebTier:
         directories=[SOCKETS],
         ready_address=f"unix:{WORKER_SOCKET}",
         replace_workers=True,
+        caches_only_files=True,
     )
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",

@@ -141,8 +141,11 @@ class GenericAdapter:
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""
         members = groups.decode_envelope(request)
-        if members is not None:
-            return self._execute_group(members, context)
+        outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
+        self._lanes.note_update(outcome.update)
+        return outcome
+
+    def _execute_one(self, request: bytes, context: RequestContext) -> Outcome:
         step = self._keeper.begin(request, context)
         if isinstance(step, Verdict):
             has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
@@ -352,6 +355,7 @@ class GenericAdapter:
         self._service.resume_application()  # Also in case a snapshot was abandoned.
         self._prepare_stores()
         if self._service.lacks_workers:
+            self._lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
         are_databases_quiet = 0 != self._captured_messages == self._service.shim.database_messages
         self._undo_strays(are_databases_quiet and not self._are_caches_stale)
@@ -364,6 +368,8 @@ class GenericAdapter:
             self._start_application()
         elif self._are_caches_stale and self._service.drop_caches(stale_files=self._take_undone_databases()):
             self._undo_start()
+        if self._are_caches_stale:
+            self._lanes.expire_caches()
         self._are_caches_stale = self._is_restart_due = False
 
     def _take_undone_databases(self) -> List[str]:

@@ -32,9 +32,10 @@ from exec_wrapper.adapters.errors import RequestFailed, StartFailed
 from exec_wrapper.adapters.http import mounts
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.shim import NO_DATABASE, READ_ONLY, READ_WRITE
-from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.service_encoding import split_update
 from exec_wrapper.stores.store import DatabaseStore, Store, StoreError
 
 _logger = logging.getLogger(__name__)
@@ -82,6 +83,9 @@ class Lanes:
         self._count = count
         self._databases = [store for store in stores if isinstance(store, DatabaseStore)]
         self._paths = [os.path.realpath(spec.options["path"]) for spec in description.stores if spec.kind == "files"]
+        caches_rows = any(one.replace_workers and not one.caches_only_files for one in description.processes)
+        self._store_names = [OUTSIDE_STORE, *(spec.name for spec in description.stores)]
+        self._cached_stores = {spec.name for spec in description.stores if caches_rows or spec.kind == "files"}
         self._mounted: List[str] = []
         self._lanes = [_Lane(service)]
         self._changed = threading.Condition()
@@ -122,6 +126,17 @@ class Lanes:
 
     # ── switching ──
 
+    def note_update(self, update: bytes) -> None:
+        """Take an update that the first lane has made."""
+        if len(self._ready) > 1 and not self._cached_stores.isdisjoint(split_update(update, self._store_names)):
+            self.expire_caches()
+
+    def expire_caches(self) -> None:
+        """Have the additional lanes replace their workers before their next read. One that is starting always does."""
+        with self._changed:
+            for lane in self._ready[1:]:
+                lane.is_stale = True
+
     def prevent_writes(self) -> None:
         """Make the stores read-only. If that is impossible, `read` declines every request."""
         if self._paths and any(self._is_in_store(path) for path in self._service.open_paths()):
@@ -139,8 +154,6 @@ class Lanes:
             database.prevent_writes()
         self._service.shim.set_access(READ_ONLY)
         with self._changed:
-            for lane in self._ready[1:]:
-                lane.is_stale = True
             self.is_read_only = True
             self._changed.notify_all()
 

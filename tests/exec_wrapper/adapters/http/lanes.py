@@ -100,6 +100,7 @@ def running(
             ready_address=address,
             stop_signal="SIGKILL",
             replace_workers=replace_workers,
+            caches_only_files=changes.pop("caches_only_files", False),
         )
         servers = [installed_server(database, root / "db", root / "sockets")] if database else []
         description = Description(

@@ -128,6 +128,25 @@ def test_a_variable_switches_reads_off(shim_library: str, monkeypatch: pytest.Mo
         assert not site.adapter.read_prefixes
 
 
+@pytest.mark.db
+@pytest.mark.long
+@pytest.mark.parametrize("caches_only_files", [False, True])
+def test_a_lane_keeps_its_worker_unless_a_store_that_it_caches_changes(
+    shim_library: str, caches_only_files: bool
+) -> None:
+    with running(shim_library, "postgresql", replace_workers=True, caches_only_files=caches_only_files) as site:
+
+        def survives(expression: str) -> bool:
+            site.read_in_every_lane("kept.setdefault('mark', 1)")
+            site.execute(expression)
+            site.adapter.sync()
+            return list(map(body, site.read_in_every_lane("'mark' in kept"))) == ["True"] * LANES
+
+        assert survives("1")
+        assert survives("sql('CREATE TABLE t (n int)')") == caches_only_files
+        assert not survives("(notes / 'a').touch()")
+
+
 @pytest.mark.long
 def test_no_lane_answers_from_a_stale_cache(shim_library: str) -> None:
     cached = "kept.setdefault('names', sorted(os.listdir(notes)))"
