@@ -104,7 +104,7 @@ class StoreContract:
             assert first.store.capture().update == b""
         assert content(first) == content(second)
 
-    @long
+    @pytest.mark.long
     def test_a_group_is_applied_and_undone_like_its_members(
         self, make_subject: MakeSubject, start: Callable[[Subject, Path], ServiceState], tmp_path: Path
     ) -> None:
