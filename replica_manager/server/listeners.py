@@ -99,7 +99,7 @@ class ServerListeners:
             writes = WriteGroups(groups.is_offered, monotonic_ms, asyncio.get_running_loop().call_later)
             port = GroupingPort(EnvelopePort(port, groups), writes)
         limit = self._config.limits.request_bytes_max
-        return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door)
+        return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door, reuses_clients=True)
 
     def framed(self, port: IntakePort, connections_max: int, groups: GroupIntake | None = None) -> FramedListener:
         """Return the listener for `spare proxy` and framed clients. With `groups`, trusted ones may send envelopes."""
