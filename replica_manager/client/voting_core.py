@@ -78,6 +78,8 @@ class VotingSettings:
     """
     survey_ms: int = 1_000
     """The interval at which a batch of reads goes to all servers, to find the fastest quorum."""
+    has_lanes: bool = False
+    """Whether domains execute several reads at once, so that a read gains by passing a write."""
 
 
 # -- the core --------------------------------------------------------------------------------------------------
@@ -256,9 +258,12 @@ class VotingCore:
     def take_output(self, now_ms: float) -> list[Action]:
         """Return all pending work. Calling this once for many inputs makes the requests larger."""
         self.reads.flush(now_ms)
+        is_held = self._settings.has_lanes and bool(self._queue) and self.reads.holds_writes(now_ms)
         # Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed.
-        while self._is_request_due() and self.is_member and len(self.connected) > self.membership.f:
+        while not is_held and self._is_request_due() and self.is_member and len(self.connected) > self.membership.f:
             self._launch(now_ms)
+        if self._settings.has_lanes and not self._queue:
+            self.reads.on_no_writes()
         output, self._output = self._output, []
         return output
 

@@ -135,6 +135,8 @@ class VotingReads:
         """The end and the length of each server's last rest."""
         self._survey_ms = self._resume_ms = 0.0
         self._credit = CREDIT_MAX
+        self._preceding: list[_Read] | None = None
+        """The reads that were open when operations began to wait for ordering."""
 
     @property
     def next_timer_ms(self) -> float:
@@ -183,6 +185,19 @@ class VotingReads:
 
     def _takes_long_reads(self) -> bool:
         return self.current_servers.issuperset(self._offers)
+
+    def holds_writes(self, now_ms: float) -> bool:
+        """Return whether operations should wait before they are ordered, so that later reads can pass them (F7)."""
+        if self._preceding is None:
+            self._preceding = [read for batch in self._batches.values() for read in batch.reads]
+        preceding, can_pass = self._preceding, bool(self._prefixes) and now_ms >= self._resume_ms
+        while preceding and not (can_pass and preceding[-1].is_open and not preceding[-1].is_detached):
+            preceding.pop()
+        return bool(preceding)
+
+    def on_no_writes(self) -> None:
+        """Note that no operation waits, so that the next one begins a new hold."""
+        self._preceding = None
 
     def _is_batch_due(self, now_ms: float) -> bool:
         """Most of the cost is paid per batch, so one should be about as large as all those under way together."""

@@ -157,6 +157,8 @@ class ManagerCore:
         if self.settings.has_several_images and awaits_images(self.cell):
             parts.admission.refuse(parts.output, sink, submission, Outcome.UNAVAILABLE)
         elif not (parts.reads.prefixes and parts.reads.maybe_open(sink, submission, now_us, random)):
+            if parts.reads.open:
+                parts.reads.maybe_hold_writes()
             parts.gate.submit(sink, submission, now_us, random, parts.output)
 
     # -- agreement ---------------------------------------------------------------------------------------------
@@ -431,6 +433,8 @@ class ManagerCore:
         output = parts.output
         if reads.agreed:
             reads.release(output)
+        if parts.gate.is_holding:
+            reads.maybe_release_writes(output)
         if parts.read_execution.votes:
             parts.read_execution.flush(output)
         parts.output = CoreOutput()
@@ -582,7 +586,8 @@ class ManagerCore:
         """Return whether a client's request waits only for the domains."""
         is_ordered = self.parts.admission.awaited_payload(client, self.cell.clients.last_request(client)[0]) is not None
         is_busy = any(feed.reading or feed.executing for feed in self.feeds.values())
-        return client in self.parts.reads.open or (is_ordered and is_busy)
+        is_held = self.parts.gate.is_holding and self.parts.admission.is_waiting(client)
+        return client in self.parts.reads.open or is_held or (is_ordered and is_busy)
 
     def running(self) -> Running | None:
         """Return what the most advanced active domain is executing. One that merely lags does not delay clients."""

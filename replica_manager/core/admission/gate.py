@@ -20,6 +20,9 @@ from replica_manager.protocol.large_values import UNFRAGMENTED_BYTES_MAX
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 from replica_manager.protocol.version import FRAGMENTS_SINCE
 
+HELD_MAX = 256
+"""A further request ends the hold. The other limits do not suffice, because they omit superseded requests."""
+
 
 class _Turn(NamedTuple):
     number: int
@@ -117,6 +120,9 @@ class IntakeGate:
         self._buffer = buffer
         self.deferred: list[bytes] = []
         """The manager's own entries that agreement has refused."""
+        self.is_holding = False
+        """Whether requests wait here until `release`, so that reads can pass them (R8). They count as admitted."""
+        self._held: list[bytes] = []
 
     def open_client(self, sink: ReplySink, token: int, random: bytes, output: CoreOutput) -> None:
         """Propose a new client id, or refuse at a limit. `random` is 16 random bytes."""
@@ -131,14 +137,23 @@ class IntakeGate:
             return
         if len(submission.payload) > self._admission.small_bytes_max:
             self._large.submit(sink, submission, now_us, random, output)
-            if not self.is_full:
+            if not self.is_full and not self.is_holding:
                 self._large.maybe_order(output)
             return
+        if len(self._held) >= HELD_MAX:
+            self.release(output)
         outcome = Outcome.UNAVAILABLE if self.is_full else self._admission.judge(submission)
         if outcome is not Outcome.ANSWERED:
             self._admission.refuse(output, sink, submission, outcome)
             return
-        output.proposals.append(self._admission.admit(output, sink, submission, now_us, random))
+        entry = self._admission.admit(output, sink, submission, now_us, random)
+        (self._held if self.is_holding else output.proposals).append(entry)
+
+    def release(self, output: CoreOutput) -> None:
+        """Propose the requests that were held back."""
+        output.proposals += self._held
+        self._held, self.is_holding = [], False
+        self.retry(output)
 
     def on_refused(self, payload: bytes, output: CoreOutput) -> None:
         """Handle an entry that agreement refused because its queue was full. The entry was definitely not ordered.
@@ -153,7 +168,7 @@ class IntakeGate:
         """Propose the refused entries again, and the next large request if its turn has come."""
         if self.deferred:
             self.release_deferred(output)
-        if self._large.turns and not self.is_full:
+        if self._large.turns and not self.is_full and not self.is_holding:
             self._large.maybe_order(output)
 
     def release_deferred(self, output: CoreOutput) -> None:

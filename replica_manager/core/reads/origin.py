@@ -120,6 +120,8 @@ class ReadOrigin:
         """The detached reads that wait for another attempt, each with the time at which the last one ended."""
         self.detached_count = self._open_bytes = 0
         """How many of the open reads are detached, and the size of all open reads."""
+        self._preceding: list[_Read] = []
+        """The reads that were open when the gate began to hold requests back."""
         self._answered: dict[ClientId, int] = {}
         """Per client: the number of the last read that was answered here."""
         self._everyone = (1 << cell.mode.server_count) - 1
@@ -177,6 +179,24 @@ class ReadOrigin:
             self.execution.take(reads)
             if batch.reads:  # else this server has refused them
                 output.sends += [(server, reads) for server in self._cell.members if server != self._server]
+
+    def maybe_hold_writes(self) -> None:
+        """Call this before ordering a request. It would wait for the open reads anyway, and block later ones (R8)."""
+        if self.prefixes and not self._gate.is_holding:
+            reader = self.execution.reader()
+            if reader is not None and reader.lanes > 1:
+                self._preceding, self._gate.is_holding = list(self.open.values()), True
+
+    def maybe_release_writes(self, output: CoreOutput) -> None:
+        """End the hold once the reads before it have their votes or are detached, or no read could pass any more."""
+        preceding = self._preceding
+        while preceding and not (self.prefixes and self._delays_writes(preceding[-1])):
+            preceding.pop()
+        if not preceding:
+            self._gate.release(output)
+
+    def _delays_writes(self, read: _Read) -> bool:
+        return self.open.get(read.submission[0]) is read and read.voters != self._everyone and not read.is_detached
 
     # -- from servers ------------------------------------------------------------------------------------------
 
@@ -299,6 +319,7 @@ class ReadOrigin:
     def _order(self, read: _Read) -> None:
         self._finish(read)
         self.ordered_count += 1
+        self.maybe_hold_writes()
         self._gate.submit(read.sink, read.submission, read.batch.now_us, read.random, self._output())
 
     def _retry_or_order(self, read: _Read) -> None:

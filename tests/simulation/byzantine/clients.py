@@ -54,6 +54,7 @@ class SimulatedClient:
             large_bytes=cell.options.timely_bytes // SMALL_FRACTION,
             read_ms=400,
             survey_ms=100,
+            has_lanes=True,
         )
         self.core = VotingCore(
             name,

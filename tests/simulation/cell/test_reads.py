@@ -195,6 +195,11 @@ class ReadCanary:
     seed: int = 1
 
 
+class HoldsWritesForEver(ReadOrigin):
+    def _delays_writes(self, read) -> bool:
+        return True
+
+
 def in_origin(planted: type[ReadOrigin]) -> Plant:
     return in_part("reads", planted)
 
@@ -228,6 +233,7 @@ CANARIES = {
         reads_queue_for_one_lane,
     ),
     "waits-for-ever": ReadCanary(in_origin(WaitsForEver), "^rest: .* wait", busy(), first_read_vote_is_lost),
+    "holds-writes-for-ever": ReadCanary(in_origin(HoldsWritesForEver), "^liveness", busy()),
     "pauses-for-ever": ReadCanary(in_origin(PausesForEver), "every read is ordered", busy(), first_read_vote_is_lost),
 }
 
