@@ -12,6 +12,7 @@ from exec_wrapper.protocol.wire import (
     DETACHED_READS_MAX,
     READ_PREFIXES_MAX,
     TEXT_BYTES_MAX,
+    UNVOTED_PREFIX,
     Execute,
     Read,
     ReadDetached,
@@ -77,6 +78,8 @@ class Reads:
         knows which request to blame.
         """
         _, sequence, timestamp_us, seed, payload = request
+        if isinstance(request, Execute) and payload.startswith(UNVOTED_PREFIX):
+            return None  # This reply is voted on, so `execute` must give it.
         try:
             reply = self._reader.read(lane, payload, new_tuple(RequestContext, (sequence, timestamp_us, seed, True)))
         except Exception as error:  # noqa: BLE001 - an adapter may raise anything

@@ -48,6 +48,8 @@ OUTBOX = "outbox"
 """The kind of `Notice` whose text is an `OutboxReport`."""
 OPERATOR_PREFIX = b"\x00SPARE-OPERATOR "
 """Begins the payload of a management command or a periodic job. A manager refuses it from clients."""
+UNVOTED_PREFIX = b"POST /sql/read HTTP/1.1\r\nSpare-Unvoted: 1\r\n"
+"""Begins a request whose client asks for one domain's reply. As an unordered read, its replies are not compared."""
 GATEWAY_PREFIX = b"POST /.spare/outside HTTP/1.1\r\n"
 """Begins the payload of a gateway's message, which the generic adapter answers itself."""
 GATEWAY_PREFIX_BYTES = len(GATEWAY_PREFIX)

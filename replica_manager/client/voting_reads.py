@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from agreement.pbft.membership import Membership
+from exec_wrapper.protocol.wire import UNVOTED_PREFIX
 from replica_manager.byzantine.client_messages import (
     BATCH_BYTES_MAX,
     BATCH_READS_MAX,
@@ -274,6 +275,8 @@ class VotingReads:
             read = reads[index]
             batch.owed[server] -= 1
             read.votes[server] = vote_of(value) if is_replier or len(value or b"") > VOTE_BYTES_MAX else value
+            if value is not None and read.payload.startswith(UNVOTED_PREFIX):
+                read.votes[server] = b""  # The caller has asked for one domain's reply (T14).
             if is_replier and value and read.is_open:
                 self._keep_reply(read, value)
             if len(read.votes) == asked_count:

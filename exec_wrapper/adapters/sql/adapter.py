@@ -16,10 +16,10 @@ from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
 from exec_wrapper.protocol.sql import extras, requests
-from exec_wrapper.protocol.sql.extras import UNVOTED_PREFIX
 from exec_wrapper.protocol.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
+from exec_wrapper.protocol.wire import UNVOTED_PREFIX
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 

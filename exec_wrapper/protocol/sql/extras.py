@@ -19,7 +19,6 @@ INPUTS = ACTIVITY, CHANNELS, SIZES = b"A", b"C", b"S"
 """As the status of a reply: the step had no effect, and the proxy repeats it with this input in its context."""
 LOOK_UP = b"?"
 """The action of an unvoted read. Its tail is `SIZES` or the key of a plan."""
-UNVOTED_PREFIX = b"POST /sql/read HTTP/1.1\r\nSpare-Unvoted: 1\r\n"
 FOUND = b"HTTP/1.1 200 Unvoted\r\n"
 
 UNVOTED_EXPLAIN = re.compile(rb"explain (?!\( (?![^)]*analy[sz]e)[^)]*costs (off|false|0) )")

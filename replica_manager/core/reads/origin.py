@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256
 
+from exec_wrapper.protocol.wire import UNVOTED_PREFIX
 from replica_manager.core.admission.admission import Admission
 from replica_manager.core.admission.gate import IntakeGate
 from replica_manager.core.cell.entries import Suspected, encode_entry
@@ -242,6 +243,8 @@ class ReadOrigin:
         elif self.now_ms > read.voted_ms and len(vote) > 1 and read.vote and not read.is_detached:
             self._clock.note_lag(DomainId(domain), self.now_ms - read.voted_ms, self.now_ms)
         read.voters |= bit
+        if read.vote and vote != read.vote and len(vote) > 1 and read.submission[2].startswith(UNVOTED_PREFIX):
+            vote = read.vote  # The client has asked for one domain's reply (T14).
         if vote == CRASHED or read.crashes:
             self._count_crash(batch, index, bit if vote == CRASHED else 0)
         elif batch.is_spoiled or (vote == REFUSED and read.is_detached):

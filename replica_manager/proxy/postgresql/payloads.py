@@ -7,11 +7,11 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from exec_wrapper.protocol.sql import extras, requests, wire
-from exec_wrapper.protocol.sql.extras import UNVOTED_PREFIX
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
 from exec_wrapper.protocol.sql.statements import shape, split
+from exec_wrapper.protocol.wire import UNVOTED_PREFIX
 from images.services.front_key import front_secrets, signing_key
 from replica_manager.protocol.requests import LABEL_HEADER
 

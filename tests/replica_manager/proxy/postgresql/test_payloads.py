@@ -37,7 +37,14 @@ def test_a_replica_accepts_only_what_the_front_has_signed() -> None:
 
 
 def test_an_image_with_the_shared_secret_accepts_all_but_what_it_cannot_check() -> None:
-    for text, name in (("SELECT 'pg_locks'", ""), ("SELECT 1; TABLE PG_LOCKS", "pg_locks")):
+    for text, name in (
+        ("SELECT 'pg_locks'", ""),
+        ("SELECT 1; TABLE PG_LOCKS", "pg_locks"),
+        ("SELECT 1; Listen a", "LISTEN"),
+        ("EXPLAIN (COSTS OFF) SELECT listen", ""),
+        ("EXPLAIN SELECT", "EXPLAIN with costs or ANALYZE"),
+        ("TABLE pg_stat_activity", "pg_stat_activity"),
+    ):
         payload = Signer(KEY).encode(request := query(text))
         assert (decode_request(payload.data, KEY), payload.local_name) == (None if name else request, name)
 
