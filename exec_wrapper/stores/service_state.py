@@ -68,6 +68,7 @@ from exec_wrapper.stores.store import (
     StrayChange,
     UndoneChange,
     UnsupportedChange,
+    WeighingStore,
 )
 
 __all__ = ["STATE_FORMAT", "RestartNeeded", "ServiceState", "changed_places"]
@@ -176,6 +177,9 @@ class ServiceState:
             store.use_journal(partial(self._journal_records, name), directory)
         self._has_migrated = False
         """Since the last snapshot. That calls for a compaction, because a rebuild would repeat each migration."""
+        self._weighing = {name: store for name, store in self.stores.items() if isinstance(store, WeighingStore)}
+        self._extra_bytes = 0
+        """Of the updates that were captured or applied since the last snapshot."""
 
     # ── start and stop ──
 
@@ -512,7 +516,7 @@ class ServiceState:
         therefore taken at `cursor()` and installed by the first sync that reaches it. A rewind below it discards it.
         """
         journal = self._open_journal
-        is_long = journal.update_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
+        is_long = journal.update_bytes + self._extra_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
         is_due = self.may_compact and (is_long or self._has_migrated)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
@@ -698,6 +702,8 @@ class ServiceState:
 
     def _note_migration(self, name: str, update: bytes) -> None:
         self._has_migrated |= name in self._migrating and self._migrating[name].is_migration(update)
+        if name in self._weighing:
+            self._extra_bytes += self._weighing[name].extra_bytes(update)
 
     def _replay(self, updates: Iterable[SequencedUpdate], names: Collection[str]) -> None:
         for sequence, update in updates:
@@ -747,6 +753,7 @@ class ServiceState:
         """
         assert self._next_journal is not None
         self._drop_resume_point()
+        self._extra_bytes = 0
         previous, installed = self._journal, self._next_journal
         self._journal = self._next_journal = None
         if previous is not None:

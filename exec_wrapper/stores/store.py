@@ -174,6 +174,15 @@ class MigratingStore(Protocol):
 
 
 @runtime_checkable
+class WeighingStore(Protocol):
+    """A `Store` whose updates may take much longer to apply than their size suggests."""
+
+    def extra_bytes(self, update: bytes) -> int:
+        """Return how many more bytes of ordinary updates would take as long."""
+        ...
+
+
+@runtime_checkable
 class DatabaseStore(Protocol):
     """What lanes need from a `Store` that has a server."""
 

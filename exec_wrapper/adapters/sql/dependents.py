@@ -42,7 +42,8 @@ _CONTAINED = {
 """The columns that name a part and its whole."""
 _FUNCTIONS, _DOMAIN_CONSTRAINTS = 1, 2
 """These stand for all objects of their kind. A function may call any other, and all domains are suspended together."""
-_GIST = "783"
+_BTREE, _GIST = "403", "783"
+_OF_INDEXES = ("pg_attribute", "pg_class", "pg_depend", "pg_index")
 
 
 class Dependents:
@@ -73,6 +74,15 @@ class Dependents:
             found |= wholes
             waiting += wholes
         return found - {_FUNCTIONS, _DOMAIN_CONSTRAINTS}
+
+    def outdated(self, gone: Rows, new: Rows) -> Optional[Set[int]]:
+        """Like `affected`. The store need not know of a new B-tree on columns that enforces nothing."""
+        if not gone and all(name in _OF_INDEXES for name, _ in new):
+            rows = list(self._parsed(new, _OF_INDEXES))
+            trees = {row["oid"] for _, row in rows if row.get("relam") == _BTREE}
+            if all(row[_DESCRIBED[name][0]] in trees and not _is_special_index(row) for name, row in rows):
+                return set()
+        return self.affected(gone, new)
 
     def record(self, gone: Rows, new: Rows) -> None:
         """Follow a change."""
@@ -106,3 +116,7 @@ class Dependents:
         for name, row in rows:
             if name in names:
                 yield name, dict(zip(self._columns[name], json.loads(row), strict=True))
+
+
+def _is_special_index(row: Dict[str, str]) -> bool:
+    return bool(row.get("indexprs") or row.get("indpred")) or "true" in map(row.get, ("indisunique", "indisexclusion"))

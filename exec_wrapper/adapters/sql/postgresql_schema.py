@@ -35,6 +35,12 @@ from exec_wrapper.stores.store import StoreError
 
 REORDERED_BYTES_MAX = 64 * 1024 * 1024
 _IS_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
+_OF_RELATIONS = (
+    *("pg_attrdef", "pg_attribute", "pg_class", "pg_constraint", "pg_depend", "pg_description", "pg_index"),
+    *("pg_sequence", "pg_shdepend", "pg_trigger", "pg_type"),
+)
+"""A connection follows changes of these, except in prepared statements and in what PL/pgSQL has compiled."""
+_PROCEDURES = "SELECT 1 FROM pg_proc WHERE oid >= %d AND prolang > 14 LIMIT 1" % FIRST_OID  # Neither C nor SQL.
 
 
 class Schema:
@@ -47,6 +53,9 @@ class Schema:
         self._fingerprint = ""
         self.version = 0
         """Counts how often this replica has found other definitions."""
+        self.connection_version = 0
+        """Counts those changes after which a connection may answer differently from a new one."""
+        self._has_procedures = False
         self.local_columns: FrozenSet[int] = frozenset()
         """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
         self.temporary_schemas: List[int] = []
@@ -117,6 +126,9 @@ class Schema:
             self.temporary_schemas = session.temporary_schemas()
         self._fingerprint = ""
         self.version += 1
+        if names := {name for name, _ in difference.rows}.difference(_OF_RELATIONS):
+            self._has_procedures = bool(session.look_up(_PROCEDURES))
+        self.connection_version += bool(names) or self._has_procedures
         return difference
 
     def note_own_rebuilds(self) -> None:
@@ -168,16 +180,18 @@ class Schema:
         else:
             raise StoreError("the records are not those of a database with `serve = true`; move it with pg_dump")
         self._connection.history.clear()
-        session.mirror.refresh()  # A suspension moves rows.
+        gone, new = -wanted, +wanted
+        if gone:
+            session.mirror.refresh()  # A suspension moves rows.
         sequences = session.catalog.sequences
         with session.transaction():
             if is_snapshot:
                 session.query("TRUNCATE " + STAGED)
-            unbuilt = session.catalogs.write(-wanted, +wanted, emptied)
+            unbuilt = session.catalogs.write(gone, new, emptied)
             session.mirror.refresh()
             difference = session.mirror.take()
-            definitions.require(difference.new.rows, +wanted)
-            definitions.require(difference.old.rows, -wanted)
+            definitions.require(difference.new.rows, new)
+            definitions.require(difference.old.rows, gone)
             self._follow(difference)
             names = self._tables_to_suspend(records, [*emptied, *(table for table, _, _ in unbuilt)])
             with session.suspended(names):

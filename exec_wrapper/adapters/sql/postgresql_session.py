@@ -26,8 +26,6 @@ Logged = Dict[int, Tuple[Optional[int], bool]]
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
 _VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
 """A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
-# The statistics of the system catalogs date from when they were small.
-_PLANNER = "SET LOCAL enable_seqscan = {0}; SET LOCAL enable_hashjoin = {0}; SET LOCAL enable_mergejoin = {0};"
 _ALL_RELATIONS = "SELECT oid FROM pg_class WHERE oid >= %d" % FIRST_OID
 # Only a table takes rows, and some triggers and rules fire even on a replica.
 _RELATIONS = """
@@ -166,15 +164,12 @@ class SqlSession(Session):
 
         The items of a list among the arguments must have neither quotes nor backslashes.
         """
-        if statement not in self._look_ups:
+        if statement not in self._look_ups:  # The shim recognizes the name; see preload/catalogs.c.
             self.query("PREPARE look_up_%d AS %s" % (len(self._look_ups), statement))
             marks = "(%s)" % ",".join(["%s"] * len(arguments)) if arguments else ""
             self._look_ups[statement] = "EXECUTE look_up_%d %s" % (len(self._look_ups), marks)
         values = ["{%s}" % ",".join(map('"{}"'.format, one)) if isinstance(one, list) else one for one in arguments]
-        rows = self.query(_PLANNER.format("off") + self._look_ups[statement], values)
-        if self._connection.get_transaction_status():
-            self.query(_PLANNER.format("DEFAULT"))
-        return rows
+        return self.query(self._look_ups[statement], values)
 
     # ── definitions ──
 
@@ -199,7 +194,7 @@ class SqlSession(Session):
     def follow(self, difference: Difference) -> None:
         """Update `catalog` and all else that follows from the definitions. A materialized view counts as a table."""
         gone, new, is_first = difference.old.rows, difference.new.rows, not self._names
-        affected = None if is_first else self.dependents.affected(gone, new)
+        affected = None if is_first else self.dependents.outdated(gone, new)
         self.dependents.record(gone, new)
         if is_first:
             own = self.query("SELECT %s::regclass[]::oid[]", [[STAGED, NEXT_OID, RESULT]])[0][0]

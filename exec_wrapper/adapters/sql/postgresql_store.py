@@ -50,6 +50,10 @@ from exec_wrapper.stores.postgresql.session import pin_settings
 from exec_wrapper.stores.store import Change, UndoneChange, UnsupportedChange
 
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
+_REDEFINING = tuple(pack_fields([kind]) for kind in (b"undefine", b"define", b"empty"))
+"""An update that changes definitions or files has one of these after the size of its first record."""
+SCHEMA_CHANGE_BYTES = 32 << 10
+"""A small schema change takes about as long to apply as so many bytes of rows."""
 
 
 def make_store(name: str, options: Mapping[str, Any]) -> "SqlStore":
@@ -136,7 +140,7 @@ class SqlStore(BaseStore[SqlSession]):
             if update == _APPLY_STAGED:
                 self.schema.replace(self.staging.read_update())
                 self.staging.end_hold()
-            elif unpack_fields(unpack_fields(update)[0])[0] in (b"undefine", b"define", b"empty"):
+            elif update.startswith(_REDEFINING, 4):
                 self.schema.replace(unpack_fields(update))
             elif self._session.view_orders and self.schema.changes_sorted_view(update):
                 records = chain(emptying_records([]), unpack_fields(update))
@@ -148,6 +152,10 @@ class SqlStore(BaseStore[SqlSession]):
                     self.staging.read_hold()
             self.schema.note_own_rebuilds()
             self._session.maintain()
+
+    def extra_bytes(self, update: bytes) -> int:
+        """See `WeighingStore`."""
+        return SCHEMA_CHANGE_BYTES if update.startswith(_REDEFINING, 4) else 0
 
     def snapshot_records(self) -> Generator[bytes, None, None]:
         """See `Store`."""

@@ -26,12 +26,12 @@ class Roles:
     def refresh(self) -> None:
         """Call this before each request. Several lanes may do so at once."""
         store = self._store
-        if self._version != store.schema.version and store.ahead is None:
+        if self._version != store.schema.connection_version and store.ahead is None:
             with store.own_session() as session:
                 rows = session.query(_ROLES)
             self._names = {oid: name for oid, name, _, _ in rows}
             self._logins = {name.encode(): (oid, verifier, end_s) for oid, name, verifier, end_s in rows if verifier}
-            self._schemas, self._version = store.schema.temporary_schemas, store.schema.version
+            self._schemas, self._version = store.schema.temporary_schemas, store.schema.connection_version
 
     def look_up(self, name: bytes, timestamp_us: int) -> Reply:
         """Answer a `VERIFIER` request."""

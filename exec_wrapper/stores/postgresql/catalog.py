@@ -152,8 +152,8 @@ _SUSPENSIONS = _SWITCHES.format("""
         SELECT indrelid, 'pg_index', 'indexrelid = ' || indexrelid, 'indisunique = false, indisexclusion = false',
             format('indisunique = %L, indisexclusion = %L', indisunique, indisexclusion)
         FROM pg_index WHERE indrelid = ANY ($1::oid[]) AND (
-            num_nonnulls(indexprs, indpred) > 0 OR indisexclusion OR indexrelid = ANY ($2::oid[])
-            OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass))
+            num_nonnulls(indexprs, indpred) > 0 OR indisexclusion OR indisunique AND (indexrelid = ANY ($2::oid[])
+            OR (SELECT oid FROM pg_opclass WHERE opcname = 'tsquery_ops' AND opckeytype = 0) = ANY (indclass)))
         UNION ALL
         SELECT c.oid, 'pg_publication', 'oid = ' || p.oid, 'pubdelete = false', 'pubdelete = true'
         FROM pg_publication p, pg_class c WHERE p.oid > 0 AND pubdelete AND c.oid = ANY ($1::oid[]) AND relkind = 'r'

@@ -9,6 +9,7 @@
 
 enum { CURRENT_LOGFILE_OID = 3800, CURRENT_LOGFILE_1ARG_OID = 3801, PG_ATTRIBUTE_OID = 1249, CATALOGS_MAX = 128 };
 enum { BLOCK_BYTES = 8192, BUFFER_SHARE = 1, ITEM_NORMAL = 1, FIRST_NORMAL_XID = 3, XMAX_IS_MULTI = 0x1000 };
+enum { CONTEXT_USER = 6, SOURCE_SESSION = 13, UNTIL_NEST_LEVEL_ENDS = 2 };
 struct heap_item { unsigned start : 15, state : 2, size : 15; };
 struct heap_block { uint32_t position[2]; uint16_t checksum, flags, lower, others[5]; struct heap_item items[]; };
 struct row_header { uint32_t xmin, xmax, command; uint16_t place[3], counts, flags; };
@@ -18,6 +19,7 @@ struct seen_row { uint64_t hash; uint32_t xmin, is_visible; };
 struct seen_block { uint64_t position; struct seen_row *rows; uint32_t count; bool is_final; };
 struct seen_catalog { uint32_t oid, file, count; struct seen_block *blocks; };
 
+static long (*unbiased_planner)(EIGHT_WORDS);
 static uint64_t position_before_transaction;
 
 static uint32_t count_blocks(void *relation) { return SERVER(uint32_t (*)(void *, int), "RelationGetNumberOfBlocksInFork")(relation, 0); }
@@ -127,7 +129,21 @@ static void note_position(int event) {
     if (event == XACT_EVENT_COMMIT) position_before_transaction = SERVER(uint64_t (*)(void), "GetXLogInsertRecPtr")();
 }
 
+/* The statistics of the catalogs date from when they were small, and the plans of `SqlSession.look_up` last. */
+static long plan_look_up(EIGHT_WORDS) {
+    static const char prefix[] = "PREPARE look_up_", *const avoided[] = {"enable_seqscan", "enable_hashjoin", "enable_mergejoin", NULL};
+    if (!b || strncmp((const char *)b, prefix, sizeof prefix - 1) || !is_store()) return unbiased_planner(a, b, c, d, e, f, g, h);
+    int level = SERVER(int (*)(void), "NewGUCNestLevel")();
+    for (const char *const *name = avoided; *name; name++)
+        SERVER(int (*)(const char *, const char *, int, int, int, bool, int, bool), "set_config_option")(
+            *name, "off", CONTEXT_USER, SOURCE_SESSION, UNTIL_NEST_LEVEL_ENDS, true, 0, false);
+    long plan = unbiased_planner(a, b, c, d, e, f, g, h);
+    SERVER(void (*)(bool, int), "AtEOXact_GUC")(true, level);
+    return plan;
+}
+
 static void watch_catalogs(void) {
+    if (!self.lane_page) unbiased_planner = chain_hook(EXPORTED("planner_hook"), plan_look_up, NULL);
     note_position(XACT_EVENT_COMMIT);
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(note_position, NULL);
     replace_builtin(CURRENT_LOGFILE_OID, written_columns);
