@@ -3,6 +3,7 @@
 from exec_wrapper.adapters.sql.postgresql_schema import Schema
 from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 from exec_wrapper.stores.postgresql.connection import Connection
+from exec_wrapper.stores.postgresql.session import Session
 
 
 def assert_up_to_date(store: SqlStore) -> None:
@@ -10,7 +11,7 @@ def assert_up_to_date(store: SqlStore) -> None:
     session = store._session
     for field, followed, read in zip("rfvi", session.mirror.whole(), session.catalogs.read(), strict=True):
         assert followed == read, (field, _contrast(followed, read))
-    assert store.captured_sequences == session.sequences()
+    assert store.captured_sequences == Session.sequences(session)
     followed, connection = _derived(store.schema), Connection("check", store.database)
     connection.open(type(session)(store.socket_directory, store.database, ""))
     try:
@@ -37,7 +38,7 @@ def _derived(schema: Schema) -> dict:
         "view orders": session.view_orders,
         "naming tables": session.naming_tables,
         "symptoms": session.query("TABLE spare_capture.symptoms ORDER BY 1"),
-        "others": [session.has_cached_sequences, schema.fingerprint, schema.temporary_schemas],
+        "others": [session.has_cached_sequences, session.mirror.fingerprint, schema.temporary_schemas],
         "local columns": schema.local_columns,
         "words": schema._sequence_words,
     }

@@ -10,7 +10,7 @@ from contextlib import suppress
 import psycopg
 import pytest
 
-from exec_wrapper.stores.store import StoreError
+from exec_wrapper.stores.store import CannotResume, StoreError
 from tests.exec_wrapper.stores.differential.postgresql import PostgreSqlWorkload
 from tests.postgres.catalog_check import assert_up_to_date
 from tests.postgres.conftest import rows, sqlstate
@@ -129,4 +129,36 @@ def test_an_update_is_refused_if_the_row_that_it_replaces_is_missing(replicas, d
 
 def test_a_client_cannot_ask_for_the_changed_rows(db):
     assert sqlstate(db, "SELECT pg_current_logfile('1260')") == "42501"
-    assert rows(db, "SELECT 1") == [(1,)]
+    assert rows(db, "SELECT pg_tablespace_location(1663)") == [("",)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_of_0_3_0", [False, True])
+def test_a_mark_is_valid_until_the_definitions_change(replicas, db, is_of_0_3_0):
+    db.execute("CREATE TABLE t (n serial)")
+    db.execute("ALTER TABLE t ADD m int")
+    store = replicas.adapters[2]._store
+    former = replicas.do(store._session.schema_changes)[1]
+    mark = (
+        replicas.do(store._history.mark, store.captured_sequences, former) if is_of_0_3_0 else replicas.do(store.mark)
+    )
+    replicas.do(store.resume, mark, None)
+    replicas.do(store._session.query, "TRUNCATE public.t")
+    with pytest.raises(CannotResume, match="schema"):
+        replicas.do(store.resume, mark, None)
+    replicas.reset()
+
+
+def test_a_new_column_gets_an_agreed_version(replicas, db):
+    """Only some releases of PostgreSQL write such versions, so the test does it for them."""
+    db.execute("CREATE TABLE t (n int)")
+    query = replicas.adapters[2]._store._session.query
+    column = "WHERE attrelid = 'public.t'::regclass AND attnum = 1"
+    found = replicas.do(
+        query,
+        "BEGIN; ALTER EVENT TRIGGER spare_capture ENABLE ALWAYS;"
+        f" UPDATE pg_attribute SET attoptions = '{{pg_attver=123456789}}' {column};"
+        f" COMMENT ON SCHEMA public IS ''; SELECT attoptions[1] FROM pg_attribute {column}",
+    )
+    replicas.do(query, "ROLLBACK")
+    assert int(found[0][0].removeprefix("pg_attver=")) < 1_000_000

@@ -4,11 +4,16 @@ The shim reports the *places* (`ctid`) whose rows differ from its previous look,
 preload/catalogs.c. It remembers that look in the server's process, so a mirror belongs to one connection.
 """
 
+import hashlib
 from collections import Counter
 from typing import Dict, Iterable, List, NamedTuple, Optional, Tuple
 
 from exec_wrapper.adapters.sql.definitions import REQUIRED, Catalogs, Definitions, Entry, Rows, may_be_requirement
 from exec_wrapper.stores.store import StoreError
+
+FINGERPRINT_PREFIX = "sum:"
+_TERM_BYTES = 256
+"""Equal sums of shorter hashes could be constructed."""
 
 
 class Difference(NamedTuple):
@@ -43,6 +48,12 @@ class CatalogMirror:
         self._details: Counter[str] = Counter()
         """These two count what was added since `take`. What was removed counts as negative."""
         self._is_incomplete = False
+        self._sum = 0
+
+    @property
+    def fingerprint(self) -> str:
+        """A text that changes with the rows and the files of tables and sequences, as of the latest `take`."""
+        return FINGERPRINT_PREFIX + hashlib.sha256(b"%x" % self._sum).hexdigest()
 
     def refresh(self) -> None:
         """Catch up with the database."""
@@ -63,7 +74,9 @@ class CatalogMirror:
     def take(self) -> Difference:
         """Return the net change since the previous call."""
         rows, details, self._rows, self._details = self._rows, self._details, Counter(), Counter()
-        return Difference(_definitions(-rows, -details), _definitions(+rows, +details))
+        old, new = _definitions(-rows, -details), _definitions(+rows, +details)
+        self._sum += _sum_of_hashes(new) - _sum_of_hashes(old)
+        return Difference(old, new)
 
     def whole(self) -> Definitions:
         """Return all definitions."""
@@ -107,3 +120,8 @@ def _definitions(rows: Rows, details: Iterable[Optional[str]]) -> Definitions:
         else:
             versions.add((int(oid), int(number), xmin[0]))
     return Definitions(rows, files["table"], frozenset(versions), files["index"])
+
+
+def _sum_of_hashes(found: Definitions) -> int:
+    terms = (ascii(item).encode() for item in (*found.rows.elements(), *found.files.items()))
+    return sum(int.from_bytes(hashlib.shake_128(term).digest(_TERM_BYTES), "big") for term in terms)

@@ -50,7 +50,6 @@ class Schema:
         self, connection: Connection[SqlSession], rows: SqlRowCapture, staging: Staging, options: Mapping[str, Any]
     ) -> None:
         self._connection, self._rows, self._staging, self._options = connection, rows, staging, options
-        self._fingerprint = ""
         self.version = 0
         """Counts how often this replica has found other definitions."""
         self.connection_version = 0
@@ -73,12 +72,6 @@ class Schema:
     def has_changed_catalog(self) -> bool:
         """Whether a client may have changed definitions or replaced files since the last capture."""
         return bool(self._page.has_changed_catalog)
-
-    @property
-    def fingerprint(self) -> str:
-        """A text that changes with the definitions. It is computed only when a mark needs it."""
-        self._fingerprint = self._fingerprint or self._session.fingerprint(self._session.mirror.whole())
-        return self._fingerprint
 
     def may_read_sequence(self, text: bytes) -> bool:
         """Return whether SQL text may name a sequence, or a view of them."""
@@ -124,7 +117,6 @@ class Schema:
             self.local_columns = session.local_columns()
         if any(name in ("pg_namespace", "pg_database") for name, _ in difference.rows):
             self.temporary_schemas = session.temporary_schemas()
-        self._fingerprint = ""
         self.version += 1
         if names := {name for name, _ in difference.rows}.difference(_OF_RELATIONS):
             self._has_procedures = bool(session.look_up(_PROCEDURES))

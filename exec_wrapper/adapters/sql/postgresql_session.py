@@ -10,7 +10,7 @@ from typing import Any, Collection, Container, Dict, FrozenSet, Iterable, Iterat
 import psycopg2
 
 from exec_wrapper.adapters.sql.catalog_mirror import CatalogMirror, Difference
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Definitions, Unbuilt
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Unbuilt
 from exec_wrapper.adapters.sql.dependents import Dependents
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.protocol.sql.statements import WORD
@@ -26,6 +26,8 @@ Logged = Dict[int, Tuple[Optional[int], bool]]
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
 _VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
 """A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
+# See `sequence_value` in preload/catalogs.c.
+_SEQUENCE_VALUES = "SELECT ARRAY(SELECT pg_tablespace_location(unnest($1::oid[])))"
 _ALL_RELATIONS = "SELECT oid FROM pg_class WHERE oid >= %d" % FIRST_OID
 # Only a table takes rows, and some triggers and rules fire even on a replica.
 _RELATIONS = """
@@ -246,12 +248,16 @@ class SqlSession(Session):
         return {name: known[name] for name in sorted(self._sequence_names.values())}
 
     def schema_changes(self) -> Tuple[List[str], str]:
-        """See `Session`."""
-        return [], self.fingerprint(self.catalogs.read())
+        """See `Session`. This is the fingerprint in the marks of release 0.3.0."""
+        found = self.catalogs.read()
+        return [], hashlib.sha256(repr([sorted(found.rows.items()), sorted(found.files.items())]).encode()).hexdigest()
 
-    def fingerprint(self, found: Definitions) -> str:
-        """Return a text that changes with the definitions."""
-        return hashlib.sha256(repr([sorted(found.rows.items()), sorted(found.files.items())]).encode()).hexdigest()
+    def sequences(self, names: Optional[Iterable[str]] = None) -> Dict[str, str]:
+        """See `Session`."""
+        known = self.catalog.sequences
+        listed = list(known if names is None else names)
+        values = self.look_up(_SEQUENCE_VALUES, [known[name].oid for name in listed])[0][0] if listed else []
+        return dict(zip(listed, values, strict=True))
 
     def temporary_schemas(self) -> List[int]:
         """Return the OIDs of the sessions' schemas; see `temporary.sql`."""

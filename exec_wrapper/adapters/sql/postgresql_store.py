@@ -32,7 +32,7 @@ from typing import (
     Tuple,
 )
 
-from exec_wrapper.adapters.sql.catalog_mirror import NO_DIFFERENCE, Difference
+from exec_wrapper.adapters.sql.catalog_mirror import FINGERPRINT_PREFIX, NO_DIFFERENCE, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID
 from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
@@ -339,7 +339,13 @@ class SqlStore(BaseStore[SqlSession]):
         self.schema.start_capture()
 
     def _captured_fingerprint(self) -> str:
-        return self.schema.fingerprint
+        return self._session.mirror.fingerprint
+
+    def _schema_changes(self, marked: str) -> Tuple[List[str], str]:
+        if not marked.startswith(FINGERPRINT_PREFIX):  # Release 0.3.0 has written the mark.
+            return self._session.schema_changes()
+        self.schema.read_definitions()
+        return [], self._captured_fingerprint()
 
     def _prepare_large(
         self,

@@ -3,16 +3,18 @@
  * No hook sees every such change, but each is written to the WAL, and its page then has that position in its header.
  * Only pages with a new position are examined, so an unchanged page costs one look at its header.
  *
- * For a superuser, the two functions take the place of `pg_current_logfile`. They thus need no installation, and work
- * in the database of an earlier release. The structures are the same in PostgreSQL 15 to 17.
+ * For a superuser, the functions take the place of built-in ones that SPARE does not use. They thus need no installation,
+ * and work in the database of an earlier release. The structures are the same in PostgreSQL 15 to 17.
  */
 
-enum { CURRENT_LOGFILE_OID = 3800, CURRENT_LOGFILE_1ARG_OID = 3801, PG_ATTRIBUTE_OID = 1249, CATALOGS_MAX = 128 };
+enum { TABLESPACE_LOCATION_OID = 3778, CURRENT_LOGFILE_OID = 3800, CURRENT_LOGFILE_1ARG_OID = 3801 };
+enum { PG_ATTRIBUTE_OID = 1249, CATALOGS_MAX = 128 };
 enum { BLOCK_BYTES = 8192, BUFFER_SHARE = 1, ITEM_NORMAL = 1, FIRST_NORMAL_XID = 3, XMAX_IS_MULTI = 0x1000 };
 enum { CONTEXT_USER = 6, SOURCE_SESSION = 13, UNTIL_NEST_LEVEL_ENDS = 2 };
 struct heap_item { unsigned start : 15, state : 2, size : 15; };
 struct heap_block { uint32_t position[2]; uint16_t checksum, flags, lower, others[5]; struct heap_item items[]; };
-struct row_header { uint32_t xmin, xmax, command; uint16_t place[3], counts, flags; };
+struct row_header { uint32_t xmin, xmax, command; uint16_t place[3], counts, flags; uint8_t data_start; };
+struct sequence_row { int64_t last_value, logged_count; bool is_called; };
 
 /* A new row in the same place has another `xmin`. The hash reveals the few updates that the server makes in place. */
 struct seen_row { uint64_t hash; uint32_t xmin, is_visible; };
@@ -125,6 +127,23 @@ static long written_columns(void *call) {
     return SERVER(long (*)(const char *), "cstring_to_text")(out->data);
 }
 
+/* Returns `last_value` and `is_called`. SQL would need a query with a plan of its own for each sequence. */
+static long sequence_value(void *call) {
+    if (!is_store() || !is_superuser()) return SERVER(long (*)(void *), "pg_tablespace_location")(call);
+    uint32_t oid = ((struct function_call *)call)->first;
+    void *relation = SERVER(void *(*)(uint32_t, int), "relation_open")(oid, ACCESS_SHARE_LOCK);
+    if (SERVER(char (*)(uint32_t), "get_rel_relkind")(oid) != 'S') deny("a relation that is no sequence");
+    int buffer;
+    struct row_header *row = row_at(lock_block(relation, 0, &buffer), 0);
+    if (!row) deny("a damaged sequence");
+    const struct sequence_row *found = (void *)row + row->data_start;
+    char text[32];
+    sprintf(text, "%ld,%s", found->last_value, found->is_called ? "true" : "false");
+    SERVER(void (*)(int), "UnlockReleaseBuffer")(buffer);
+    SERVER(void (*)(void *, int), "relation_close")(relation, ACCESS_SHARE_LOCK);
+    return SERVER(long (*)(const char *), "cstring_to_text")(text);
+}
+
 static void note_position(int event) {
     if (event == XACT_EVENT_COMMIT) position_before_transaction = SERVER(uint64_t (*)(void), "GetXLogInsertRecPtr")();
 }
@@ -146,6 +165,7 @@ static void watch_catalogs(void) {
     if (!self.lane_page) unbiased_planner = chain_hook(EXPORTED("planner_hook"), plan_look_up, NULL);
     note_position(XACT_EVENT_COMMIT);
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(note_position, NULL);
+    replace_builtin(TABLESPACE_LOCATION_OID, sequence_value);
     replace_builtin(CURRENT_LOGFILE_OID, written_columns);
     replace_builtin(CURRENT_LOGFILE_1ARG_OID, changed_places);
 }
