@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from exec_wrapper.examples.key_value import KeyValueAdapter
@@ -11,10 +11,19 @@ from exec_wrapper.service_adapter import Outcome, RequestContext
 
 class SlowAdapter(KeyValueAdapter):
     read_prefixes = (b"GET ",)
+    detached_reads_max = 2
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self._gates = directory
+
+    def use_detaching(self, detach: Callable[[int], bool]) -> None:
+        self._detach = detach
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> bytes | None:
+        if request.startswith(b"GET /slow/detached"):
+            self._detach(lane)
+        return self.execute(request, context).reply
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         path = request.split()[1].decode().partition("?")[0]

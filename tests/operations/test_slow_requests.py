@@ -9,11 +9,37 @@ from pathlib import Path
 
 import pytest
 
-from replica_manager.protocol.addresses import parse_address
-from tests.operations.live_cell import GATED, REPOSITORY, UNSUPERVISED, LiveCell
+from replica_manager.admin.operations import take_checkpoint
+from replica_manager.protocol.addresses import Address, parse_address
+from tests.operations.live_cell import GATED, REPOSITORY, TIMEOUT_S, UNSUPERVISED, LiveCell
 from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
 
 pytestmark = pytest.mark.slow
+
+
+def start(make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, slow_ms: int) -> tuple[LiveCell, list[str]]:
+    """Return a running cell, and the options for its proxy."""
+    module = "tests.operations.slow_service"
+    lines = GATED.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
+    cell = make_cell(
+        cell=UNSUPERVISED,
+        service_lines=f'{lines}listen = "http"\nrequest_timeout_s = 600\n',
+        rest=f"stall_start_ms = 3000\nslow_request_ms = {slow_ms}",
+        crash_ms=60_000,
+        mode=mode,
+        is_http=True,
+        byzantine={"clients": ["proxy", "web"]},
+    )
+    cell.ok("cell", "up")
+    return cell, ["--state-dir", str(cell.directory), *([] if mode == "spare" else ["--client", "web"])]
+
+
+def wait_for_reads(cell: LiveCell, proxy: Address) -> None:
+    def is_reading() -> bool:
+        fetch(proxy, "/")
+        return any(cell.ask(server)["reads"]["answered"] for server in cell.servers)
+
+    cell.wait("unordered reads", is_reading)
 
 
 @pytest.mark.long
@@ -28,19 +54,7 @@ pytestmark = pytest.mark.slow
 def test_a_slow_request_runs_once_and_is_named(
     make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, methods: list[str], slow_ms: int
 ) -> None:
-    module = "tests.operations.slow_service"
-    lines = GATED.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
-    cell = make_cell(
-        cell=UNSUPERVISED,
-        service_lines=f'{lines}listen = "http"\nrequest_timeout_s = 600\n',
-        rest=f"stall_start_ms = 3000\nslow_request_ms = {slow_ms}",
-        crash_ms=60_000,
-        mode=mode,
-        is_http=True,
-        byzantine={"clients": ["proxy", "web"]},
-    )
-    cell.ok("cell", "up")
-    options = ["--state-dir", str(cell.directory), *([] if mode == "spare" else ["--client", "web"])]
+    cell, options = start(make_cell, tmp_path, mode, slow_ms)
 
     def reporting(state: str, name: str) -> list[int]:
         answers = {server: cell.ask(server) for server in cell.servers}
@@ -48,12 +62,8 @@ def test_a_slow_request_runs_once_and_is_named(
             server for server, one in answers.items() if one.get("state") == state and name in str(one["conditions"])
         ]
 
-    def is_reading() -> bool:
-        fetch(proxy.address, "/")
-        return any(cell.ask(server)["reads"]["answered"] for server in cell.servers)
-
     with ThreadPoolExecutor() as pool, spare_proxy(cell.file, *options) as proxy:
-        cell.wait("unordered reads", is_reading)
+        wait_for_reads(cell, proxy.address)
         for method in methods:
             name = f"{method} /slow/{method}?key=*"
             slow = pool.submit(fetch, proxy.address, f"/slow/{method}?key=hush", method)
@@ -75,3 +85,22 @@ def test_a_slow_request_runs_once_and_is_named(
             assert slow.result() == write.result() == (200, "done")
             cell.wait_whole()
             assert set(Counter((tmp_path / f"{method}.runs").read_text().split()).values()) == {1}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
+def test_writes_and_a_checkpoint_pass_a_detached_read(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str
+) -> None:
+    cell, options = start(make_cell, tmp_path, mode, 3000)
+    with ThreadPoolExecutor() as pool, spare_proxy(cell.file, *options) as proxy:
+        wait_for_reads(cell, proxy.address)
+        slow = pool.submit(fetch, proxy.address, "/slow/detached?" + "x" * 8150)  # The request exceeds 8 KiB.
+        cell.wait("a detached read", lambda: sum(cell.ask(one)["reads"]["detached"] for one in cell.servers) >= 2)
+        assert {fetch(proxy.address, "/", method) for method in ["POST", "GET"] * 50} == {(200, "done")}
+        take_checkpoint(cell.config, TIMEOUT_S)
+        assert not slow.done()
+        assert "unordered read" not in str([cell.ask(server)["conditions"] for server in cell.servers])
+        (tmp_path / "detached.gate").touch()
+        assert slow.result() == (200, "done")
+    assert set(Counter((tmp_path / "detached.runs").read_text().split()).values()) == {1}

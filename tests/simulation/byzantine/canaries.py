@@ -83,6 +83,7 @@ REMOVALS: dict[str, Removal] = {
     "tentative_read": edit(Reading._is_due, " or not feed.is_final", ""),
     "read_before_log": edit(Reading._answer, " and batch.slot <= logged_slot", ""),
     "read_in_ended_epoch": edit(Replica.can_vouch, "is_current and ", ""),
+    "suspended_while_reading": edit(Feed.pump, " or self.detached_count > 0", ""),
     "write_taken_for_lie": edit(VotingReads._judge, "is_comparable and ", ""),
 }
 
@@ -178,5 +179,8 @@ CANARIES = {
     "tentative_read": Canary("no read sees a tentative state", _DISSENT | _READS),
     "read_before_log": Canary("a read shows only what is in the log", _FOUR | _READS | {"sync_ms": 30}),
     "read_in_ended_epoch": Canary("no read in an epoch", _FOUR | _READS | {"faults": ("reconfiguration",) * 3}),
+    "suspended_while_reading": Canary(
+        "a domain runs until", _FOUR | _READS | {"is_rebft": True, "detached_share": 1, "loss": 0.1, "calm_slots": 1}
+    ),
     "write_taken_for_lie": Canary("no correct server is blamed", _FOUR | _READS | {"latency_ms": 30}),
 }

@@ -23,6 +23,7 @@ from tests.simulation.byzantine.situations import describe
 from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
+from tests.simulation.detaching import SlowRead, is_slow
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
 if TYPE_CHECKING:
@@ -175,8 +176,24 @@ class Domains:
             self._check(name, domain.service, frame)
         elif domain.lie is not None:
             answers = domain.lie.answer(frame, answers)
-            return None if domain.lie.is_fatal else answers
+            if domain.lie.is_fatal:
+                return None
+        if is_slow(domain.service, frame, self._cell.options.detached_share):
+            return self._detach(name, domain, SlowRead(domain.service, frame, answers, self._draw))
         return answers
+
+    def _detach(self, name: DomainId, domain: Running, slow: SlowRead) -> list[FromWrapper]:
+        def finish() -> None:
+            if self.running.get(name) is domain:
+                is_awake = not domain.is_suspended or not self._server.is_correct
+                require(is_awake, "a domain runs until its detached reads end", name)
+                answers = slow.finish(is_faulty=domain.lie is not None and not self._server.is_correct)
+                self._server.core.on_domain_frames(name, answers, self._cell.world.now_ms)
+                self._server.touch()
+
+        self._cell.note("detached read")
+        self._server.later(slow.duration_us, finish)
+        return [slow.frame]
 
     def _check(self, name: DomainId, service: FakeDomain, frame: ToWrapper) -> None:
         order, is_strict = self._cell.order, not self._cell.options.is_best_effort

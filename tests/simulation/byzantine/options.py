@@ -8,6 +8,7 @@ from agreement.pbft.context import Settings as AgreementSettings
 from agreement.pbft.membership import Membership, Rules
 from replica_manager.byzantine.settings import Application, Settings
 from tests.agreement.pbft.fake_signer import membership_of
+from tests.simulation import detaching
 
 HEARTBEAT_MS, ELECTION_MS, STATE_MS = 160, 320, 2000
 SKEW_MS = 400
@@ -125,6 +126,8 @@ class Options:
     """Whether servers stop as planned, and the faulty ones keep announcing that they will."""
     read_think_ms: int = 0
     """The mean pause between two further reads; 0 if the service has no unordered reads."""
+    detached_share: float = 0.0
+    """The share of the reads that are slow, and that the domains detach."""
 
     @property
     def timely_bytes(self) -> int:
@@ -218,6 +221,7 @@ def draw_options(seed: int, **steered: Any) -> Options:
         options = replace(options, adversary="", faults=faults, faults_ms=4000 if "intruder" in faults else 2000)
     options = replace(options, has_planned_stops=random.Random(f"planned stops {seed}").random() < 0.2)
     options = replace(options, read_think_ms=random.Random(f"reads {seed}").choice((0, 0, 20, 60)))
+    options = replace(options, detached_share=detaching.share_of(seed))
     if steered.get("read_think_ms", options.read_think_ms) and seed % 2:
         options = replace(options, attacks=(*options.attacks, "late commits"))
     return replace(options, **steered)

@@ -45,6 +45,7 @@ SITUATIONS = (
     "power cut of all",
     "lost reply",
     "unordered read",
+    "detached read",
     "outvoted reply",
     "replaced dissenter",
     "flood",
@@ -61,6 +62,7 @@ _INTRUDER = {"weights": (1, 1, 1, 1), "f": 1, "adversary": "", "faults": ("intru
 RARE: dict[str, dict[str, Any]] = {
     "skipped operation": {"faults": ("lethal operation",)},
     "contradicted domain": {"adversary": "domain", "faults": ()},
+    "detached read": {"read_think_ms": 20, "detached_share": 0.3},
     "outvoted read": {"adversary": "domain", "faults": (), "read_think_ms": 20},
     "rejected part": {"adversary": "mutator", "attacks": ("states",), "faults": ("recovery",) * 3},
     "state transfer at the limit": {"adversary": "silence", "faults": ("isolation", "wipe"), "checkpoint_slots": 2},

@@ -5,7 +5,17 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from exec_wrapper.protocol.wire import ApplyUpdates, Execute, Read, SetPart, SetState, Sync, TakeState, ToWrapper
+from exec_wrapper.protocol.wire import (
+    ApplyUpdates,
+    Execute,
+    FromWrapper,
+    Read,
+    SetPart,
+    SetState,
+    Sync,
+    TakeState,
+    ToWrapper,
+)
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.reasons import WRAPPER_FAILED
@@ -23,6 +33,7 @@ from tests.simulation.cell.misbehaviour import Misbehaviour
 from tests.simulation.cell.nondeterminism import RewindingDomain
 from tests.simulation.cell.rules import require
 from tests.simulation.cell.version_1 import believes_any_cursor, has_missed_a_roll_out
+from tests.simulation.detaching import SlowRead, is_slow
 from tests.simulation.fake_domain import FakeDisk, FakeDomain
 
 if TYPE_CHECKING:
@@ -293,9 +304,14 @@ class HostedDomains:
         if domain in self.suspended:
             self._frozen[domain] += 1
             return
-        if isinstance(self._handed[domain][0], Read) and not self._survives_read(domain):
-            self.kill(domain, KILLED_BY_READ)
-            return
+        if isinstance(self._handed[domain][0], Read):
+            is_harmless = self._survives_read(domain)
+            if is_slow(self.running[domain], self._handed[domain][0], self._server.options.reads.detached_share):
+                self._detach(domain, is_harmless=is_harmless)
+                return
+            if not is_harmless:
+                self.kill(domain, KILLED_BY_READ)
+                return
         if reason := self._gives_up(domain):
             self.kill(domain, f"{WRAPPER_FAILED}: {reason}")
             return
@@ -306,8 +322,30 @@ class HostedDomains:
             self.kill(domain, "does not know the format of these states")
             return
         frame = self._handed[domain].popleft()
+        self._say(domain, frame, self.running[domain].receive(frame))
+
+    def _detach(self, domain: DomainId, *, is_harmless: bool) -> None:
+        server, replica, read = self._server, self.running[domain], self._handed[domain].popleft()
+        slow = SlowRead(replica, read, replica.receive(read), server.world.random)
+
+        def finish() -> None:
+            if self.running.get(domain) is not replica:
+                return
+            require(domain not in self.suspended, "a domain runs until its detached reads end", domain)
+            if is_harmless:
+                is_faulty = domain in self.misbehaviours and domain in server.history.faulty
+                self._say(domain, read, slow.finish(is_faulty=is_faulty and server.options.reads.faults > 0))
+            else:
+                self.kill(domain, KILLED_BY_READ)
+
+        server.history.event(server.number, "read detached")
+        server.later(slow.duration_us, finish)
+        server.core.on_domain_frames(domain, [slow.frame], server.world.now_ms)
+        server.touch()
+
+    def _say(self, domain: DomainId, frame: ToWrapper, honest: list[FromWrapper]) -> None:
         behaviour = self._behaviour(domain)
-        answers = behaviour.answer(frame, self.running[domain].receive(frame))
+        answers = behaviour.answer(frame, honest)
         if behaviour.is_fatal:
             self.kill(domain, "sent what is no frame")
         elif answers:

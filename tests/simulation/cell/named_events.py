@@ -115,6 +115,7 @@ NAMED_EVENTS = (
     "dissenter suspected",
     "read answered",
     "read skipped",
+    "read detached",
     "read_disputed",
     "read during a recovery",
     "read beside a faulty domain",

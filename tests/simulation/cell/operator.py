@@ -47,11 +47,13 @@ class Operator:
     def _watch_one(self) -> None:
         """The cell decides by itself."""
         self._help()
-        is_open = any(record.deadly_at for server in self._budget.remaining for record in open_records(server))
-        if self._history.held and not is_open and self._budget.is_whole():
+        if self._history.held and not self._may_hold_more() and self._budget.is_whole():
             self._budget.end_poison()
         else:
             self._world.after(LOOK_US, self._watch_one)
+
+    def _may_hold_more(self) -> bool:
+        return any(record.deadly_at for server in self._budget.remaining for record in open_records(server))
 
     def watch_all(self) -> None:
         """Look until the run ends, in a cell that decides by itself."""
@@ -75,7 +77,7 @@ class Operator:
     def _is_over(self) -> bool:
         if self.has_lost:
             return True  # the cell is beyond its bound, so no further fault is injected
-        if self._history.held and not self._undecided() and self._budget.is_whole():
+        if self._history.held and not self._undecided() and not self._may_hold_more() and self._budget.is_whole():
             self._budget.end_poison()
             return True
         return False

@@ -18,6 +18,7 @@ from replica_manager.core.transfer.settings import RepairSettings
 from replica_manager.core.voting.disputes import DisputeSettings
 from replica_manager.protocol.modes import Mode, ModeName, mode_of
 from replica_manager.protocol.version import NEWEST_VERSION, OLDEST_VERSION
+from tests.simulation import detaching
 from tests.simulation.cell.misbehaviour import KINDS
 
 ALL_END, DISKS_FILL, SHUTDOWN, POISON = COMMON_CAUSES = ("all end", "disks fill", "shutdown", "repeated poison")
@@ -53,6 +54,8 @@ class ReadOptions:
     """Domains that begin to misbehave on reads only."""
     lethal_share: float = 0.0
     """Share of reads among the requests that kill every domain."""
+    detached_share: float = 0.0
+    """Share of the reads that are slow, and that the domains detach."""
 
 
 @dataclass(frozen=True)
@@ -301,6 +304,7 @@ def draw_options(seed: int, mode_name: ModeName = "spare") -> Options:
         faults=draw.choice((0, 1, 2)) if drawn.is_faulty and drawn.mode.is_voting else 0,
         lethal_share=draw.choice((0, 0.5, 1)),
         misplaced_share=draw.choice((0, 0, 0.05)),
+        detached_share=detaching.share_of(seed),
     )
     has_other_cause = drawn.is_poisoned or drawn.common_cause or drawn.is_host_broken or drawn.old_servers
     if drawn.is_faulty and not has_other_cause and draw.random() < DEADLY_READ_SHARE:

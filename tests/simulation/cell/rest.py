@@ -76,7 +76,7 @@ def _owed(feed: Feed) -> list[str]:
         return ["the end"]
     owed = {
         "an answer": bool(feed.executing),
-        "a read": bool(feed.reads or feed.reading),
+        "a read": bool(feed.reads or feed.reading or feed.detached or feed.reading_bytes),
         "a confirmation": feed.applying_up_to > 0,
         "a rewind": feed.rewinding_to > 0,
         "a sync": feed.is_syncing,
