@@ -576,6 +576,10 @@ def _measure_cells(
 # -- PostgreSQL ------------------------------------------------------------------------------------------------
 
 
+_SERIAL_LOADS = ("tpcb-like", "beside-sleep", "beside-idle", "sessions")
+SQL_LOADS = ("select-only", *_SERIAL_LOADS, *(f"{one}-concurrent" for one in (*_SERIAL_LOADS, "pausing")), "add-column")
+
+
 @bench.command("sql")
 @output_option
 @directory_option("bench/sql")
@@ -583,8 +587,20 @@ def _measure_cells(
 @choice_option("--driver", ["lxc", "libvirt", "subprocess"], default="lxc")
 @choice_option("--mode", ["spare", "rebft", "pbft"], default="spare")
 @number_option("--scale", click.IntRange(1, 100), default=10, help="Accounts, in units of 100,000.")
-@choices_option("--load", "loads", ["select-only", "tpcb-like"], "Script of pgbench; repeatable.  [default: both]")
-@click.option("--clients", type=click.IntRange(1, 64), multiple=True, help="Repeatable.  [default: 1, 8]")
+@click.option(
+    "--load",
+    "loads",
+    type=click.Choice(SQL_LOADS),
+    metavar="NAME",
+    multiple=True,
+    help=f"One of {', '.join(SQL_LOADS)}; repeatable.  [default: all]",
+)
+@click.option(
+    "--clients",
+    type=click.IntRange(1, 64),
+    multiple=True,
+    help="For select-only and tpcb-like; repeatable.  [default: 1, 8]",
+)
 @choice_option("--protocol", ["simple", "extended", "prepared"], default="simple")
 @judged_rounds_option
 @number_option("--duration-s", click.IntRange(1, 600), default=5, help="Length of one measurement.")

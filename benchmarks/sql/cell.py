@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+import tomlkit
+
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.sql.client import OWNER, PSQL, Endpoint, run_program
 from images.services.schema import FRONT_KEY, OWNER_PASSWORD
@@ -49,6 +51,19 @@ def running_front(cell: LocalCell, site: Site, *options: str, listen: str = "", 
             yield Endpoint(address, site.secret(OWNER_PASSWORD), proxy.pid)
         finally:
             proxy.terminate()
+
+
+@contextmanager
+def writers_setting(cell: LocalCell, *, is_concurrent: bool) -> Iterator[None]:
+    """Set `concurrent_writers` for the fronts that start in the block."""
+    former = cell.file.read_text()
+    document: Any = tomlkit.parse(former)
+    document["service"]["concurrent_writers"] = is_concurrent
+    cell.file.write_text(tomlkit.dumps(document))
+    try:
+        yield
+    finally:
+        cell.file.write_text(former)
 
 
 def tamper(cell: LocalCell, domain: str, script: str) -> str:

@@ -35,9 +35,9 @@ class Endpoint:
         """Run a script in a new connection, and return its rows."""
         return run_program(PSQL, script, self.environment)
 
-    def pgbench(self, *options: str) -> str:
-        """Return the summary of a run."""
-        return run_program(["pgbench", *options], "", self.environment)
+    def pgbench(self, *options: str, script: str = "") -> str:
+        """Return the summary of a run. The option `--file=-` reads `script`."""
+        return run_program(["pgbench", *options], script, self.environment)
 
 
 def run_program(command: Sequence[str], script: str = "", environment: Mapping[str, str] | None = None) -> str:

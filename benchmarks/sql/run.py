@@ -1,7 +1,8 @@
 """Lets a cell and the baseline take turns under pgbench.
 
 Both have the settings in the example's service.toml, and are reached by TCP on loopback without TLS. Otherwise the
-baseline keeps PostgreSQL's defaults. These include READ COMMITTED, whereas the cell is always serializable.
+baseline keeps PostgreSQL's defaults. These include READ COMMITTED, whereas the cell is serializable unless a
+load has the setting `concurrent_writers`.
 """
 
 import os
@@ -9,13 +10,13 @@ import re
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import asdict, dataclass
-from itertools import product
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.evaluation.figure import Figure, at_least, figure_of
+from benchmarks.evaluation.figure import Figure, Goal, at_most, figure_of
 from benchmarks.evaluation.meter import Component, Meter
 from benchmarks.harness.cell import HEADER, MeasuredCell, directory_mark
 from benchmarks.harness.environment import environment, machine_after, require_real_disk
@@ -24,17 +25,25 @@ from benchmarks.harness.report import Report, plain_settings, write_report
 from benchmarks.harness.rounds import WARM_UP, alternating, measure_rounds
 from benchmarks.harness.run_directory import DATABASES, alone_in, replace_cell
 from benchmarks.harness.statistics import grouped, paired_ratios
-from benchmarks.sql.cell import SERVICE, cell_document, first_process, running_front
+from benchmarks.harness.usage import peak_memory_bytes
+from benchmarks.sql.cell import SERVICE, cell_document, first_process, running_front, writers_setting
 from benchmarks.sql.client import SEARCH_PATH, Endpoint
+from benchmarks.sql.loads import ADD_COLUMN, LOADS, OTHER_TABLES, add_columns, replace_tables
 from benchmarks.sql.standby import has_replayed, primary_and_standby
 from images.catalog import Catalog
 from images.services.web_presets import setting_text
 from replica_manager.lab.cell import config_text, wait_until
 from replica_manager.services.site import Site, open_site
 
-GOALS: Final = {"select-only": at_least(0.25), "tpcb-like": at_least(0.15)}
-"""The targets of the mode `spare` for the ratio of throughputs, by built-in script of pgbench."""
-MEASURES: Final = {"tps": "transactions/s", "latency_ms": "mean latency, ms", "cpu_ms": "CPU per transaction, ms"}
+GOALS: Final = {name: load.goal for name, load in LOADS.items()}
+MEMORY_GOALS: Final = {"front": at_most(100), "server": at_most(250)}
+"""For the peak of one process with 200 sessions, in MiB."""
+MEASURES: Final = {
+    "tps": "transactions/s",
+    "latency_ms": "mean latency, ms",
+    "median_ms": "median latency, ms",
+    "cpu_ms": "CPU per transaction, ms",
+}
 ALARMS: Final = ("request_disputed", "read_outvoted", "domain_suspected", "domain_gone", "internal_error")
 """Events that a cell without faults never has."""
 
@@ -51,7 +60,7 @@ class SqlSettings:
     rounds: int = 7
     duration_s: int = 5
     protocol: str = "simple"
-    loads: tuple[str, ...] = tuple(GOALS)
+    loads: tuple[str, ...] = tuple(LOADS)
     clients: tuple[int, ...] = (1, 8)
 
 
@@ -61,6 +70,26 @@ class Side(NamedTuple):
     endpoint: Endpoint
     processes: Sequence[Component]
     is_done: Callable[[], bool]
+
+
+class _Systems:
+    """The cell with one front at a time, and the baseline if a load needs it."""
+
+    def __init__(self, stack: ExitStack, site: Site, cell: MeasuredCell, *, has_baseline: bool) -> None:
+        self.cell, self._site = cell, site
+        self.sides = {"baseline": _baseline_side(stack, site)} if has_baseline else {}
+        self._front = stack.enter_context(ExitStack())
+        self.restart_front(is_concurrent=False)
+
+    def restart_front(self, *, is_concurrent: bool) -> None:
+        self._front.close()
+        self._front.enter_context(writers_setting(self.cell, is_concurrent=is_concurrent))
+        self.sides["cell"], self._is_concurrent = _cell_side(self._front, self._site, self.cell), is_concurrent
+
+    def side(self, system: str, *, is_concurrent: bool) -> Side:
+        if is_concurrent != self._is_concurrent:
+            self.restart_front(is_concurrent=is_concurrent)
+        return self.sides["baseline" if system == "baseline" else "cell"]
 
 
 def run_sql_benchmark(settings: SqlSettings, report: Report) -> dict[str, Any]:
@@ -78,13 +107,13 @@ def run_sql_benchmark(settings: SqlSettings, report: Report) -> dict[str, Any]:
         document = {**environment(), "settings": plain_settings(settings)}
         site = open_site(SERVICE, Catalog(settings.images))
         cell = stack.enter_context(_new_cell(site, settings, report).running(report))
-        sides = {"baseline": _baseline_side(stack, site), "cell": _cell_side(stack, site, cell)}
-        for system, side in sides.items():
-            report(f"{system}: loading scale {settings.scale}")
-            side.endpoint.pgbench("--initialize", "--quiet", f"--scale={settings.scale}")
-        cell.checkpoint()  # The passive replicas would otherwise load their rows during the first rounds.
-        document["versions"] = {system: side.endpoint.sql("SHOW server_version") for system, side in sides.items()}
-        samples, alarms = _compare(sides, cell, settings, report)
+        systems = _Systems(
+            stack, site, cell, has_baseline=any("baseline" in LOADS[one].systems for one in settings.loads)
+        )
+        if settings.loads != (ADD_COLUMN,):
+            _load_accounts(systems, settings.scale, report)
+        document["versions"] = {name: side.endpoint.sql("SHOW server_version") for name, side in systems.sides.items()}
+        samples, alarms = _compare(systems, settings, report)
         document["figures"] = [asdict(one) for one in sql_figures(samples, settings.mode)]
         document |= {"samples": samples, "alarms": alarms, **machine_after()}
         write_report(settings.directory, document)
@@ -117,37 +146,70 @@ def _baseline_side(stack: ExitStack, site: Site) -> Side:
     return Side(primary, processes, lambda: has_replayed(primary))
 
 
-def _compare(
-    sides: Mapping[str, Side], cell: MeasuredCell, settings: SqlSettings, report: Report
-) -> tuple[list[dict[str, Any]], list[Any]]:
+def _load_accounts(systems: _Systems, scale: int, report: Report) -> None:
+    for system, side in systems.sides.items():
+        report(f"{system}: loading scale {scale}")
+        side.endpoint.pgbench("--initialize", "--quiet", f"--scale={scale}")
+    systems.cell.checkpoint()  # The passive replicas would otherwise load their rows during the first rounds.
+    systems.restart_front(is_concurrent=False)  # Its peak of memory is to be that of the sessions.
+
+
+def sql_turns(settings: SqlSettings) -> list[tuple[int, tuple[str, int], str]]:
+    """Return the round, load, clients and system of each run. `ADD_COLUMN` comes last, as it drops the accounts."""
+    turns: list[tuple[int, tuple[str, int], str]] = []
+    for name, load in LOADS.items():
+        if name in settings.loads:
+            counts = (load.clients,) if load.clients else settings.clients
+            turns += alternating(load.systems, [(name, count) for count in counts], settings.rounds)
+    return sorted(turns, key=lambda turn: (turn[1][0] == ADD_COLUMN, turn[0]))
+
+
+def _compare(systems: _Systems, settings: SqlSettings, report: Report) -> tuple[list[dict[str, Any]], list[Any]]:
     """Return the samples and the alarms. Each sample is stored with the alarms so far, so that resuming hides none."""
 
     def measure(number: int, work: tuple[str, int], system: str) -> dict[str, Any]:
         load, clients = work
-        options = [f"--builtin={load}", f"--client={clients}", f"--protocol={settings.protocol}", "--no-vacuum"]
-        sample = _run_pgbench(sides[system], [*options, f"--time={1 if number == WARM_UP else settings.duration_s}"])
+        side = systems.side(system, is_concurrent=LOADS[load].is_concurrent)
+        if load == ADD_COLUMN:
+            replace_tables(side.endpoint, OTHER_TABLES if system == "with" and number != WARM_UP else 0)
+            systems.cell.checkpoint()
+            sample = _metered(side, add_columns)
+        else:
+            duration_s = (settings.duration_s + 1) // 2 if number == WARM_UP else settings.duration_s
+            sample = _metered(side, partial(_run_pgbench, work, system, duration_s, settings.protocol))
+        speed = f"{sample['tps']:.0f}/s" if "tps" in sample else f"{sample['median_ms']:.1f} ms"
         costs = ", ".join(f"{role} {ms:g}" for role, ms in sample["cpu_ms_by_role"].items() if ms)
-        report(f"round {number + 1}: {_title(load, clients)}, {system}: {sample['tps']:.0f}/s; CPU ms: {costs}")
-        sample["alarms"] = cell.events(*ALARMS)
+        report(f"round {number + 1}: {_title(load, clients)}, {system}: {speed}; CPU ms: {costs}")
+        sample["alarms"] = systems.cell.events(*ALARMS)
         return {"round": number, "load": load, "clients": clients, "system": system, **sample}
 
-    turns = alternating(sides, product(settings.loads, settings.clients), settings.rounds)
-    found = measure_rounds(turns, measure, dict[str, Any], settings.directory, settings, report)
+    found = measure_rounds(sql_turns(settings), measure, dict[str, Any], settings.directory, settings, report)
     samples = [sample for _, _, sample in found]
     alarms = {repr(alarm): alarm for sample in samples for alarm in sample.pop("alarms")}
     return samples, list(alarms.values())
 
 
-def _run_pgbench(side: Side, options: Sequence[str]) -> dict[str, Any]:
+def _run_pgbench(work: tuple[str, int], system: str, duration_s: int, protocol: str, to: Endpoint) -> dict[str, float]:
+    load, clients = LOADS[work[0]], work[1]
+    # The logins count towards pgbench's time, and those of 200 sessions could use it up.
+    length = f"--time={duration_s}" if len(load.systems) > 1 else f"--transactions={2 * duration_s}"
+    options = [*load.options, f"--client={clients}", f"--protocol={protocol}", "--no-vacuum", length]
+    with load.companion(to, duration_s) if load.companion and system == "with" else nullcontext():
+        return read_summary(to.pgbench(*options, script=load.script))
+
+
+def _metered(side: Side, work: Callable[[Endpoint], dict[str, float]]) -> dict[str, Any]:
     os.sync()  # Otherwise this session would pay for the other system's unflushed writes.
     with Meter(side.processes) as meter:
-        summary = read_summary(side.endpoint.pgbench(*options))
+        summary = work(side.endpoint)
         wait_until(side.is_done, "every replica has executed the transactions")
     cpu_ms: defaultdict[str, float] = defaultdict(float)
     for use in meter.uses():
         cpu_ms[use.role] += 1000 * use.cpu_s / summary["transactions"]
     by_role = {role: round(ms, 3) for role, ms in cpu_ms.items()}
-    return {**summary, "cpu_ms": round(sum(cpu_ms.values()), 4), "cpu_ms_by_role": by_role}
+    watched = grouped([one for one in side.processes if one.role in MEMORY_GOALS], lambda one: one.role)
+    peaks = {role: round(max(peak_memory_bytes(one.pid) for one in some) / 2**20, 1) for role, some in watched.items()}
+    return {**summary, "cpu_ms": round(sum(cpu_ms.values()), 4), "cpu_ms_by_role": by_role, "peak_mib_by_role": peaks}
 
 
 def read_summary(text: str) -> dict[str, float]:
@@ -165,12 +227,28 @@ def read_summary(text: str) -> dict[str, float]:
 def sql_figures(samples: Sequence[Mapping[str, Any]], mode: str) -> Iterator[Figure]:
     """Yield each measure for both systems, and its ratio, which is taken within each round."""
     for (load, clients), group in grouped(samples, lambda one: (one["load"], one["clients"])).items():
-        for key, words in MEASURES.items():
-            baseline, cell = ([one[key] for one in group if one["system"] == name] for name in ("baseline", "cell"))
-            title, goal = f"{_title(load, clients)}: {words}", GOALS[load] if (key, mode) == ("tps", "spare") else None
-            yield from figure_of(f"{title}, baseline", baseline)
-            yield from figure_of(f"{title}, cell", cell)
-            yield from figure_of(f"{title}, cell / baseline", paired_ratios(cell, baseline), goal)
+        title, systems = _title(load, clients), LOADS[load].systems
+        if len(systems) == 1:
+            for role, limit in MEMORY_GOALS.items():
+                peaks = [one["peak_mib_by_role"][role] for one in group]
+                yield from figure_of(f"{title}: peak memory, MiB, {role}", peaks, limit if mode == "spare" else None)
+        else:
+            is_judged = mode == "spare" and clients == (LOADS[load].clients or 8)
+            yield from _compared_figures(title, group, systems, GOALS[load] if is_judged else None)
+
+
+def _compared_figures(
+    title: str, samples: Sequence[Mapping[str, Any]], systems: Sequence[str], goal: Goal | None
+) -> Iterator[Figure]:
+    for key in (key for key in MEASURES if key in samples[0]):
+        first, second = ([one[key] for one in samples if one["system"] == system] for system in systems)
+        name, target = f"{title}: {MEASURES[key]}", goal if key in ("tps", "median_ms") else None
+        yield from figure_of(f"{name}, {systems[0]}", first)
+        yield from figure_of(f"{name}, {systems[1]}", second)
+        yield from figure_of(f"{name}, {systems[1]} / {systems[0]}", paired_ratios(second, first), target)
+    costs = [one.get("cpu_ms_by_role", {}) for one in samples if one["system"] == "cell"]
+    for role in dict.fromkeys(role for cost in costs for role in cost):
+        yield from figure_of(f"{title}: {MEASURES['cpu_ms']}, {role}", [cost.get(role, 0) for cost in costs])
 
 
 def _title(load: str, clients: int) -> str:

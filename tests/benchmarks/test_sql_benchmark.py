@@ -5,9 +5,11 @@ import subprocess
 
 import pytest
 
+from benchmarks.commands.bench import SQL_LOADS
 from benchmarks.harness.environment import PROJECT
 from benchmarks.harness.load.results import LoadFailed
-from benchmarks.sql.run import read_summary, sql_figures
+from benchmarks.sql.loads import LOADS
+from benchmarks.sql.run import SqlSettings, read_summary, sql_figures, sql_turns
 from replica_manager.lab.cell import spare_command
 
 SUMMARY = """\
@@ -27,14 +29,24 @@ def test_a_run_with_a_failed_transaction_is_not_measured():
 
 @pytest.mark.parametrize(
     ("mode", "load", "reached"),
-    [("spare", "tpcb-like", True), ("spare", "select-only", False), ("pbft", "tpcb-like", None)],
+    [("spare", "tpcb-like-concurrent", True), ("spare", "select-only", False), ("pbft", "select-only", None)],
 )
 def test_the_median_of_the_ratios_of_the_rounds_is_judged(mode, load, reached):
-    rates = {"baseline": [100, 200, 1000] * 3, "cell": [20, 100, 100] * 3}
+    rates = {"baseline": [100, 200, 1000] * 3, "cell": [15, 100, 100] * 3}
     rest = {"load": load, "clients": 8, "latency_ms": 1, "cpu_ms": 1}
     samples = [{"system": system, "tps": tps, **rest} for system in rates for tps in rates[system]]
     figures = {one.figure: (one.value, one.reached) for one in sql_figures(samples, mode)}
-    assert figures[f"{load}, 8 clients: transactions/s, cell / baseline"] == (0.2, reached)
+    assert figures[f"{load}, 8 clients: transactions/s, cell / baseline"] == (0.15, reached)
+
+
+def test_every_load_can_be_chosen():
+    assert sorted(SQL_LOADS) == sorted(LOADS)
+
+
+def test_the_systems_alternate_and_the_accounts_are_dropped_last(tmp_path):
+    turns = sql_turns(SqlSettings(tmp_path, tmp_path, rounds=1, loads=("add-column", "pausing-concurrent")))
+    assert [work for _, work, _ in turns] == [("pausing-concurrent", 16)] * 4 + [("add-column", 1)] * 4
+    assert " ".join(system for *_, system in turns) == "cell baseline baseline cell without with with without"
 
 
 @pytest.mark.long
@@ -45,6 +57,6 @@ def test_a_short_run_measures_every_process_of_both_systems():
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     document = json.loads(done.stdout)
-    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True, True]
+    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True] * 12
     busy = {role for sample in document["samples"] for role, ms in sample["cpu_ms_by_role"].items() if ms}
     assert busy >= {"primary", "standby", "front", "server", "active"}

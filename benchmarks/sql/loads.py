@@ -1,0 +1,113 @@
+"""The loads of `spare bench sql`: what the clients do, what is compared, and the targets of the mode `spare`."""
+
+import re
+import signal
+import statistics
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, NamedTuple
+
+from benchmarks.evaluation.figure import Goal, at_least, at_most
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.sql.client import PSQL, Endpoint
+
+ADD_COLUMN: Final = "add-column"
+OTHER_TABLES: Final = 400
+SLEEP_S: Final = 30
+_COLUMNS: Final = 20
+_PAUSING: Final = r"""
+\set aid 16 * random(0, 6249) + :client_id + 1
+BEGIN;
+UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
+\sleep 100 ms
+END;
+"""
+"""Each of 16 clients has its own accounts."""
+
+
+class Load(NamedTuple):
+    """One value of `--load`."""
+
+    options: tuple[str, ...] = ("--builtin=tpcb-like",)
+    """Those of pgbench."""
+    script: str = ""
+    clients: int = 0
+    """0 stands for each value of `--clients`. The target then applies to eight."""
+    systems: tuple[str, ...] = ("baseline", "cell")
+    """The second is divided by the first. All but `baseline` are the cell."""
+    is_concurrent: bool = False
+    """The cell's setting `concurrent_writers`."""
+    companion: Callable[[Endpoint, int], AbstractContextManager[None]] | None = None
+    """A further client of the system `with`, for a run of the given seconds."""
+    goal: Goal | None = None
+    """For the ratio of throughputs, or with `ADD_COLUMN`, of latencies."""
+
+
+@contextmanager
+def slow_query(endpoint: Endpoint, duration_s: int) -> Iterator[None]:
+    """Run a query that outlasts the block, unless the block waits for it. Cancel it at the end."""
+    with _session(endpoint, f"SELECT 1;\nSELECT pg_sleep({max(SLEEP_S, 2 * duration_s)});\n") as psql:
+        yield
+        psql.send_signal(signal.SIGINT)
+        rows, errors = psql.communicate()
+    if not rows and "due to user request" not in errors:
+        raise LoadFailed(f"the slow query has failed: {errors.strip()}")
+
+
+@contextmanager
+def idle_reader(endpoint: Endpoint, _duration_s: int) -> Iterator[None]:
+    """Keep a transaction open that has read a row."""
+    with _session(endpoint, "BEGIN;\nSELECT abalance FROM pgbench_accounts WHERE aid = 1;\n") as psql:
+        yield
+        _, errors = psql.communicate("ROLLBACK;\n")
+    if psql.returncode:
+        raise LoadFailed(f"the idle reader has failed: {errors.strip()}")
+
+
+_BESIDE: Final = Load(clients=8, systems=("without", "with"), goal=at_least(0.8))
+_SESSIONS: Final = Load(("--builtin=select-only@9", "--builtin=simple-update@1"), clients=200, systems=("cell",))
+LOADS: Final = {
+    "select-only": Load(("--builtin=select-only",), goal=at_least(0.18)),
+    "tpcb-like": Load(),
+    "beside-sleep": _BESIDE._replace(companion=slow_query),
+    "beside-idle": _BESIDE._replace(companion=idle_reader),
+    "sessions": _SESSIONS,
+    "tpcb-like-concurrent": Load(is_concurrent=True, goal=at_least(0.12)),
+    "pausing-concurrent": Load(("--file=-",), _PAUSING, clients=16, is_concurrent=True, goal=at_least(0.5)),
+    "beside-sleep-concurrent": _BESIDE._replace(companion=slow_query, is_concurrent=True),
+    "beside-idle-concurrent": _BESIDE._replace(companion=idle_reader, is_concurrent=True),
+    "sessions-concurrent": _SESSIONS._replace(is_concurrent=True),
+    ADD_COLUMN: Load((), clients=1, systems=("without", "with"), goal=at_most(1.5)),
+}
+"""In the order of a round, which restarts the front whenever the setting changes."""
+
+
+def replace_tables(endpoint: Endpoint, other_count: int) -> None:
+    """Leave only the table for `add_columns`, and that many others."""
+    endpoint.pgbench("--initialize", "--init-steps=d")
+    endpoint.sql("DROP SCHEMA IF EXISTS bench CASCADE; CREATE SCHEMA bench")
+    names = ["altered", *(f"other{number}" for number in range(other_count))]
+    tables = (f"CREATE TABLE bench.{name} (id serial PRIMARY KEY, a text, b text, c int)" for name in names)
+    endpoint.sql(r"\;".join([*tables, "INSERT INTO bench.altered DEFAULT VALUES"]))  # psql sends them as one query
+
+
+def add_columns(endpoint: Endpoint) -> dict[str, float]:
+    """Add columns, each in its own transaction. Return their number and the median latency."""
+    changes = "".join(f"ALTER TABLE bench.altered ADD COLUMN c{number} int;\n" for number in range(_COLUMNS))
+    times_ms = re.findall(r"Time: ([\d.]+) ms", endpoint.sql(f"\\timing on\n{changes}"))
+    return {"transactions": _COLUMNS, "median_ms": statistics.median(map(float, times_ms))}
+
+
+@contextmanager
+def _session(endpoint: Endpoint, script: str) -> "Iterator[subprocess.Popen[str]]":
+    """Yield a psql that has printed the first row of `script`."""
+    pipe = subprocess.PIPE
+    with subprocess.Popen(PSQL, env=endpoint.environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as psql:
+        try:
+            print(script, file=psql.stdin, flush=True)
+            if not (psql.stdout and psql.stdout.readline()):
+                raise LoadFailed(f"psql has failed: {psql.communicate()[1].strip()}")
+            yield psql
+        finally:
+            psql.kill()
