@@ -1,9 +1,11 @@
 """pgbench's TPC-B transactions, each with an identity, and the audit of what they leave in the database."""
 
+import re
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import islice, takewhile
 from pathlib import Path
 
 import psycopg
@@ -109,3 +111,61 @@ class Bank:
         assert not stored.keys() - acknowledged - in_flight, "never sent"
         assert not [identity for identity, count in stored.items() if count > 1], "applied twice"
         print(f"{len(acknowledged)} commits were acknowledged, and {len(stored)} are in the history")
+
+
+class Dump:
+    """A running `pg_dump`, which advances only as far as its output is read.
+
+    The accounts are the bank's first table, and a tenth of them is many times what a pipe holds. While that many are
+    unread, the dump's transaction is therefore open, and it has not yet asked for the other three tables.
+    """
+
+    def __init__(self, process: subprocess.Popen[str], scale: int) -> None:
+        """Wait for the first account, by when the dump has its snapshot."""
+        self._process, self._scale, self._rows = process, scale, self._parse()
+        self._counts: Counter[str] = Counter()
+        self._unexplained: Counter[tuple[str, str]] = Counter()
+        """Each balance minus the sum of its history, by table and id."""
+        self.read_accounts(1)
+
+    def read_accounts(self, count: int) -> None:
+        """Let the dump advance, and check that it is still open."""
+        assert list(islice(self._rows, count)) == ["accounts"] * count
+        assert self._counts["accounts"] <= 90_000 * self._scale
+        assert self._process.poll() is None
+
+    def audit(self) -> int:
+        """Read the rest. Each balance must be the sum of its history. Return the number of transactions."""
+        assert set(self._rows) == {"accounts", "branches", "history", "tellers"}
+        assert self._process.wait(TIMEOUT_S) == 0
+        transactions = self._counts.pop("history")
+        assert self._counts == {"accounts": 100_000 * self._scale, "branches": self._scale, "tellers": 10 * self._scale}
+        assert not {key: amount for key, amount in self._unexplained.items() if amount}
+        assert len(self._unexplained) == self._counts.total(), "an id occurs twice"
+        return transactions
+
+    def _parse(self) -> Iterator[str]:
+        """Add up the bank's rows, and yield the table of each."""
+        for line in self._process.stdout:
+            if found := re.match(r"COPY public\.pgbench_(\w+) \((.*)\)", line):
+                table, columns = found[1], found[2].split(", ")
+                for row in takewhile(lambda text: text != "\\.\n", self._process.stdout):
+                    self._add(table, dict(zip(columns, row.split("\t"), strict=True)))
+                    yield table
+
+    def _add(self, table: str, row: dict[str, str]) -> None:
+        self._counts[table] += 1
+        if table == "history":
+            for other in ("accounts", "branches", "tellers"):
+                self._unexplained[other, row[f"{other[0]}id"]] -= int(row["delta"])
+        else:
+            self._unexplained[table, row[f"{table[0]}id"]] += int(row[f"{table[0]}balance"])
+
+
+@contextmanager
+def open_dump(front: Endpoint, scale: int) -> Iterator[Dump]:
+    with subprocess.Popen(["pg_dump"], env=front.environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield Dump(process, scale)
+        finally:
+            process.kill()

@@ -4,14 +4,15 @@ import os
 import random
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import pytest
 
-from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper
+from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper, writers_setting
 from benchmarks.sql.client import Endpoint
 from replica_manager.admin.operations import recover_and_wait
 from replica_manager.lab.cell import kill_and_wait
@@ -20,7 +21,7 @@ from replica_manager.services.site import Site, open_site
 from tests.postgres.list_append import Appenders
 from tests.power_loss.cell import PowerCell
 from tests.tiers import release
-from tests.vm.bank import Bank, connect
+from tests.vm.bank import CLIENTS, Bank, connect, open_dump
 from tests.vm.vm_cell import cell_name, new_cell_file, require_equal_states, write_cell
 from tests.waiting import BOOT_TIMEOUT_S, until
 
@@ -162,6 +163,42 @@ def test_pgbench_through_every_fault(cell, site, scale):
                 with phase(cell, "between the power cuts"):
                     work()
                 cut_power(cell, front)
+    audit(cell, site, bank)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_concurrent", [False, True], ids=["serializable", "concurrent"])
+@pytest.mark.parametrize("scale", [1, release(10)])
+@in_modes("spare", release("rebft"), release("pbft"))
+def test_a_dump_keeps_its_snapshot_beside_writers_through_a_lie_and_a_recovery(cell, site, scale, is_concurrent):
+    """Three tables come from replicas that did not exist when the dump began. `Bank` fails if any transaction does."""
+
+    def commits() -> Counter[str]:
+        return Counter(front.sql("SELECT split_part(filler, ' ', 2) FROM pgbench_history").split())
+
+    def work() -> None:
+        bank.wait_for_commits(front)
+        dump.read_accounts(15_000 * scale)
+
+    with writers_setting(cell, is_concurrent=is_concurrent), running_front(cell, site) as front:
+        with phase(cell, "loading"):
+            bank = Bank(cell.file.parent, front, scale)
+            require_equal_states(cell)
+        with bank.under_load(front), ExitStack() as stack:
+            with phase(cell, "the start of the dump"):
+                bank.wait_for_commits(front)
+                before = commits()
+                dump = stack.enter_context(open_dump(front, scale))
+                at_start, first_domains = commits(), in_use(cell)
+                work()
+            for fault in (falsify_a_row, recover):
+                fault(cell, work)
+            with phase(cell, "the end of the dump"):
+                until(lambda: first_domains.isdisjoint(in_use(cell)), "every domain is replaced")
+                assert len(commits() - at_start) == CLIENTS, "every writer must commit while the dump is open"
+                assert before.total() <= dump.audit() <= at_start.total()
+                bank.wait_for_commits(front)
+            os.kill(front.pid, signal.SIGKILL)
     audit(cell, site, bank)
 
 
