@@ -10,14 +10,11 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 import json
 from collections import Counter
 from itertools import groupby
-from typing import TYPE_CHECKING, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Optional, Set, Tuple
+from typing import Any, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Optional, Protocol, Set, Tuple
 
 from exec_wrapper.stores.postgresql.locales import require_same_locale
 from exec_wrapper.stores.sql_servers import DEFAULT_LOCALE
 from exec_wrapper.stores.store import StoreError
-
-if TYPE_CHECKING:
-    from exec_wrapper.adapters.sql.postgresql_session import SqlSession
 
 FIRST_OID = 1_000_000_000
 """The objects of clients get ids from here on; see preload/sql.c."""
@@ -129,10 +126,22 @@ class Definitions(NamedTuple):
     """The file of each expression index and partial index. REINDEX replaces it, and may compute other entries."""
 
 
+class _Session(Protocol):
+    """See `SqlSession`."""
+
+    def query(self, statement: str) -> List[Tuple[Any, ...]]: ...
+
+    def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]: ...
+
+    def places(self, rows: Rows) -> Dict[str, List[str]]: ...
+
+    def affected(self, gone: Rows, new: Rows) -> Set[int]: ...
+
+
 class Catalogs:
     """The system catalogs, as one connection of the store sees them."""
 
-    def __init__(self, session: "SqlSession") -> None:
+    def __init__(self, session: _Session) -> None:
         self._session = session
         self.columns: Dict[str, List[str]] = {}
         """The names of the values in the rows of each catalog."""
@@ -195,8 +204,7 @@ class Catalogs:
         session, replaced = self._session, [*_relations(gone) - _relations(new), *emptied]
         removed = [file for (file,) in session.look_up(_FILES_OF, replaced)] if replaced else []
         self.write_rows(gone, new)
-        affected = session.dependents.affected(gone, new)
-        relations = [*(session.all_relations() if affected is None else affected), *emptied]
+        relations = [*session.affected(gone, new), *emptied]
         session.look_up(_ADJUST, relations, [*reshaped([*gone, *new]), *emptied], emptied)
         if removed or emptied:
             session.look_up(_REPLACE_FILES, removed, emptied)
@@ -204,7 +212,7 @@ class Catalogs:
 
     def write_rows(self, gone: Rows, new: Rows) -> None:
         """Within a transaction, delete and insert rows. The former must not have moved since the mirror saw them."""
-        look_up, places = self._session.look_up, self._session.mirror.places(gone)
+        look_up, places = self._session.look_up, self._session.places(gone)
         saved = {name: look_up(self._statements[name][0], places[name]) for name in self.columns if name in places}
         for name, group in groupby(sorted(new.elements()), lambda row: row[0]):
             if name not in self.columns:

@@ -10,7 +10,7 @@ from typing import Any, Collection, Container, Dict, FrozenSet, Iterable, Iterat
 import psycopg2
 
 from exec_wrapper.adapters.sql.catalog_mirror import CatalogMirror, Difference
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Unbuilt
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Rows, Unbuilt
 from exec_wrapper.adapters.sql.dependents import Dependents
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.protocol.sql.statements import WORD
@@ -180,8 +180,16 @@ class SqlSession(Session):
         """Whether a sequence has a CACHE above 1."""
         return bool(self._cached_sequences)
 
-    def all_relations(self) -> Set[int]:
-        """Return the OIDs of the clients' relations."""
+    def places(self, rows: Rows) -> Dict[str, List[str]]:
+        """See `CatalogMirror`."""
+        return self.mirror.places(rows)
+
+    def affected(self, gone: Rows, new: Rows) -> Set[int]:
+        """Between writing a change and following it, return the OIDs of the objects that it may affect."""
+        found = self.dependents.affected(gone, new)
+        return self._all_relations() if found is None else found
+
+    def _all_relations(self) -> Set[int]:
         return {oid for (oid,) in self.query(_ALL_RELATIONS)}
 
     def names_of(self, oids: Iterable[int]) -> List[str]:
@@ -201,10 +209,10 @@ class SqlSession(Session):
         if is_first:
             own = self.query("SELECT %s::regclass[]::oid[]", [[STAGED, NEXT_OID, RESULT]])[0][0]
             self.query("DELETE FROM spare_capture.symptoms")
-            self._affected = self.all_relations().union(own)
+            self._affected = self._all_relations().union(own)
         else:
             self._affected = (
-                self.all_relations().union(self._names, self._sequence_names) if affected is None else affected
+                self._all_relations().union(self._names, self._sequence_names) if affected is None else affected
             )
         found = self.look_up(_RELATIONS, list(self._affected)) if self._affected else []
         tables = self._follow_tables([row for row in found if row[2] != "S"])
