@@ -40,7 +40,6 @@ def _derived(schema: Schema) -> dict:
         "symptoms": session.query("TABLE spare_capture.symptoms ORDER BY 1"),
         "others": [session.has_cached_sequences, session.mirror.fingerprint, schema.temporary_schemas],
         "local columns": schema.local_columns,
-        "words": schema._sequence_words,
     }
 
 

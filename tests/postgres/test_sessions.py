@@ -68,7 +68,7 @@ def test_an_advisory_lock_excludes_others_until_its_session_ends(replicas, db):
             tries = "lock(1)", "lock(2, 3)", "lock_shared(2, 3)", "lock(4)"
             assert [value(db, f"SELECT pg_try_advisory_{one}") for one in tries] == [False, False, True, True]
             has_asked = threading.Event()
-            replicas.before_request = lambda request: request.has_turn and has_asked.set()
+            replicas.before_request = lambda request: b"advisory_lock(1)" in request.tail and has_asked.set()
             waiting = thread.submit(db.execute, "SELECT pg_advisory_lock(1)")
             assert has_asked.wait(60)
             assert not value(holder, "SELECT pg_try_advisory_lock(4)")

@@ -91,7 +91,8 @@ def test_an_idle_transaction_gives_way(replicas):
         for statement in ("COMMIT", "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT n FROM t"):
             idle.execute(statement)
         other.execute("UPDATE t SET n = 3")
-        assert [sqlstate(idle, "SELECT n FROM t") for _ in range(2)] == ["40001", "25P02"]
+        assert value(idle, "SELECT n FROM t") == 2
+        assert [sqlstate(idle, "UPDATE t SET n = 4") for _ in range(2)] == ["40001", "25P02"]
         assert idle.execute("COMMIT").statusmessage == "ROLLBACK"
 
 

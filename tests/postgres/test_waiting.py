@@ -42,7 +42,7 @@ def test_giving_way_keeps_every_change_of_the_session(sessions):
     other.execute("UPDATE t SET n = 1")
     assert rows(idle, "SELECT current_setting('a.b'), n FROM t") == [("latter", 1)]
     run(idle, "COMMIT", "BEGIN ISOLATION LEVEL REPEATABLE READ", "SET a.b = 'last'", "TABLE t")
-    other.execute("UPDATE t SET n = 2")
+    other.execute("ALTER TABLE t ADD added int")
     assert sqlstate(idle, "COMMIT") == "40001"
 
 

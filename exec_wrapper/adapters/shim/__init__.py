@@ -23,7 +23,8 @@ SOURCE = Path(__file__).with_name("shim.c")
 # must be equal in the images of all releases, which vote against each other during a roll-out.
 PYTHON_HOOK = Path(__file__).parents[1] / "python_hook"
 _HOOKS = Path(__file__).parents[1] / "hooks"
-_PAGE_BYTES = 8192
+_PAGE_BYTES = 12288
+_IDS_MAX = 64
 _WORKER_WAIT_S = 0.0005
 """About the cost of a barrier probe."""
 
@@ -41,8 +42,19 @@ class _Sleep(ctypes.Structure):
     _fields_ = (("thread", c_int64), ("due_ns", c_int64))
 
 
+class _Ids(ctypes.Structure):
+    _fields_ = (("count", c_uint32), ("ids", c_uint32 * _IDS_MAX))
+
+    def get(self) -> Optional[List[int]]:
+        """Return None if the set may have any id."""
+        return sorted(self.ids[: self.count]) if self.count <= _IDS_MAX else None
+
+    def set(self, ids: Sequence[int]) -> None:
+        self.ids[: min(len(ids), _IDS_MAX)], self.count = ids[:_IDS_MAX], len(ids)
+
+
 class SqlFields(ctypes.Structure):
-    """The part of a page that preload/sql.c and preload/sessions.c use."""
+    """The part of a page that a database for SQL clients uses."""
 
     CHANGED_SESSION, COMMITTED, READ_CONTEXT, MARKED_TEMPORARY = 1, 2, 4, 8
     DREW_VALUE, SET_VALUE, MET_NOWAIT = 16, 32, 64
@@ -60,7 +72,25 @@ class SqlFields(ctypes.Structure):
         ("first_lock", c_uint32),
         ("cursor_count", c_uint32),
         ("is_probe", c_uint8),
+        ("sharing", c_uint8),
+        ("stop", c_uint8),
+        ("has_read", c_uint8),
+        ("forbids_locks", c_uint8),
+        ("names_holders", c_uint8),
+        ("reads_latest", c_uint8),
+        ("logged_bytes", c_uint32),
+        ("snapshot_xmin", c_uint32),
+        ("snapshot_xmax", c_uint32),
+        ("snapshot_running", _Ids),
+        ("holders", _Ids),
+        ("sequences", _Ids),
+        ("deferring_tables", _Ids),
     )
+
+    def begin_transaction(self) -> None:
+        """Forget what the last transaction of the lane has done."""
+        self.effects = self.sharing = self.stop = self.logged_bytes = self.snapshot_xmax = 0
+        self.reads_latest = self.sequences.count = 0
 
 
 class _Page(ctypes.Structure):

@@ -68,6 +68,7 @@
 #include "preload/sessions.c"
 #include "preload/notifications.c"
 #include "preload/activity.c"
+#include "preload/sharing.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/ties.c"

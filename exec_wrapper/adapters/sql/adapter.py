@@ -2,16 +2,19 @@
 
 import logging
 import os
+import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, ContextManager, Iterator, Optional, Sequence, cast
+from functools import partial
+from typing import TYPE_CHECKING, Callable, ContextManager, Iterator, Optional, Sequence, cast
 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
-from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.sql.authentication import request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
-from exec_wrapper.adapters.sql.results import Repeat
+from exec_wrapper.adapters.sql.readers import Detach
+from exec_wrapper.adapters.sql.rebuild import RebuildFailed
+from exec_wrapper.adapters.sql.results import Repeat, failure
 from exec_wrapper.adapters.sql.roles import Roles
-from exec_wrapper.adapters.sql.server import read_secret
+from exec_wrapper.adapters.sql.server import DETACHED_READS_MAX, RUNNING_READS_MAX, read_secret
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
@@ -33,16 +36,24 @@ _NOT_THE_FRONT = http.error_reply(
 )
 _HELD = http.error_reply(503, "busy", "A large transaction is committing. Nothing was changed; try again.")
 _CRASHED = SqlError("58000", "the database has failed on this statement; nothing was changed")
+_LANES_MIN = 4
+"""A lane only waits for the server, so a slow step should not keep a query waiting even on one processor."""
+_SWITCH_INTERVAL_S = 0.0002
+"""While a detached read sorts rows, each system call of a commit would otherwise cost 5 ms."""
 
 
 class SqlAdapter(GenericAdapter):
     """Executes the requests of the proxy."""
 
+    detached_reads_max = DETACHED_READS_MAX
+
     def __init__(self, description: Description) -> None:
         """Start the database with its durable state."""
         super().__init__(description)
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
-        self.lanes = min(self.lanes, LANES_MAX - 2)
+        self.lanes = max(_LANES_MIN, min(self.lanes, RUNNING_READS_MAX))
+        self._detach: Optional[Callable[[int], bool]] = None
+        self._can_rebuild = True
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         options = next(spec.options for spec in description.stores if spec.name == self._store.name)
         self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
@@ -68,7 +79,9 @@ class SqlAdapter(GenericAdapter):
             refusal = _HELD if request.startswith(PREFIX) else _NOT_THE_FRONT
             outcome = Outcome(http.canonical_reply(refusal, b"POST", context.timestamp_us, 0), b"")
         else:
-            outcome = self._try(decoded, context) or self._try(decoded, context) or Outcome(_failure(_CRASHED), b"")
+            outcome = (
+                self._try(decoded, context) or self._try(decoded, context) or Outcome(failure(_CRASHED).encode(), b"")
+            )
         if self.cursor() <= context.sequence:
             self._state.skip(context.sequence)
         self._state.may_compact = self._store.ahead is None
@@ -82,19 +95,29 @@ class SqlAdapter(GenericAdapter):
             update = self._state.capture(context.sequence, [self._store.name]) if self._store.is_prepared else b""
             return Outcome(reply.encode(), update)
         except (SqlError, Repeat, UnsupportedChange) as error:
-            if request.action == requests.COMMIT:
-                self._engine.roll_back()
+            if request.action in (requests.COMMIT, requests.ORDERED_ROUND):
+                (self._engine.hide_uncommitted if self._store.ahead is None else self._disconnect)()
                 self._discard()
-            return Outcome(_failure(error), b"")
+            return Outcome(failure(error).encode(), b"")
         except (OSError, StoreError) as error:
             _logger.warning("undoing request %d: %s", context.sequence, error)
-            self._disconnect()
-            self._end_statements()
-            if not self._revive_databases():
-                self._discard()
+            self._recover(error)
             return None
 
-    def _answer(self, request: Request, context: RequestContext, is_alone: bool) -> Reply:
+    def _recover(self, error: Exception) -> None:
+        self._disconnect()
+        if isinstance(error, RebuildFailed):
+            self._restart_databases()
+            return
+        self._end_statements()
+        if not self._revive_databases():
+            self._discard()
+
+    def _begin_request(self, context: RequestContext) -> None:
+        """A management command may change anything, so its update ends the window."""
+        self._store.window.end()
+
+    def _answer(self, request: Request, context: RequestContext, is_alone: bool, detach: Detach = None) -> Reply:
         store, action = self._store, request.action
         if action == requests.CANCEL:
             self._engine.cancel(request.attempt)
@@ -114,7 +137,13 @@ class SqlAdapter(GenericAdapter):
         else:
             if store.ahead is not None and not self._engine.has_result(request):
                 self._settle()
-            result = self._engine.run(request, is_alone)
+            if action in (requests.ROUND, requests.ORDERED_ROUND):
+                return self._engine.run_round(request, is_alone, context.timestamp_us)
+            if action == requests.PIN:
+                return self._engine.set_pins(request, context.timestamp_us)
+            result = self._engine.run(request, is_alone, context.timestamp_us, detach)
+            if not request.has_turn:
+                return result.reply(request.page)
             if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
                 store.postpone()  # After the commit, a replica could not produce the further pages.
             reply = result.reply(request.page)
@@ -142,6 +171,24 @@ class SqlAdapter(GenericAdapter):
     def begin_reads(self) -> None:
         """See `ConcurrentReader`."""
         self._drop_outdated_connections()
+        try:
+            if self._store.ahead is None and self._can_rebuild:
+                self._roles.refresh()
+                self._engine.prepare_lanes()
+        except (OSError, StoreError) as error:
+            _logger.warning("%s", error)
+            self._can_rebuild = not isinstance(error, RebuildFailed)  # Reads that need no rebuild can then go on.
+            self._recover(error)
+
+    def use_detaching(self, detach: Callable[[int], bool]) -> None:
+        """See `ConcurrentReader`."""
+        self._detach = detach
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
+
+    def forget_transactions(self) -> None:
+        """Drop what is cached of open transactions and pins. No reply may depend on that."""
+        if self._store.ahead is None:
+            self._engine.forget()
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
         """See `ConcurrentReader`."""
@@ -150,10 +197,10 @@ class SqlAdapter(GenericAdapter):
             return None
         try:
             if decoded.action == extras.LOOK_UP and request.startswith(UNVOTED_PREFIX):
-                return self._engine.unvoted.look_up(decoded.tail)
-            return self._answer(decoded, context, is_alone=False).encode()
+                return self._store.unvoted.look_up(decoded.tail)
+            return self._answer(decoded, context, False, self._detach and partial(self._detach, lane)).encode()
         except (SqlError, Repeat) as error:
-            return _failure(error)
+            return failure(error).encode()
         except (NotInLane, OSError, StoreError):
             return None
 
@@ -167,7 +214,7 @@ class SqlAdapter(GenericAdapter):
     def keep_warm(self) -> None:
         """A database has no typical request."""
 
-    # ── state: each of these needs the database without an open transaction ──
+    # ── state ──
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
         """See `ServiceAdapter`."""
@@ -190,9 +237,21 @@ class SqlAdapter(GenericAdapter):
                 _logger.warning("cannot undo a large commit for a snapshot: %s", error)
         return super().take_state(point, state_format, part_bytes_max)
 
+    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
+        """See `ServiceAdapter`."""
+        self._settle()
+        super().set_state(point, state_format, parts)
+
+    def _restart_databases(self) -> None:
+        self._disconnect()
+        super()._restart_databases()
+
     def _paused(self, is_needed: bool = True) -> ContextManager[None]:  # type: ignore[override]
         """Snapshots and compactions use this."""
-        if is_needed:
+        if is_needed and self._store.ahead is None:
+            with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
+                self._engine.hide_uncommitted()
+        elif is_needed:
             self._settle()
         return super()._paused(is_needed=False)
 
@@ -204,18 +263,9 @@ class SqlAdapter(GenericAdapter):
 
     def _disconnect(self) -> None:
         with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
-            self._engine.roll_back()
-        self._engine.disconnect()
+            self._engine.close()
 
     def _drop_outdated_connections(self) -> None:
         if self._schema_version != self._store.schema.version:
             self._schema_version = self._store.schema.version
             self._engine.disconnect()
-
-
-def _failure(error: Exception) -> bytes:
-    if isinstance(error, Repeat):
-        return Reply(error.args[0], facts=dict(*error.args[1:])).encode()
-    return Reply(
-        requests.FAILED, (error if isinstance(error, SqlError) else SqlError("0A000", str(error))).encode()
-    ).encode()

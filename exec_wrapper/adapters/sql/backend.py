@@ -11,7 +11,7 @@ import struct
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Set, Tuple
+from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Optional, Set, Tuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
@@ -19,13 +19,14 @@ from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
-WAIT_S = 0.05
+WAIT_S = 0.01
 """How often `on_wait` is called while the server is silent."""
 _EXIT_S = 60
 _UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _SETS_ROLE = "SELECT pg_catalog.set_config('role', "
+_OWN_PORTAL = b"spare portal\0"
 _LAST_REPLIES = {
     ToServer.PARSE: (ToClient.PARSE_COMPLETE,),
     ToServer.BIND: (ToClient.BIND_COMPLETE,),
@@ -63,7 +64,7 @@ class Lane(NamedTuple):
 
 
 class Backend:
-    """Methods raise `OSError` if the connection breaks. After any exception, only `close` may be called."""
+    """Methods raise `OSError` if the connection breaks. After an exception, it must be closed unless `is_ready`."""
 
     def __init__(self, lane: Lane, socket_directory: str) -> None:
         self.lane = lane
@@ -79,6 +80,7 @@ class Backend:
         self._awaited: Deque[Tuple[bytes, bool, bytes]] = deque()
         """Each message without a complete reply: its kind, whether the client gets the reply, and its SQL text."""
         self._result = Result(frozenset(), frozenset(), True)
+        self._is_synced = False
         self._is_skipping = False
         """After an error, the server ignores all messages until a Sync."""
         self._parameters: Dict[bytes, bytes] = {}
@@ -133,6 +135,11 @@ class Backend:
         return requests.Timeouts(*self.lane.sql.timeouts_ms)
 
     @property
+    def is_ready(self) -> bool:
+        """Whether the server has answered everything, up to a ReadyForQuery."""
+        return self._is_synced and not self._awaited
+
+    @property
     def is_reusable(self) -> bool:
         """False if the server has taken a temporary schema that is not its session's, or marked objects as writable."""
         fields = self.lane.sql
@@ -161,7 +168,28 @@ class Backend:
 
     def query(self, statement: bytes) -> bytes:
         """Execute a statement of the adapter, and return its one value, if it has any."""
-        result = self.run([(ToServer.QUERY, statement + b"\0")], Result(frozenset(), frozenset(), True))
+        return self._ask([(ToServer.QUERY, statement + b"\0")])
+
+    def queue(self, statement: bytes, keeps_portal: bool = False) -> None:
+        """Within a transaction block, send a statement of the adapter together with the next step. It must not fail."""
+        for kind, body in _in_own_portal(statement) if keeps_portal else [(ToServer.QUERY, statement + b"\0")]:
+            self._send(kind, body, is_visible=False)
+
+    def take_sequence_values(self, oids: List[int]) -> Dict[str, int]:
+        """See `install.sql`. This may be called within a transaction."""
+        text = b"SELECT pg_catalog.spare_take_sequence_values('%s')" % json.dumps(oids).encode().hex().encode()
+        found = self._ask([*_in_own_portal(text), (ToServer.SYNC, b"")])
+        self.lane.sql.sequences.count = 0
+        return dict(json.loads(bytes.fromhex(found.decode())))
+
+    def set_context(self, context: Optional[bytes]) -> None:
+        """Give `spare_context` the body of a `CONTEXT`, if there is one."""
+        if context is not None and context != self._context:
+            os.pwrite(self._context_file, extras.context_text(context) + b"\n", 0)
+            self._context = context
+
+    def _ask(self, messages: List[Tuple[bytes, bytes]]) -> bytes:
+        result = self.run(messages, Result(frozenset(), frozenset(), True))
         replies = dict(wire.read_messages(result.output.pages()))
         if ToClient.ERROR in replies:
             raise wire.decode_error(replies[ToClient.ERROR])
@@ -177,13 +205,11 @@ class Backend:
         """Execute the messages of a step, and return `result` with the replies."""
         self._result = result
         for kind, body in step:
-            if kind == requests.STEP:
+            if kind in (requests.STEP, requests.PLAIN_STEP):
                 self.lane.shim.begin(int.from_bytes(body[:8], "big"), body[8:])
                 result.reports.step = body
             elif kind == requests.CONTEXT:
-                if body != self._context:
-                    os.pwrite(self._context_file, extras.context_text(body) + b"\n", 0)
-                    self._context = body
+                self.set_context(body)
             elif kind == requests.GREET:
                 result.output.write(b"".join(sorted(self._parameters.values())))
             else:
@@ -246,7 +272,7 @@ class Backend:
     def _send(self, kind: bytes, body: bytes, is_visible: bool = True, text: bytes = b"") -> None:
         if self._is_skipping and kind != ToServer.SYNC:
             return
-        self._is_skipping = False
+        self._is_skipping = self._is_synced = False
         if kind == ToServer.PARSE:
             name, self._parsed, _ = body.split(b"\0", 2)
             if name:  # for DEALLOCATE, which may fail
@@ -331,6 +357,7 @@ class Backend:
         if kind == ToClient.READY_FOR_QUERY:
             result.status, self._statement_index = whole[HEAD.size :], 0
             result.ends.append(result.output.size)
+            self._is_synced = not self._awaited
             if result.status == requests.IDLE:
                 self._portals, self._may_have_redefined = {}, False
             return
@@ -346,3 +373,13 @@ class Backend:
         if is_visible:
             result.output.write(whole)
             result.done_count += kind in _COMPLETIONS
+
+
+def _in_own_portal(statement: bytes) -> List[Tuple[bytes, bytes]]:
+    """Unlike a Query, these messages leave the client's unnamed portal alone."""
+    return [
+        (ToServer.PARSE, b"\0%s\0\0\0" % statement),
+        (ToServer.BIND, _OWN_PORTAL + bytes(7)),
+        (ToServer.EXECUTE, _OWN_PORTAL + bytes(4)),
+        (ToServer.CLOSE, Target.PORTAL + _OWN_PORTAL),
+    ]

@@ -1,6 +1,10 @@
 -- What the store adds to a database that serves SQL clients. No part of it is in a snapshot or a dump.
 
-CREATE TABLE spare_capture.changed_rows (relation oid, is_new boolean, image text, precedes_truncation boolean);
+CREATE TABLE spare_capture.changed_rows (
+    relation oid, is_new boolean, image text, precedes_truncation boolean, writer xid8 DEFAULT pg_current_xact_id()
+);
+-- While a snapshot is held, a scan would also meet all rows that were captured since then.
+CREATE INDEX ON spare_capture.changed_rows (writer);
 CREATE TABLE spare_capture.history (mark bigint, relation oid, is_new boolean, image text);
 -- The contents of these three are replicated like those of a client's tables and sequences.
 CREATE TABLE spare_capture.staged (key text, start bigint, staged_s bigint, data text, PRIMARY KEY (key, start));
@@ -105,6 +109,10 @@ CREATE FUNCTION spare_context() RETURNS jsonb SECURITY DEFINER RETURN coalesce(s
     current_setting('unix_socket_directories') || '/context-' || pg_backend_pid(), 0, 100000000, true
 ), E'\n', 1), '{}')::jsonb;
 
+-- The shim replaces the code of these two; see preload/sharing.c.
+CREATE FUNCTION spare_note_row(text, oid) RETURNS text STRICT LANGUAGE internal AS 'binary_upgrade_set_next_pg_type_oid';
+CREATE FUNCTION spare_note_lock(boolean) RETURNS void STRICT LANGUAGE internal AS 'binary_upgrade_set_next_array_pg_type_oid';
+
 -- The proxy keeps the advisory locks, and learns of each call from a notice. A lock is its key and "s" or "x".
 CREATE FUNCTION spare_lock(function text, key text) RETURNS boolean LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp AS $$
@@ -115,6 +123,7 @@ DECLARE
     taken int := hashtext(concat(context -> 'version', '+', lock));
     released int := hashtext(concat(context -> 'version', '-', lock));
 BEGIN
+    PERFORM spare_note_lock(false);
     IF function LIKE '%unlock%' THEN
         IF key <> '' AND coalesce((context -> 'own' ->> lock)::int, (context -> 'own' ? lock)::int, 0) <= (
             SELECT count(*) FILTER (WHERE classid = released::oid) - count(*) FILTER (WHERE classid = taken::oid)
@@ -127,7 +136,8 @@ BEGIN
         PERFORM real_pg_advisory_xact_lock_shared(released, uuid_hash(gen_random_uuid())) WHERE context ? 'version';
     ELSIF context -> 'others' ? (key || 'x') OR lock ~ 'x' AND context -> 'others' ? (key || 's') THEN
         IF function NOT LIKE '%try%' THEN
-            RAISE INFO SQLSTATE '55SP1';
+            RAISE INFO '%', lock USING ERRCODE = '55SP1';
+            PERFORM spare_note_lock(true);
             PERFORM pg_sleep('infinity');  -- until the adapter closes the connection
         END IF;
         RETURN false;
@@ -158,10 +168,10 @@ DECLARE
     -- Every name is qualified, because the first variant runs with the client's search path.
     log_row text := $f$ RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ DECLARE image pg_catalog.text; BEGIN
         IF TG_OP OPERATOR(pg_catalog.<>) 'INSERT' THEN
-            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, %s);
+            INSERT INTO spare_capture.changed_rows VALUES (TG_RELID, false, pg_catalog.spare_note_row(%s, TG_RELID));
         END IF;
         IF TG_OP OPERATOR(pg_catalog.<>) 'DELETE' THEN
-            image := %s;
+            image := pg_catalog.spare_note_row(%s, TG_RELID);
             IF pg_catalog.octet_length(image) OPERATOR(pg_catalog.>) 1048576 THEN
                 PERFORM spare_capture.require_small(pg_catalog.octet_length(image));
             END IF;

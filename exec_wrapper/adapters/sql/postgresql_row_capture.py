@@ -1,9 +1,9 @@
 """Captures what the transactions of SQL clients do to rows and sequences."""
 
-from typing import Callable, Dict, Iterable, List, Tuple
+from typing import Callable, Dict, Iterable, List, Optional, Tuple
 
 from exec_wrapper.adapters.sql.postgresql_session import Log, SqlSession
-from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
 from exec_wrapper.stores.sql_records import net_effect
 from exec_wrapper.stores.store import Change
@@ -33,16 +33,32 @@ class SqlRowCapture(RowCapture[SqlSession]):
         self._session.require_small(max(map(len, rows), default=0))
         super().require_copyable(name, rows)
 
-    def return_cached_values(self, take: Callable[[List[int]], Dict[str, int]]) -> Dict[str, int]:
+    def return_cached_values(
+        self, take: Callable[[List[int]], Dict[str, int]], names: Optional[List[str]]
+    ) -> Dict[str, int]:
         """See `SqlStore`."""
         session = self._session
         with self._connection.errors():
-            moved = sorted(session.sequences().items() - self.sequences.items())
+            moved = sorted(one for one in session.sequences(names).items() if one not in self.sequences.items())
             used = take([session.catalog.sequences[name].oid for name, _ in moved]) if moved else {}
             for name, value in moved:
                 if value.endswith(",true") and (last := used.get(str(session.catalog.sequences[name].oid))) is not None:
                     session.set_sequence(name, "%d,true" % last)
         return used
+
+    def repeat(self, updates: List[bytes], is_backward: bool, is_beside_locks: bool) -> None:
+        """Write the net effect that updates have on rows, or its reverse, in one transaction. Sequences stay."""
+        session, records = self._session, [unpack_fields(one) for update in updates for one in unpack_fields(update)]
+        effects = [(name, new, gone) if is_backward else (name, gone, new) for name, gone, new in _net_effects(records)]
+        if not is_beside_locks:
+            self.apply(super().change_records(effects)[0])
+            return
+        with self._connection.errors(), session.transaction(), session.suspended(name for name, *_ in effects):
+            session.query("SET LOCAL lock_timeout = '1s'")
+            for name, gone, new in sorted(effects, key=lambda effect: session.tables[effect[0]].calls_functions):
+                session.replace_beside_locks(name, gone, new)
+                self._connection.history.add(session.tables[name].oid, False, gone)
+                self._connection.history.add(session.tables[name].oid, True, new)
 
     def revert_sequences(self) -> None:
         """Set the sequences back to their values in the replicated state."""
@@ -53,12 +69,15 @@ class SqlRowCapture(RowCapture[SqlSession]):
 
 def merge_updates(records: List[List[bytes]]) -> bytes:
     """Return the net effect of consecutive updates of rows and sequences."""
+    merged = [*{record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}.values()]
+    for name, gone, new in _net_effects(records):
+        merged += [*row_records(b"delete", name, gone), *row_records(b"rows", name, new)]
+    return pack_fields(merged)
+
+
+def _net_effects(records: List[List[bytes]]) -> List[Effect]:
     tables: Dict[bytes, Tuple[List[bytes], List[bytes]]] = {}
     for kind, name, *rows in records:
         if kind != b"sequence":
             tables.setdefault(name, ([], []))[kind == b"rows"].extend(rows)
-    merged = [*{record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}.values()]
-    for name, changes in tables.items():
-        gone, new = net_effect(*changes)
-        merged += [*row_records(b"delete", name.decode(), gone), *row_records(b"rows", name.decode(), new)]
-    return pack_fields(merged)
+    return [(name.decode(), *net_effect(*changes)) for name, changes in tables.items()]

@@ -58,24 +58,18 @@ class Schema:
         self.local_columns: FrozenSet[int] = frozenset()
         """The columns that describe one replica's files, each as its table's OID and its number in 16 more bits."""
         self.temporary_schemas: List[int] = []
-        self._sequence_words: Counter[bytes] = Counter()
         self._page = SqlFields()
 
     # ── reading ──
 
     def reset(self) -> None:
-        """For a new session, forget the sequences and map the page that the server's shim writes."""
-        self._sequence_words = Counter([b"pg_sequences", b"pg_sequence_last_value"])
+        """For a new session, map the page that the server's shim writes."""
         self._page = LanePage(Path(self._options["run_directory"]), 0).sql
 
     @property
     def has_changed_catalog(self) -> bool:
         """Whether a client may have changed definitions or replaced files since the last capture."""
         return bool(self._page.has_changed_catalog)
-
-    def may_read_sequence(self, text: bytes) -> bool:
-        """Return whether SQL text may name a sequence, or a view of them."""
-        return not self._sequence_words.keys().isdisjoint(WORD.findall(text.lower()))
 
     def changes_sorted_view(self, update: bytes) -> bool:
         """Return whether an update has rows of a sorted materialized view."""
@@ -111,9 +105,7 @@ class Schema:
             return difference
         session, before = self._session, self._session.catalog.sequences
         session.follow(difference)
-        if (after := session.catalog.sequences) is not before:
-            self._sequence_words.update(_last_words(after.keys() - before.keys()))
-            self._sequence_words -= Counter(_last_words(before.keys() - after.keys()))
+        if session.catalog.sequences is not before:
             self.local_columns = session.local_columns()
         if any(name in ("pg_namespace", "pg_database") for name, _ in difference.rows):
             self.temporary_schemas = session.temporary_schemas()
@@ -274,7 +266,3 @@ def definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator
 def emptying_records(emptied: Iterable[int]) -> Iterator[bytes]:
     """Yield what must precede the rows for `Schema.replace` if no definition changes."""
     return definition_records(Counter(), Counter(), emptied)
-
-
-def _last_words(names: Iterable[str]) -> List[bytes]:
-    return [word for name in names for word in WORD.findall(name.encode().lower())[-1:]]

@@ -85,12 +85,31 @@ _MISSING_VALUES = """
     SELECT attrelid, array_agg(array_to_string(attmissingval, '') ORDER BY attnum) FROM pg_attribute
     WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY 1 HAVING bool_or(atthasmissing)
 """
+# Rows that were not taken at the last snapshot are those of later transactions, and of those that were running.
 _TAKE_LOG = """
-    SET plan_cache_mode = force_generic_plan; DEALLOCATE take_log; PREPARE take_log (bigint, bigint) AS
-    WITH fits AS (SELECT coalesce(sum(octet_length(image) + 32), 0) <= $2 FROM spare_capture.changed_rows),
-    taken AS (DELETE FROM spare_capture.changed_rows WHERE (TABLE fits) RETURNING relation, is_new, image),
-    kept AS (INSERT INTO spare_capture.history SELECT $1, * FROM taken WHERE $1 > 0)
-    SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), ARRAY[%s] FROM taken
+    WITH fits AS (SELECT coalesce(sum(octet_length(image) + 32), 0) <= $2 FROM spare_capture.changed_rows WHERE {new}),
+    taken AS (DELETE FROM spare_capture.changed_rows WHERE (TABLE fits) AND {new} RETURNING relation, is_new, image),
+    kept AS (INSERT INTO spare_capture.history SELECT $1::bigint, * FROM taken WHERE $1 > 0)
+    SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), pg_current_snapshot()::text FROM taken
+""".format(new="(writer >= $3 OR writer = ANY ($4))")
+# A database of release 0.3.0 is only read before it is rebuilt, so it needs no index.
+_ADD_WRITER = """
+    DO $$ BEGIN
+        IF (SELECT relnatts < 5 FROM pg_class WHERE oid = 'spare_capture.changed_rows'::regclass) THEN
+            ALTER TABLE spare_capture.changed_rows ADD writer xid8 DEFAULT pg_current_xact_id();
+        END IF;
+    END $$
+"""
+_HORIZON = """
+    SELECT id::text FROM pg_stat_get_activity(NULL), unnest(ARRAY[backend_xid, backend_xmin]) id
+    WHERE pid <> real_pg_backend_pid() AND id IS NOT NULL ORDER BY age(id) DESC LIMIT 1
+"""
+_OTHERS_HAVE_LOCKS = "SELECT 1 FROM pg_locks WHERE pid <> real_pg_backend_pid() LIMIT 1"
+_IDENTITIES = """
+    SELECT format(statement, 'd', attrelid, attnum), format(statement, 'a', attrelid, attnum)
+    FROM pg_attribute,
+        concat('UPDATE pg_attribute SET attidentity = %%L WHERE attrelid = %%s AND attnum = %%s;') statement
+    WHERE attrelid = %s AND attidentity = 'a'
 """
 _LOGGED_TABLES = """
     SELECT relation, (SELECT reltoastrelid FROM pg_class WHERE oid = relation), EXISTS (
@@ -144,7 +163,10 @@ class SqlSession(Session):
         super().__init__(socket_directory, database)
         if self.install():
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
-        self.query("PREPARE take_log AS SELECT")
+        self.query("SET plan_cache_mode = force_generic_plan;" + _ADD_WRITER)
+        self._taken_until = ["0", ""]
+        """The end and the running transactions of the snapshot with which the log was last taken."""
+        self._horizons: Dict[str, object] = {}
         self._names: Dict[int, str] = {}
         self._sequence_names: Dict[int, str] = {}
         self._look_ups: Dict[str, str] = {}
@@ -162,7 +184,7 @@ class SqlSession(Session):
         self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
 
     def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]:
-        """Execute a statement on the system catalogs, with a lasting plan that uses their indexes.
+        """Execute a statement on the system catalogs or the store's own tables, with a lasting plan that uses indexes.
 
         The items of a list among the arguments must have neither quotes nor backslashes.
         """
@@ -217,8 +239,6 @@ class SqlSession(Session):
         found = self.look_up(_RELATIONS, list(self._affected)) if self._affected else []
         tables = self._follow_tables([row for row in found if row[2] != "S"])
         self.catalog = Catalog(tables, self._follow_sequences([row for row in found if row[2] == "S"]))
-        reads = ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences)
-        self.query(_TAKE_LOG % reads)
         if any(row[2] == "m" for row in found) or any(name == "pg_rewrite" for name, _ in difference.rows):
             self.view_orders = dict(self._read_view_orders())
         self._changes.update(name for name, _ in gone if name in self.catalogs.columns)
@@ -308,13 +328,17 @@ class SqlSession(Session):
         select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = $1"
         return list(self.look_up(select, self.tables[name].oid)[0][0])
 
-    def take_log(self, mark: int, bytes_max: int) -> Tuple[Optional[Log], Dict[str, str]]:
-        """Like `History.take_log` and `sequences` in one round trip. A log that exceeds the limit is left as it is."""
-        fits, taken, values = self.query("EXECUTE take_log (%d, %d)" % (mark, bytes_max))[0]
+    def take_log(self, mark: int, bytes_max: int) -> Optional[Log]:
+        """Like `History.take_log`. A log that exceeds the limit is left as it is."""
+        end, running = self._taken_until
+        fits, taken, snapshot = self.look_up(_TAKE_LOG, mark, bytes_max, end, "{%s}" % running)[0]
+        if not fits:
+            return None
+        self._taken_until = snapshot.split(":")[1:]
         log: Log = {}
         for oid, is_new, image in taken or ():
             log.setdefault(self._names[int(oid)], ([], []))[is_new == "true"].append(image.encode())
-        return log if fits else None, {name: values[index] for index, name in enumerate(self.catalog.sequences)}
+        return log
 
     def logged_tables(self) -> Logged:
         """Return the tables that have rows in the log."""
@@ -336,6 +360,37 @@ class SqlSession(Session):
         """See `Session`."""
         super().delete(name, rows, are_readable)
         self.count_changes(name, len(rows))
+
+    def replace_beside_locks(self, name: str, gone: List[bytes], new: List[bytes]) -> None:
+        """Like `delete` and `insert`. A row whose key an open transaction has locked is updated instead."""
+        table = self.tables[name]
+        free, locked = self._find(name, gone, "FOR UPDATE SKIP LOCKED") if table.lookup else (gone, [])
+        if free:
+            self.delete(name, free)
+        if locked:
+            updated, new = self._find(name, new, "")
+            if len(updated) != len(locked):
+                raise StoreError("a row of table %s that an update has removed is locked" % name)
+            self._guard(name)
+            values = ",".join("%s = given.%s" % (column, column) for column in table.columns)
+            with self._suspending(dict(self.query(_IDENTITIES, [table.oid]))):
+                update = "UPDATE ONLY %s t SET %s FROM %s WHERE %s" % (
+                    name,
+                    values,
+                    self.given(name, updated),
+                    table.lookup,
+                )
+                self.query(self._confined(name, update))
+        if new:
+            self.insert(name, new)
+
+    def _find(self, name: str, rows: List[bytes], clause: str) -> Tuple[List[bytes], List[bytes]]:
+        """Return the rows whose keys a query with this clause finds in the table, and the others."""
+        select = "SET LOCAL enable_seqscan = off; SELECT (SELECT true FROM ONLY %s t WHERE %s %s) FROM %s"
+        found = self.query(select % (name, self.tables[name].lookup, clause, self.given(name, rows)))
+        return [row for at, row in enumerate(rows) if found[at][0]], [
+            row for at, row in enumerate(rows) if not found[at][0]
+        ]
 
     def _has_rows(self, name: str) -> bool:
         return name not in self._unpopulated and super()._has_rows(name)
@@ -466,23 +521,31 @@ class SqlSession(Session):
 
     # ── vacuuming ──
 
-    def count_changes(self, name: str, count: int) -> None:
-        """Note that rows of a table have changed."""
+    def count_changes(self, name: str, count: int, is_weighted: bool = True) -> None:
+        """Note that rows of a table have changed. A staged part usually weighs as much as many rows."""
         for subject in (name, _OWN_TABLES, ""):
-            self._changes[subject] += count * (20 if subject == STAGED else 1)
+            self._changes[subject] += count * (20 if subject == STAGED and is_weighted else 1)
 
     def maintain(self) -> None:
         """Between transactions, vacuum and analyze what is due. Replicas with the same history do so together."""
         for name in [name for name, count in self._changes.items() if count >= self._due.get(name, _VACUUM_ROWS_MIN)]:
             del self._changes[name]
-            self.query("SET default_transaction_read_only = on")
-            with suppress(psycopg2.DatabaseError):  # The table may be gone, or the expression of a BRIN index may fail.
-                self.query("VACUUM " + name)
-            self.query("RESET default_transaction_read_only")
+            self._vacuum(name)
             if name in self.tables:
                 self.analyze(name)
                 rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
                 self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+
+    def _vacuum(self, name: str) -> None:
+        horizon = self.query(_HORIZON)
+        if horizon and horizon == self._horizons.get(name):  # The same transaction still keeps all dead rows.
+            return
+        self._horizons[name] = horizon
+        self.query("SET default_transaction_read_only = on")
+        with suppress(psycopg2.DatabaseError):  # The table may be gone, or the expression of a BRIN index may fail.
+            # Shortening a file would wait 5 s for an open transaction.
+            self.query("VACUUM (TRUNCATE %s) %s" % (not self.query(_OTHERS_HAVE_LOCKS), name))
+        self.query("RESET default_transaction_read_only")
 
     def analyze(self, name: str) -> None:
         """Update a table's statistics, unless one of its expressions fails. Its functions must not write."""

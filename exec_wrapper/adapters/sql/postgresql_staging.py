@@ -8,7 +8,8 @@ from typing import Iterator, List
 
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
-from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, unpack_part
+from exec_wrapper.adapters.sql.postgresql_window import Window
+from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, WINDOW, unpack_part
 from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
@@ -20,6 +21,7 @@ _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
         SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
         WHERE key = %s OR key IN (SELECT key FROM spare_capture.staged GROUP BY 1 HAVING max(staged_s) < %s)
+        AND key <> %s
     ) sizes USING (key, start) WHERE total <= %s ORDER BY key, start
 """
 
@@ -29,6 +31,7 @@ class Staging:
 
     def __init__(self, connection: Connection[SqlSession], rows: SqlRowCapture) -> None:
         self._connection, self._rows = connection, rows
+        self.window = Window(connection)
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
 
@@ -39,7 +42,7 @@ class Staging:
 
     def plan_removal(self, key: bytes, timestamp_us: int) -> Change:
         """Return a change that removes as many parts of `key`, and abandoned ones, as fit into one update."""
-        arguments = [key.hex(), timestamp_us // 1_000_000 - STAGED_S_MAX, PART_BYTES * 3 // 2]
+        arguments = [key.hex(), timestamp_us // 1_000_000 - STAGED_S_MAX, WINDOW.hex(), PART_BYTES * 3 // 2]
         with self._connection.errors():
             return self._change([row.encode() for (row,) in self._session.query(_UNSTAGED, arguments)], [])
 
@@ -71,7 +74,8 @@ class Staging:
         return read_fields(unpack_part(self._read_part(HOLD, start)) for start in self.starts(HOLD)[1:])
 
     def read_hold(self) -> None:
-        """Bring `hold` up to date after the table has changed."""
+        """Bring `hold` and `window` up to date after the table has changed."""
+        self.window.forget()
         self.hold = self._read_part(HOLD, 0)
 
     def progress(self) -> str:

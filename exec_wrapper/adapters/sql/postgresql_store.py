@@ -24,6 +24,7 @@ from typing import (
     Callable,
     Dict,
     Generator,
+    Iterable,
     Iterator,
     List,
     Mapping,
@@ -35,12 +36,17 @@ from typing import (
 from exec_wrapper.adapters.sql.catalog_mirror import FINGERPRINT_PREFIX, NO_DIFFERENCE, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID
 from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
+from exec_wrapper.adapters.sql.postgresql_outline import Outline
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
 from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
+from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshots
 from exec_wrapper.adapters.sql.postgresql_staging import Staging
+from exec_wrapper.adapters.sql.postgresql_window import Part
 from exec_wrapper.adapters.sql.server import read_secret
+from exec_wrapper.adapters.sql.unvoted import Unvoted
 from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES
+from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.base import BaseStore
@@ -73,6 +79,9 @@ class SqlStore(BaseStore[SqlSession]):
         self.staging = Staging(self._connection, self._rows)
         self.schema = Schema(self._connection, self._rows, self.staging, options)
         self._large_changes = LargeChanges(self._connection, self._rows, self.schema)
+        self.window, self.snapshots = self.staging.window, Snapshots(self.socket_directory, self.database)
+        self.unvoted, self._outline = Unvoted(self), Outline(self._connection, -1)
+        self._included: Dict[str, str] = {}
         self.ahead: Optional[Spool] = None
         """The update that is being staged, on a replica that has executed it."""
         self._former: Optional[Tuple[Difference, Dict[str, str]]] = None
@@ -197,12 +206,36 @@ class SqlStore(BaseStore[SqlSession]):
         return self._rows.sequences
 
     @property
+    def outline(self) -> Outline:
+        """Of the definitions in the replicated state."""
+        if self._outline.version != self.schema.version:
+            self._outline = Outline(self._connection, self.schema.version)
+        return self._outline
+
+    def read_sequences(self, oids: List[int]) -> Dict[int, str]:
+        """Return the present values of sequences of clients."""
+        with self._connection.errors():
+            values = self._session.sequences(self._names(oids))
+        return {oid: values[self.outline.sequences[oid]] for oid in oids}
+
+    def write_sequences(self, values: Dict[int, str]) -> None:
+        """Reverse `read_sequences`."""
+        for oid, value in values.items():
+            with self._connection.errors():
+                self._session.set_sequence(self.outline.sequences[oid], value)
+
+    def _names(self, sequences: Optional[List[int]]) -> Optional[List[str]]:
+        return None if sequences is None else sorted(self.outline.sequences[oid] for oid in sequences)
+
+    @property
     def is_prepared(self) -> bool:
         """Whether a change waits for `capture`."""
         return self._prepared is not None
 
-    def prepare(self) -> List[int]:
-        """Between transactions, read the change for the next `capture`. Return the sequences that have moved.
+    def prepare(self, used: Optional[List[int]] = None) -> List[int]:
+        """Read the committed change for the next `capture`. Return the sequences that have moved.
+
+        If the catalog is unchanged, `used` may list the only sequences that can have moved.
 
         Raises:
             UnsupportedChange: other replicas could not copy the change. Unless it is undone, a rebuild must follow.
@@ -221,8 +254,10 @@ class SqlStore(BaseStore[SqlSession]):
                 unsorted = list(self._large_changes.unsorted_views(difference, orders))
                 unwatched.update(session.tables[name].oid for name in unsorted)
             has_only_rows = difference.is_empty and not unwatched
-            log, self._rows.sequences = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
-            moved = [name for name, value in self._rows.sequences.items() if before.get(name) != value]
+            log = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
+            values, self._included = {**self._included, **session.sequences(self._names(used))}, {}
+            moved = sorted(name for name, value in values.items() if before.get(name) != value)
+            self._rows.sequences = values if used is None else {**before, **values} if moved else before
             try:
                 if log is not None:
                     self._prepared, self.ahead = self._rows.logged_change(log, before, moved), None
@@ -230,6 +265,7 @@ class SqlStore(BaseStore[SqlSession]):
                 else:
                     self._prepare_large(difference, before, sorted(renewed.union(moved)), unwatched, unsorted)
             except UndoneChange:
+                self.window.forget()
                 if not has_only_rows:
                     self._renew_session()
                     self.schema.start_capture()
@@ -240,22 +276,26 @@ class SqlStore(BaseStore[SqlSession]):
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
-    def return_cached_values(self, take: Callable[[List[int]], Dict[str, int]]) -> Dict[str, int]:
+    def return_cached_values(
+        self, take: Callable[[List[int]], Dict[str, int]], used: Optional[List[int]]
+    ) -> Dict[str, int]:
         """Before `prepare`, undo the effect of CACHE on sequences. Each transaction would otherwise skip values.
 
         `take` gives the transaction's `currval` of sequences by their OIDs. Return its result, if it was called.
         """
         if not self._session.has_cached_sequences or self.schema.has_changed_catalog:
             return {}  # After a change of the catalog, RESTART may have been rolled back.
-        return self._rows.return_cached_values(take)
+        return self._rows.return_cached_values(take, self._names(used))
 
     def include_result(self, digest: bytes) -> None:
         """Before `prepare`, make the update depend on a result.
 
         If replicas differ on that result, the request is void and can be repeated, instead of being disputed.
         """
+        value = "%d,true" % (1 + int.from_bytes(digest[:7], "big"))
         with self._connection.errors():
-            self._session.set_sequence(RESULT, "%d,true" % (1 + int.from_bytes(digest[:7], "big")))
+            self._session.set_sequence(RESULT, value)
+        self._included = {RESULT: value}
 
     def postpone(self) -> None:
         """Treat the prepared change like one that is too large for a request."""
@@ -278,6 +318,35 @@ class SqlStore(BaseStore[SqlSession]):
         with self._connection.errors():
             select = "SELECT pg_blocking_pids({0}) || pg_safe_snapshot_blocking_pids({0})"
             return bool(self._session.query(select.format(process_id))[0][0])
+
+    # ── the window ──
+
+    def extend_window(
+        self,
+        timestamp_us: int,
+        writers: Iterable[bytes] = (),
+        base: bytes = NO_BASE,
+        earlier: bytes = b"",
+        later: bytes = b"",
+    ) -> None:
+        """After `prepare`, add the change to the window, between the records of the transactions that stay open."""
+        change = self._prepared
+        if change is None or change.undo is None:
+            raise UnsupportedChange("this change cannot be made while other transactions are open")
+        part, keys = Part(earlier, change.update, later), [key.hex() for key in writers]
+        own = self.window.advance(part, self.window.head.pins, keys, base.hex(), timestamp_us)
+        self._prepared = Change(change.update + own.update, change.undo + (own.undo or b""))
+
+    def set_pins(self, pins: List[str], keeps_writers: bool, timestamp_us: int) -> None:
+        """Prepare the change after which the window has these pins. A new one names the present state."""
+        _, writers, base = self.window.head
+        self._prepared = self.window.advance(Part(), pins, writers if keeps_writers else (), base, timestamp_us)
+
+    def repeat_rows(self, updates: List[bytes], is_backward: bool = False, is_beside_locks: bool = False) -> None:
+        """Undo or redo consecutive updates of the window. The caller must return to the replicated state."""
+        self._rows.repeat(updates, is_backward, is_beside_locks)
+        with self._connection.errors():
+            self.schema.note_own_rebuilds()
 
     # ── staging ──
 

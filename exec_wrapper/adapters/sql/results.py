@@ -25,10 +25,19 @@ class Repeat(Exception):  # noqa: N818 - it is no error
     """Ends a step without effect. Its argument is the status of the reply."""
 
 
+def failure(error: Exception) -> Reply:
+    """Return the reply for a step or a request that an exception has ended."""
+    if isinstance(error, Repeat):
+        return Reply(error.args[0], facts=dict(*error.args[1:]))
+    return Reply(requests.FAILED, (error if isinstance(error, SqlError) else SqlError("0A000", str(error))).encode())
+
+
 class Result:
     """The result of one step."""
 
-    def __init__(self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool) -> None:
+    def __init__(
+        self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool, is_in_round: bool = False
+    ) -> None:
         """See `Schema` for `local_columns`. `ordered_views` has no effect."""
         self.status = requests.UNSYNCED
         self.output = Spool()
@@ -39,6 +48,8 @@ class Result:
         """The size of the output at each ReadyForQuery."""
         self.may_depend_on_order = False
         self._order, self._local_columns, self._has_turn = row_order.OrderReports(), local_columns, has_turn
+        self.awaited, self._is_in_round = "", is_in_round
+        """In a round: the advisory lock at which the shim has stopped the step."""
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
         self._row_count = 0
@@ -67,6 +78,18 @@ class Result:
                 self.output.write(one)
             self.reports = reports.Reports()
         return found.plans
+
+    def notices(self) -> bytes:
+        """Return only these messages of the output."""
+        return b"".join(
+            wire.message(*one) for one in wire.read_messages(self.output.pages()) if one[0] == ToClient.NOTICE
+        )
+
+    def prepend(self, data: bytes) -> None:
+        """Insert messages before the output."""
+        rest, self.output = self.output, Spool()
+        for page in chain([data], rest.pages()):
+            self.output.write(page)
 
     def add_row(self, message: bytes) -> None:
         """Keep a DataRow or CopyData until `end_rows`."""
@@ -119,7 +142,10 @@ class Result:
         if fields[Field.CODE] in (_LOCK_CALL, _LOCK_CONFLICT):
             self._require_turn()
             if fields[Field.CODE] == _LOCK_CONFLICT:
-                raise Repeat(requests.LOCKED)
+                if not self._is_in_round:
+                    raise Repeat(requests.LOCKED)
+                self.awaited = fields[Field.MESSAGE].decode(errors="replace")
+                return
             if (call := fields[Field.MESSAGE].decode(errors="replace")) not in self._lock_calls or "xact" not in call:
                 self._lock_calls.add(call)
                 self.facts.setdefault("locks", []).append(call)

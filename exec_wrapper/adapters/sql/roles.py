@@ -38,7 +38,8 @@ class Roles:
         oid, verifier, end_s = self._logins.get(name, (0, "", 0))
         if end_s <= timestamp_us / 1e6:
             return Reply(facts={"schemas": self._schemas})
-        return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid})
+        window = {"has_pins": True} if not self._store.staging.hold and self._store.window.head.pins else {}
+        return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid} | window)
 
     def name_of(self, oid: int) -> str:
         """Return the current name of a session's role. Raises `SqlError` if the role is gone."""

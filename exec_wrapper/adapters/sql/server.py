@@ -6,12 +6,15 @@ from typing import Any, Mapping, Optional, Tuple
 
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import Description, Process, StoreSpec
+from exec_wrapper.protocol.sql.rounds import WRITERS_MAX
 from exec_wrapper.stores.sql_servers import postgresql_server
 
+RUNNING_READS_MAX, DETACHED_READS_MAX = 8, 10
+CLIENT_CONNECTIONS_MAX = WRITERS_MAX + RUNNING_READS_MAX + DETACHED_READS_MAX
 _DEFAULTS = {
     # Their settings would otherwise exist only on the connections that happen to have used them.
     "shared_preload_libraries": "plpgsql,pg_trgm",
-    "max_locks_per_transaction": "2048",
+    "max_locks_per_transaction": "1280",
     "max_wal_size": "256MB",
     "log_min_messages": "log",  # Omits the errors of clients, which quote their data.
     "update_process_title": "off",
@@ -26,7 +29,7 @@ _REQUIRED = {
     "max_logical_replication_workers": "0",
     "max_parallel_maintenance_workers": "0",
     # These are the adapter's connections, and not those of clients. Each needs a schema; see `install.sql`.
-    "max_connections": "24",
+    "max_connections": str(CLIENT_CONNECTIONS_MAX + 8),
     "restart_after_crash": "off",
 }
 

@@ -10,7 +10,10 @@ import json
 import struct
 import zlib
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any, Dict, List, NamedTuple, Optional, Sequence, Tuple
+
+from exec_wrapper.protocol.sql.wire import message, read_messages
 
 READ_PREFIX, WRITE_PREFIX = b"POST /sql/read ", b"POST /sql/write "
 PAGE_BYTES = 960 * 1024
@@ -21,10 +24,20 @@ SESSION_BYTES_MAX = 512 * 1024
 """For the settings, PREPARE statements and advisory locks of a session, which every request has."""
 HOLD = bytes(8)
 """The key under which a large update is staged. While it exists, other transactions get `BUSY`."""
+WINDOW = bytes(7) + b"\1"
+"""The key under which the window is staged."""
+NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
+"""In place of a pin: the read has only one request; each step reads the latest state."""
+NEVER = 2**64 - 1
+"""An offset that no transcript reaches."""
+EXCLUSIVE, BESIDE_READERS, IN_ROUND = range(3)
+"""What may be open beside a transaction that writes: nothing; readers; also other writers."""
 
 # The kinds of message that only a transcript has.
 STEP = b"b"
 """Begins a step: its time in microseconds (8 bytes), and its seed."""
+PLAIN_STEP = b"q"
+"""Replaces `STEP` once a step has proved to be queries without an effect."""
 CONTEXT = b"x"
 """JSON for the functions whose state is in the proxy; see `install.sql`."""
 DIGEST = b"="
@@ -45,6 +58,10 @@ BATCH = b"b"
 """Like `READ`, for one step with the queries of several sessions. It has no effect unless all of them succeed."""
 PROBE = b"p"
 """Like `READ`, for a step that waits for the turn. It ends with `WRITES` where it first uses a table."""
+ROUND, ORDERED_ROUND = b"o", b"O"
+"""Execute steps of several transactions; see `rounds`."""
+PIN = b"P"
+"""Make `Request.pin` name the present state, and drop all other pins that the tail does not list."""
 STAGE, UNSTAGE, CANCEL, VERIFIER = b"s", b"u", b"x", b"v"
 
 # The status of a reply is that of ReadyForQuery, or one of the others.
@@ -53,13 +70,22 @@ UNSYNCED, COPYING = b"H", b"G"
 """The server waits for a Sync, or for the data of COPY."""
 WRITES, NEEDS_TURN, LOCKED, BUSY = b"w", b"t", b"l", b"b"
 """The step had no effect, and the proxy repeats it: as a write; with the turn; after an unlock; after the hold."""
+BLOCKED, POSTPONED, NEEDS_ALL, NEEDS_PIN = b"k", b"a", b"e", b"p"
+"""Likewise: after a transaction has released locks; in the next round; as `EXCLUSIVE`; not on `LATEST`."""
+EXECUTED_ROUND = b"o"
+"""The output has a reply for each step."""
+STALE, UNDONE = b"s", b"u"
+"""A whole round had no effect: its transactions are lost; one of its steps could not be undone by itself."""
 FAILED = b"f"
 """The step had no effect. The output is an ErrorResponse."""
 
 DIGEST_BYTES = 16
 _REQUEST = struct.Struct(">c8s8sQ??III")
 _REPLY = struct.Struct(">c16sI")
-_VERSION = b"\1"
+_SHARING = struct.Struct(">B8sQ")
+_VERSION, _SHARING_VERSION = b"\1", b"\2"
+"""Images of release 0.3.0 know only the first, which lacks the fields of `_SHARING`."""
+_encode_facts = json.JSONEncoder(sort_keys=True).encode
 
 OPTIONS = "_pq_.spare"
 """The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
@@ -106,7 +132,7 @@ class Request(NamedTuple):
     """Requests with equal attempts have transcripts of which one continues the other."""
     staged_bytes: int = 0
     has_turn: bool = False
-    """Only then may the step leave a transaction open, take an advisory lock, or have several pages."""
+    """Only with this or a pin may the step leave a transaction open, take an advisory lock, or have several pages."""
     reorders: bool = False
     """The replicas have differed on this step, so first give the rows of its tables the same order everywhere."""
     page: int = 0
@@ -115,15 +141,21 @@ class Request(NamedTuple):
     session: bytes = b""
     """JSON: the startup parameters, the statements that restore the session, and the OID of its temporary schema."""
     tail: bytes = b""
+    sharing: int = EXCLUSIVE
+    pin: bytes = NO_PIN
+    """A transaction that only reads uses this pin if the window has it, and otherwise the latest state."""
+    pinned_bytes: int = NEVER
+    """The steps from this offset on were executed while the window had the pin."""
 
     @property
     def must_be_ordered(self) -> bool:
         """Whether the request cannot run in a lane."""
-        return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE)
+        return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN)
 
     def encode(self, secret: bytes) -> bytes:
         """Return the payload, authenticated with the proxy's key."""
-        body = _VERSION + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
+        version = _SHARING_VERSION + _SHARING.pack(*self[-3:]) if self.sharing else _VERSION
+        body = version + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
         head = b"%sHTTP/1.1\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (prefix, len(body) + DIGEST_BYTES)
         return head + _authenticator(body, secret) + body
@@ -134,11 +166,18 @@ def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]
     start = payload.find(b"\r\n\r\n") + 4 + DIGEST_BYTES
     given, body = payload[start - DIGEST_BYTES : start], payload[start:]
     is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
-    if not is_authentic or body[:1] != _VERSION or len(body) <= _REQUEST.size:
+    version_bytes = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size}.get(body[:1])
+    if not is_authentic or version_bytes is None or len(body) < version_bytes + _REQUEST.size:
         return None
-    *fields, session_bytes = _REQUEST.unpack_from(body, 1)
-    end = 1 + _REQUEST.size + session_bytes
-    return Request._make([*fields, body[end - session_bytes : end], body[end:]])
+    *fields, session_bytes = _REQUEST.unpack_from(body, version_bytes)
+    end = version_bytes + _REQUEST.size + session_bytes
+    sharing = _SHARING.unpack_from(body, 1) if version_bytes > 1 else (EXCLUSIVE, NO_PIN, NEVER)
+    return Request._make([*fields, body[end - session_bytes : end], body[end:], *sharing])
+
+
+def prologue(step: bytes) -> bytes:
+    """Return the messages that give a step its time, its seed and its context."""
+    return b"".join(message(*one) for one in takewhile(lambda one: one[0] in (STEP, CONTEXT), read_messages([step])))
 
 
 class Reply(NamedTuple):
@@ -159,9 +198,15 @@ class Reply(NamedTuple):
     is_stateful the step has changed its session
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
     has_cursors a cursor was open before or after the step, in a transaction that only reads
+    has_read    the step has used a table, in a transaction that only reads
+    is_volatile the step may have read a sequence, which no snapshot covers
     timeouts    the `Timeouts` after the step, or where it would wait
-    is_nowait   for `PROBE`: the statement that would wait has NOWAIT
-    drawn       with `Options.reserves`: a `Drawn` for each sequence that has moved
+    is_nowait   the statement that would wait has NOWAIT
+    awaited     with `LOCKED`, in a round: the advisory lock
+    holders     with `BLOCKED`, if the step asks: the keys of the transactions for which it would wait
+    index       with `UNDONE`: the step that was the cause
+    reply       with `UNDONE`: its packed reply in hexadecimal
+    drawn       with `Options.reserves`, or in a round: a `Drawn` for each sequence that was used
     role        for `VERIFIER`: the role's OID
     progress    with `BUSY`: a text that changes while the large update is being staged
     setup       the statements that restore the session from now on
@@ -171,25 +216,34 @@ class Reply(NamedTuple):
     cursors     the name of each cursor WITH HOLD, and where its rows start in the output
     warning     a text for the client
     ends        where the output of each query of a `BATCH` ends
-    has_more    `UNSTAGE` must be repeated
+    has_more    `UNSTAGE` or `PIN` must be repeated
+    has_pins    for `VERIFIER`: the window has pins
     pages       their number
     parts       the number of parts of an update that is not yet applied
     """
 
     def encode(self) -> bytes:
         """Return the payload."""
-        facts = json.dumps(self.facts, sort_keys=True).encode() if self.facts else b""
-        body = _REPLY.pack(self.status, self.digest, len(facts)) + facts + self.output
+        body = self.pack()
         return b"HTTP/1.1 200 SQL\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+    def pack(self) -> bytes:
+        """Return the body of the payload."""
+        facts = _encode_facts(self.facts).encode() if self.facts else b""
+        return _REPLY.pack(self.status, self.digest, len(facts)) + facts + self.output
 
 
 def decode_reply(payload: bytes) -> Optional[Reply]:
     """Return None if the payload is another HTTP reply."""
     if not payload.startswith(b"HTTP/1.1 200 SQL\r\n"):
         return None
-    start = payload.index(b"\r\n\r\n") + 4 + _REPLY.size
-    status, digest, size = _REPLY.unpack_from(payload, start - _REPLY.size)
-    return Reply(status, payload[start + size :], digest, json.loads(payload[start : start + size]) if size else {})
+    return unpack_reply(payload[payload.index(b"\r\n\r\n") + 4 :])
+
+
+def unpack_reply(body: bytes) -> Reply:
+    """Reverse `Reply.pack`."""
+    (status, digest, size), start = _REPLY.unpack_from(body), _REPLY.size
+    return Reply(status, body[start + size :], digest, json.loads(body[start : start + size].decode()) if size else {})
 
 
 def pack_part(data: bytes) -> bytes:

@@ -301,11 +301,12 @@ class Session:
 
     # ── sequences ──
 
-    def sequences(self) -> Dict[str, str]:
-        """Return the arguments of `setval` that restore each sequence."""
-        reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in self.catalog.sequences]
-        values = self.query("SELECT ARRAY[%s]::text[]" % ",".join(reads))[0][0]
-        return {name: values[index] for index, name in enumerate(self.catalog.sequences)}
+    def sequences(self, names: Optional[Iterable[str]] = None) -> Dict[str, str]:
+        """Return the arguments of `setval` that restore each sequence, or each of `names`."""
+        names = list(self.catalog.sequences if names is None else names)
+        reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in names]
+        values = self.query("SELECT ARRAY[%s]::text[]" % ",".join(reads))[0][0] if names else []
+        return {name: values[index] for index, name in enumerate(names)}
 
     def set_sequence(self, name: str, value: str) -> None:
         """Set a sequence to a value that `sequences` returned."""
@@ -512,12 +513,16 @@ class Session:
         return None
 
     def _insertion(self, name: str, source: str, values: str = "*") -> str:
+        return self._confined(
+            name, "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT %s FROM %s WHERE true" % (name, values, source)
+        )
+
+    def _confined(self, name: str, write: str) -> str:
         """The server checks that it may write before it evaluates the condition, and calls functions afterwards."""
-        insertion = "INSERT INTO %s OVERRIDING SYSTEM VALUE SELECT %s FROM %s" % (name, values, source)
         if not self._table(name).calls_functions:
-            return insertion
+            return write
         confine = CONFINE % self._table(name).oid
-        return "SAVEPOINT calls; %s; %s WHERE (SELECT %s) = 'on'%s" % (confine, insertion, _READ_ONLY, _END_OF_CALLS)
+        return "SAVEPOINT calls; %s; %s AND (SELECT %s) = 'on'%s" % (confine, write, _READ_ONLY, _END_OF_CALLS)
 
     def _attempt_insertion(self, name: str, rows: List[bytes], afterwards: str = "") -> bool:
         """See `_attempt`. A row that is too large for its table or an index is compressed as the service may have.

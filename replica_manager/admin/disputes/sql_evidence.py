@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from itertools import islice, zip_longest
 
-from exec_wrapper.protocol.sql import requests, wire
+from exec_wrapper.protocol.sql import requests, rounds, wire
 from exec_wrapper.stores.labels import describe_update
 from replica_manager.admin.masking import KNOWN_BYTES, KNOWN_MAX, marker, names_credential
 
@@ -22,6 +22,7 @@ _INTEGER_TYPES = (20, 21, 23)
 _ACTIONS = {
     requests.STAGE: b"(store a part of a long transaction)",
     requests.UNSTAGE: b"(remove the parts of a long transaction)",
+    requests.PIN: b"(keep the state for open readers)",
     requests.CANCEL: b"(cancel a statement)",
     requests.VERIFIER: b"(look up a role for a login)",
 }
@@ -77,11 +78,21 @@ class SqlEvidence:
         if request.action in _ACTIONS:
             yield _ACTIONS[request.action]
             return
+        if request.sharing == requests.IN_ROUND:
+            self._is_sensitive = True  # The earlier steps of its transactions are unknown.
+            for step in rounds.read_steps(request.tail[request.staged_bytes :]):
+                yield from self._transcript(step.data)
+            return
         if request.staged_bytes:
             self._is_sensitive = True
             yield b"(%d bytes of the transaction were sent earlier)" % request.staged_bytes
+        yield from self._transcript(request.tail)
+        if request.action == requests.BATCH:
+            yield b"(the queries of several clients)"
+
+    def _transcript(self, data: bytes) -> Iterator[bytes]:
         prepared: dict[bytes, bytes] = {}
-        for kind, body in _cut_messages(request.tail):
+        for kind, body in _cut_messages(data):
             if kind == b"Q":
                 yield self._statement(body.rstrip(b"\0"), [])
             elif kind in (b"P", requests.REPARSE):
@@ -90,8 +101,6 @@ class SqlEvidence:
             elif kind == b"B":
                 _, name, rest = body.split(b"\0", 2)
                 yield self._statement(prepared.get(name), list(_parameters(rest)))
-        if request.action == requests.BATCH:
-            yield b"(the queries of several clients)"
 
     def _statement(self, text: bytes | None, parameters: list[bytes | None]) -> bytes:
         """If it names a credential, mask everything from its first string on, so that no form of quoting matters."""
@@ -109,7 +118,8 @@ class SqlEvidence:
         if (reply := requests.decode_reply(payload)) is None:
             raise ValueError
         columns: list[wire.Column] = []
-        for kind, body in wire.read_messages([reply.output]):
+        replies = rounds.read_replies(reply.output) if reply.status == requests.EXECUTED_ROUND else [reply]
+        for kind, body in wire.read_messages(one.output for one in replies):
             if kind == b"T":
                 columns = wire.columns(body)
             elif kind == b"D":

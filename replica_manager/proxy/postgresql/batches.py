@@ -48,6 +48,10 @@ class Batches:
         self._paused_until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
+    def is_quick(self, form: int) -> bool:
+        """Return whether the last query of a form was quick."""
+        return form in self._quick
+
     def join(self, session: bytes, data: bytearray, form: int) -> asyncio.Future[bytes | None] | None:
         """Add a query to the next batch, if that pays. The result is its output, or None if it must be sent alone."""
         is_useful = self._running_count and form in self._quick and len(data) < TAIL_BYTES / 2

@@ -76,6 +76,7 @@ class Cell:
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
+        self._is_pinging = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
@@ -101,7 +102,7 @@ class Cell:
             await asyncio.sleep(_POLL_S)
 
     async def _complete(self, request: Request) -> tuple[Reply, Spool | None]:
-        reply, output = await self.ask(request, may_commit=request.action == COMMIT), None
+        reply, output = await self.ask(request, may_commit=request.action in (COMMIT, requests.ORDERED_ROUND)), None
         if request.action == COMMIT and reply.status != requests.BUSY:
             self._may_have_hold = bool(reply.facts.get("parts"))
         if pages := reply.facts.get("pages"):
@@ -150,6 +151,20 @@ class Cell:
             if outcome not in (Outcome.UNKNOWN_CLIENT, Outcome.REPLY_LOST, Outcome.VOID):
                 break
         raise SqlError(*_NOT_EXECUTED.get(outcome, ("57P03", "the cell is not serving; see `spare status`")))
+
+    def is_answering(self) -> bool:
+        """Return whether the cell has answered the trivial request of the last call, and send another if so."""
+
+        async def ping() -> None:
+            try:
+                await self.ask(Request(requests.VERIFIER))
+            finally:
+                self._is_pinging = False
+
+        was_pinging, self._is_pinging = self._is_pinging, True
+        if not was_pinging:
+            self.in_background(ping())
+        return not was_pinging
 
     def in_background(self, work: Coroutine[Any, Any, object]) -> None:
         """Send requests whose failure does not matter."""

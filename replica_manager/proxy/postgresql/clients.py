@@ -175,7 +175,7 @@ class Client:
 
     def _activity(self) -> dict[str, object]:
         """Return the columns of `pg_stat_get_activity`."""
-        status, lock = self._session.status, self._session.awaited_lock
+        status, lock = self._session.status, self._session.transaction.awaited_lock
         wait = ("Client", "ClientRead") if self._is_idle else ("Lock", lock) if lock else (None, None)
         return {
             "pid": self._process_id,

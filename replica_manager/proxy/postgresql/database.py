@@ -16,6 +16,8 @@ from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.clients import Client
 from replica_manager.proxy.postgresql.listener import STOPPING
+from replica_manager.proxy.postgresql.pins import Pins
+from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
@@ -30,8 +32,11 @@ class Database:
 
     def __init__(self, port: IntakePort, key: bytes, idle_s: float, concurrent_writers: bool = False) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
-        self._cell, self._turn = Cell(port, key), Turn()
-        self._shared = Shared(self._cell, Batches(self._cell), self._turn, AdvisoryLocks(), idle_s)
+        cell = self._cell = Cell(port, key)
+        self._turn, self._pins, locks = Turn(cell.is_answering), Pins(cell), AdvisoryLocks()
+        rounds = Rounds(cell, self._pins, self._turn, locks, idle_s)
+        self._shared = Shared(cell, Batches(cell), self._turn, locks, idle_s, self._pins, rounds, concurrent_writers)
+        self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}
         self._clients: dict[int, Client] = {}
         self._numbers = itertools.count()
@@ -52,6 +57,7 @@ class Database:
         """Return the role's password as in `pg_authid`, or None if it cannot log in."""
         reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
         self._schemas.update(reply.facts["schemas"])
+        self._has_foreign_pins = "has_pins" in reply.facts and not self._pins.has_stored
         _role.set(reply.facts.get("role", 0))
         return reply.output.decode() or None
 
@@ -82,6 +88,10 @@ class Database:
                 self._clean_up(parameters["database"])
 
     def _clean_up(self, database: str) -> None:
+        """Remove what ended sessions, or a proxy that has crashed, have left in the state."""
+        if self._has_foreign_pins:
+            self._has_foreign_pins = False
+            self._cell.in_background(self._pins.release_unused())
         schemas, self._schemas = self._schemas, set()
         for schema in schemas:
             if not self._is_in_use(schema):
@@ -94,7 +104,7 @@ class Database:
         """If this fails, the next login repeats it."""
         session = Session(self._shared, 0, {"user": "root", "database": database, "search_path": "pg_catalog"})
         with closing(session):
-            await self._turn.take(session)  # By then, a session that was committing knows its schema.
+            await self._turn.take(session.transaction)  # By then, a session that was committing knows its schema.
             if not self._is_in_use(schema):
                 await session.run(
                     next(Steps().feed(ToServer.QUERY, b"CALL spare_capture.drop_temporary('%d')\0" % schema))
@@ -169,7 +179,7 @@ class _Connection:
                 self._writer.write(pending)
                 pending = bytearray()
                 await self._writer.drain()
-                self._session.note_progress()
+                self._session.transaction.note_progress()
         self._is_writing = False
         if is_ready:
             self._client.begin_idle()

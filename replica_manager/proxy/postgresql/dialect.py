@@ -20,6 +20,10 @@ _EXCLUDES_READERS = re.compile(
     rb"(?P<tables>%s(?:, %s)*)(?P<weaker_mode>in (?!access exclusive ))?" % (_TABLE, _TABLE)
 )
 _LOCKS = re.compile(rb"^lock | for (?:no key |key )?(?:update|share) ")
+_LOCKS_AS_READER = re.compile(rb"lock .* in access share mode (nowait )?$")
+_READ_ONLY = re.compile(rb"(begin|start transaction|set transaction) .*read only ")
+_CONTROLS = re.compile(rb"(begin|start|commit|end|rollback|abort|savepoint|release) |set (session |local )?transaction")
+_DEFINING = frozenset(b"create alter drop grant revoke comment truncate vacuum analyze reindex cluster refresh".split())
 _DIFFERS = "is not supported, because its result differs between replicas"
 _COMMANDS = {
     rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
@@ -62,6 +66,15 @@ class Traits(NamedTuple):
     refusal: SqlError | None = None
     may_lock: bool = False
     """Only for an image of release 0.3.0, which does not report locks."""
+    is_exclusive: bool = False
+    """Only a hint: a domain refuses such a statement beside other transactions."""
+    is_read_only: bool = False
+    """It declares that its transaction will not write."""
+    is_strict: bool = False
+    """It begins a transaction above READ COMMITTED."""
+    controls_transaction: bool = False
+    beginning: bytes = b""
+    """For a valid BEGIN: its text."""
 
 
 NO_STATEMENT = Traits([b""], is_query=True)
@@ -78,7 +91,7 @@ def traits_of(tokens: list[bytes]) -> Traits:
     return Traits(
         tokens[:6],
         is_query,
-        may_write=not (is_query or first in _HARMLESS)
+        may_write=not (is_query or first in _HARMLESS or _LOCKS_AS_READER.match(outline))
         or not _SIGNS_OF_WRITING.isdisjoint(tokens)
         or (outline.startswith(b"set transaction ") and b"write" in tokens),
         form=hash(tuple(one for one in tokens if one[0] not in b"'0123456789")) if is_query else 0,
@@ -88,6 +101,11 @@ def traits_of(tokens: list[bytes]) -> Traits:
         awaits_data=first == b"copy" and b" from std" in outline,
         locked=frozenset() if is_query else _excluded_tables(tokens),
         may_lock=_LOCKS.search(outline) is not None,
+        controls_transaction=_CONTROLS.match(outline) is not None,
+        is_strict=begins and (b"serializable" in tokens or b"repeatable" in tokens),
+        is_exclusive=first in _DEFINING,
+        is_read_only=_READ_ONLY.match(outline) is not None,
+        beginning=outline if begins and _BEGIN.fullmatch(outline) else b"",
     )
 
 

@@ -47,12 +47,14 @@ class Signer:
 
     def encode(self, request: Request) -> Payload:
         """Images of release 0.3.0 ignore the headers, and check the authenticator in the body instead."""
+        is_round = request.sharing == requests.IN_ROUND
         texts = _last_texts(request.tail) if request.session else []
-        local_name = next(filter(None, map(_local_name, texts)), "")
+        local_name = "" if request.sharing else next(filter(None, map(_local_name, texts)), "")
         plain = request.encode(b"" if local_name else self._secrets[-1])
         data, (line, rest) = signed_data(plain), plain.split(b"\r\n", 1)
         line = UNVOTED_PREFIX.rstrip() if request.action == extras.LOOK_UP else line
         headers = [LABEL_HEADER + b": " + _label(request.session, texts)] if request.session else []
+        headers += [LABEL_HEADER + b": statements of writers; see pg_stat_activity"] if is_round else []
         headers += [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
         return Payload(b"\r\n".join([line, *headers, rest]), local_name)
 

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from exec_wrapper.protocol.sql import requests
-from exec_wrapper.protocol.sql.kinds import Target, ToServer
+from exec_wrapper.protocol.sql.kinds import Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.statements import name_of, split
 from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
 from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, traits_of
+from replica_manager.proxy.postgresql.waiting import SAVEPOINT_COMMANDS
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 TEXT_BYTES_MAX = 16 * 1024 * 1024
@@ -23,6 +24,8 @@ SHOWN_BYTES = 1023
 """Of a query in `pg_stat_activity`, as in PostgreSQL."""
 _NAME_BYTES_MAX = 63
 _NO_PARAMETERS = bytes(2)
+_SUSPENDED = message(ToClient.PORTAL_SUSPENDED)
+_RUNS_QUERY = (b"copy", b"execute", b"explain")
 
 
 @dataclass(slots=True)
@@ -46,11 +49,45 @@ class Step:
     uses_portals: bool = False
     keeps_portals: bool = False
     """A later step may use a portal of this one."""
+    uses_old_portal: bool = False
+    """It continues with a portal of an earlier step."""
+    has_bound: bool = False
     parse_count: int = 0
     done_count: int = 0
     inspected: list[_Prepared] = field(default_factory=list)
     undo: list[tuple[int, bytes, _Prepared | None]] = field(default_factory=list)
     """Each change of a prepared statement: the `done_count` before it, the name, and the former statement."""
+
+    @property
+    def savepoints(self) -> list[list[bytes]]:
+        """The first tokens of its savepoint commands."""
+        return [one.head for one in self.executed if one.head[0] in SAVEPOINT_COMMANDS]
+
+    @property
+    def is_bare(self) -> bool:
+        """Whether a savepoint around it would change what it does."""
+        return self.uses_old_portal or any(one.controls_transaction for one in self.executed)
+
+    def is_plain(self, reply: Reply, first: int = 0) -> bool:
+        """Return whether its statements, from the `first` on, have proved to be queries without an effect."""
+        has_effect = "is_stateful" in reply.facts or reply.facts.get("has_cursors") or reply.status != requests.IN_BLOCK
+        is_suspended = self.keeps_portals and (
+            "has_read" not in reply.facts or "pages" in reply.facts or _SUSPENDED in reply.output
+        )
+        uses_portal = is_suspended or self.uses_old_portal or (self.has_bound and not self.executed)
+        return not (has_effect or uses_portal) and all(
+            one.is_query or ("has_read" in reply.facts and one.head[0] in _RUNS_QUERY) for one in self.executed[first:]
+        )
+
+    def sole_beginning(self, reply: Reply) -> bytes:
+        """Return the BEGIN with which it starts, if that is its only effect."""
+        begin = self.executed[0].beginning if self.executed and "has_read" in reply.facts else b""
+        return begin if begin and self.is_plain(reply, 1) else b""
+
+    def replace_flush(self) -> None:
+        """Within a transaction block, a Sync has the same effect, and leaves the server ready for other statements."""
+        if self.last_kind == ToServer.FLUSH and not any(one.awaits_data for one in self.executed):
+            self.data[-HEAD.size :], self.last_kind = message(ToServer.SYNC), ToServer.SYNC
 
 
 class Steps:
@@ -133,6 +170,8 @@ class Steps:
         step.uses_portals |= kind in (ToServer.BIND, ToServer.EXECUTE) or (
             kind in (ToServer.DESCRIBE, ToServer.CLOSE) and body.startswith(Target.PORTAL)
         )
+        step.has_bound |= kind == ToServer.BIND
+        step.uses_old_portal |= kind != ToServer.CLOSE and step.uses_portals and not step.has_bound
         if kind == ToServer.PARSE:
             self._parse(*_strings(body, 2))
             return None

@@ -6,7 +6,7 @@ import time
 
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.kinds import ToServer
-from exec_wrapper.protocol.sql.requests import PART_BYTES, Request, Reservation
+from exec_wrapper.protocol.sql.requests import PART_BYTES, Drawn, Request, Reservation
 from exec_wrapper.protocol.sql.wire import message
 from replica_manager.proxy.postgresql.cell import Cell
 
@@ -23,17 +23,26 @@ def new_step() -> bytes:
     return message(requests.STEP, (time.time_ns() // 1000).to_bytes(8) + os.urandom(16))
 
 
+def rollback_step() -> bytes:
+    """Return a step that ends a transaction whose steps have all ended with ReadyForQuery."""
+    return new_step() + _ROLLBACK
+
+
 class Transcript:
     """Only the tail is in memory."""
 
-    def __init__(self, cell: Cell, steps: bytes = b"") -> None:
+    def __init__(self, cell: Cell, steps: bytes = b"", key: bytes = b"") -> None:
         """Begin with complete `steps`."""
         self.writes = False
         self.has_begun = False
         """Whether the cell has executed a step."""
         self.essential: bytearray | None = bytearray(steps)
         """The steps other than plain queries, while the transaction has only read at READ COMMITTED."""
-        self.attempt = self._key = os.urandom(8)
+        self.attempt = os.urandom(8)
+        self.key = key or self.attempt
+        self.sharing = requests.EXCLUSIVE
+        self.round_bytes = 0
+        """The size of the part that rounds have executed, while the transaction is open in them."""
         self._cell, self._tail = cell, bytearray(steps)
         self._staged_bytes = self._step_start = 0
         self._context = b""
@@ -41,6 +50,40 @@ class Transcript:
         self._reserved_bytes = 0
         self._answered: tuple[int, bytes] | None = None
         """The size of the staged part, and the tail, when the cell has last executed a step."""
+
+    @property
+    def size(self) -> int:
+        """Of all steps."""
+        return self._staged_bytes + len(self._tail)
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether a part has left the tail."""
+        return self._staged_bytes > 0
+
+    @property
+    def step_offset(self) -> int:
+        """Where the last step starts."""
+        return self._staged_bytes + self._step_start
+
+    def for_round(self) -> bytes:
+        """Return the steps that no round has executed."""
+        assert not self.is_staged, "C2: a round carries its steps"
+        return bytes(self._tail[self.round_bytes :])
+
+    def end_round_step(self, digest: bytes, drawn: list[Drawn]) -> None:
+        """Like `end_step`. The rounds save the sequence values before the transaction could be replayed."""
+        self._tail += message(requests.DIGEST, digest)
+        self.round_bytes = self._reserved_bytes = len(self._tail)
+        self.essential = self._answered = None
+        if not drawn:
+            return
+        start, merged = self._step_start, {one[0]: one for one in self.reservations[-1][2]} if self.reservations else {}
+        if merged and all(merged[oid][2] == before for oid, before, _ in drawn if oid in merged):
+            start = self.reservations.pop()[0]
+            merged |= {oid: (oid, merged[oid][1] if oid in merged else before, after) for oid, before, after in drawn}
+            drawn = list(merged.values())
+        self.reservations.append((start, len(self._tail), drawn))
 
     def begin_step(self, context: bytes, data: bytes | bytearray) -> None:
         """Append a step."""
@@ -57,14 +100,19 @@ class Transcript:
         while len(self._tail) > PART_BYTES:
             await self._stage(PART_BYTES)
 
-    def end_step(self, digest: bytes = b"", *, is_essential: bool = True) -> None:
-        """Record the result that the client has seen."""
+    def end_step(self, digest: bytes = b"", *, is_essential: bool = True, beginning: bytes = b"") -> None:
+        """Record the result that the client has seen. `beginning` is a BEGIN that is the step's only effect."""
+        if self.sharing and not is_essential and self._step_start >= 0:
+            self._tail[self._step_start] = requests.PLAIN_STEP[0]
         self._tail += message(requests.DIGEST, digest)
         if digest:
             self._answered = self._staged_bytes, bytes(self._tail)
         if self.writes or self._step_start < 0 or len(self.essential or b"") > _ESSENTIAL_BYTES_MAX:
             self.essential = None
-        if self.essential is not None and is_essential:
+        if self.essential is not None and beginning:
+            begin = message(ToServer.QUERY, beginning + b"\0") + message(requests.DIGEST)
+            self.essential += requests.prologue(bytes(self._tail[self._step_start :])) + begin
+        elif self.essential is not None and is_essential:
             self.essential += self._tail[self._step_start :]
 
     def drop_step(self, *, was_sent: bool = True) -> bool:
@@ -82,7 +130,17 @@ class Transcript:
         elif self._step_start > TAIL_BYTES:
             await self._stage(self._step_start)
         return Request(
-            action, self._key, self.attempt, self._staged_bytes, has_turn, reorders, 0, 0, session, bytes(self._tail)
+            action,
+            self.key,
+            self.attempt,
+            self._staged_bytes,
+            has_turn,
+            reorders,
+            0,
+            0,
+            session,
+            bytes(self._tail),
+            self.sharing,
         )
 
     def take_rollback(self) -> tuple[Request, int, int] | None:
@@ -97,7 +155,15 @@ class Transcript:
         is_latest = self._reserved_bytes == self._staged_bytes + len(self._tail)
         attempt, self.attempt = self.attempt if is_latest else os.urandom(8), os.urandom(8)
         action, tail = requests.COMMIT if self.writes else requests.READ, tail + new_step() + _ROLLBACK_IN_ANY_STATE
-        return Request(action, self._key, attempt, staged_bytes, has_turn=True, tail=tail), start, self._reserved_bytes
+        return (
+            Request(action, self.key, attempt, staged_bytes, has_turn=True, tail=tail, sharing=self.sharing),
+            start,
+            self._reserved_bytes,
+        )
+
+    def forget_answered(self) -> None:
+        """The transaction needs no rollback."""
+        self._answered = None
 
     def close(self, after: asyncio.Event | None = None) -> None:
         """Have the cell forget what is staged."""
@@ -105,7 +171,7 @@ class Transcript:
         async def unstage() -> None:
             if after is not None:
                 await after.wait()
-            await self._cell.unstage(self._key)
+            await self._cell.unstage(self.key)
 
         if self._staged_bytes:
             self._cell.in_background(unstage())
@@ -115,6 +181,6 @@ class Transcript:
         # If this is interrupted, the part may be staged or not, so the transcript can only be closed.
         part, step_start, self._step_start = requests.pack_part(bytes(self._tail[:size])), self._step_start, -1
         self._staged_bytes += size
-        await self._cell.ask(Request(requests.STAGE, self._key, staged_bytes=self._staged_bytes - size, tail=part))
+        await self._cell.ask(Request(requests.STAGE, self.key, staged_bytes=self._staged_bytes - size, tail=part))
         del self._tail[:size]
         self._step_start = step_start - size

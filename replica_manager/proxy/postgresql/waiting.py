@@ -7,7 +7,7 @@ on which it commits. The turn spares them their conflicts, and stands for their 
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
@@ -23,7 +23,17 @@ _NAME_BYTES_MAX = 63
 
 
 class Holder(Protocol):
-    """A session."""
+    """A session, or the rounds."""
+
+    @property
+    def idle_s(self) -> float:
+        """For how long it has been waiting for a client."""
+        ...
+
+    @property
+    def is_wanted(self) -> bool:
+        """False if it is in the queue, but no longer needs the turn."""
+        ...
 
     @property
     def is_executing(self) -> bool:
@@ -34,14 +44,20 @@ class Holder(Protocol):
         """Called every `CHECK_S` while another session waits."""
         ...
 
+    def maybe_pass_turn(self) -> None:
+        """Called if it is slow, and another session wants the turn."""
+        ...
+
 
 class Rollback:
     """Holds the turn while the cell rolls back the transaction that has had it."""
 
-    is_executing = False
+    is_executing, idle_s, is_wanted = False, 0.0, True
 
     def maybe_give_way(self) -> None:
         """See `Holder`."""
+
+    maybe_pass_turn = maybe_give_way
 
 
 class Wait:
@@ -50,6 +66,7 @@ class Wait:
     def __init__(self, timeouts: Timeouts, *, is_limited: bool) -> None:
         """COMMIT and ROLLBACK TO have no limits, because they would not wait in PostgreSQL."""
         self._is_limited = is_limited
+        self.interruption: SqlError | None = None
         self.started_s, self._timeouts, self._is_nowait = time.monotonic(), timeouts, False
 
     def record(self, reply: Reply, *, is_complete: bool = True) -> None:
@@ -61,8 +78,8 @@ class Wait:
 
     def error(self, held_s: float) -> SqlError | None:
         """Return the error of a limit that has passed. The awaited lock has had its holder for `held_s`."""
-        if not self._is_limited:
-            return None
+        if self.interruption or not self._is_limited:
+            return self.interruption
         waited_ms, statement_ms, lock_ms = 1000 * (time.monotonic() - self.started_s), *self._timeouts[:2]
         if 0 < self._timeouts.transaction_ms <= waited_ms:
             return TRANSACTION_TIMEOUT()
@@ -76,8 +93,12 @@ class Wait:
 class Turn:
     """Is given to one session at a time, in the order of arrival."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_answering: Callable[[], bool]) -> None:
+        """`is_answering` tells a slow transaction from a cell that is handling a fault."""
         self.holder: Holder | None = None
+        self.is_exclusive = False
+        """No reader may take a pin."""
+        self._is_answering, self._hindered_s = is_answering, 0.0
         self.locked: set[bytes] = set()
         """A query with one of these words waits too. Otherwise the domains would roll the holder back to answer it."""
         self._waiting: dict[Holder, asyncio.Future[None]] = {}
@@ -90,15 +111,29 @@ class Turn:
         """For how long one transaction has had the turn."""
         return 0 if self.holder is None or isinstance(self.holder, Rollback) else time.monotonic() - self._given_s
 
-    def take(self, session: Holder) -> asyncio.Future[None]:
+    @property
+    def is_slow(self) -> bool:
+        """Whether the holder keeps others waiting for longer than a usual transaction."""
+        return self.holder is not None and max(self._hindered_s, self.holder.idle_s) >= LONG_TURN_S
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether anyone waits for the turn."""
+        return any(one.is_wanted and not given.done() for one, given in self._waiting.items())
+
+    def take(self, session: Holder, *, is_first: bool = False) -> asyncio.Future[None]:
         """Return a future that is done when the session has the turn. `release` must follow, even if it is canceled."""
         given = self._loop.create_future()
+        if self.holder is not session:
+            self._hurry()
         if self.holder is None:
             assert not self._waiting, "T2: the turn is free only if no session waits for it"
             self.holder, self._given_s = session, time.monotonic()
         if self.holder is session:
             given.set_result(None)
             return given
+        self._waiting.pop(session, None)
+        self._waiting = {session: given} | self._waiting if is_first else self._waiting
         self._waiting[session] = given
         if not self._is_checking:
             self._is_checking = True
@@ -108,17 +143,24 @@ class Turn:
     def release(self, session: Holder) -> None:
         """Pass the turn on, if the session has it."""
         if self.holder is session:
-            self.holder, self.locked = None, set()
+            self.holder, self.locked, self.is_exclusive, self._hindered_s = None, set(), False, 0
         while self.holder is None and self._waiting:
             following = next(iter(self._waiting))
             if not (given := self._waiting.pop(following)).done():
                 self.holder, self._given_s = following, time.monotonic()
                 given.set_result(None)
 
+    def _hurry(self) -> None:
+        if self.holder is not None and self.is_slow:
+            self.holder.maybe_pass_turn()
+
     def _check(self) -> None:
         self._waiting = {session: given for session, given in self._waiting.items() if not given.done()}
-        if self._waiting and self.holder is not None:
+        if self.has_waiters and self.holder is not None:
+            if not self.is_slow and self.held_s > CHECK_S / 2 and self._is_answering():
+                self._hindered_s += CHECK_S
             self.holder.maybe_give_way()
+            self._hurry()
         self._is_checking = bool(self._waiting)
         if self._is_checking:
             self._loop.call_later(CHECK_S, self._check)
@@ -129,6 +171,7 @@ class AdvisoryLocks:
 
     def __init__(self) -> None:
         self.version = 0
+        self.on_change: Callable[[], None] = lambda: None
         self._held: dict[tuple[int, bool], Counter[str]] = {}
         """By process id, and by whether the locks end with the transaction."""
         self._savepoints: dict[int, list[tuple[bytes, Counter[str]]]] = {}
@@ -139,6 +182,11 @@ class AdvisoryLocks:
         """Return the part of a step's context."""
         others = [lock for (holder, _), locks in self._held.items() if holder != process_id for lock in locks]
         return {"own": self._held.get((process_id, False), {}), "others": others, "version": self.version}
+
+    def holders(self, lock: str, waiter: int) -> set[int]:
+        """Return the process ids of the sessions that keep another one from taking a lock."""
+        conflicting = {lock[:-1] + "x", lock[:-1] + ("s" if lock.endswith("x") else "x")}
+        return {holder for (holder, _), locks in self._held.items() if conflicting & locks.keys()} - {waiter}
 
     def record(self, process_id: int, calls: Iterable[str], heads: Iterable[list[bytes]] = ()) -> None:
         """Carry out the calls of a step, and its commands for savepoints. Their order is unknown, so the calls last."""
@@ -185,5 +233,6 @@ class AdvisoryLocks:
 
     def _notify(self) -> None:
         self.version += 1
+        self.on_change()
         self._changed.set()
         self._changed.clear()

@@ -24,14 +24,18 @@ class Answer(NamedTuple):
     error: str
     results: list[object]
 
+    def check_valid(self) -> None:
+        assert not self.error.startswith("42"), f"the history itself is wrong: {self.error}"
+
 
 class Client:
     """One connection, which does not block while its statement waits."""
 
     def __init__(self, environment: Environment, **options: str) -> None:
         given = {option: environment[name] for name, option in _OPTIONS.items() if name in environment}
-        self.connection = psycopg.connect(**given | options, autocommit=True)
+        self.connection = psycopg.connect(**given | options, autocommit=True, connect_timeout=PATIENCE_S)
         self._pq, self._error = self.connection.pgconn, ""
+        self._results: list[object] = []
         self.connection.add_notice_handler(self._note)
 
     def _note(self, notice: psycopg.errors.Diagnostic) -> None:
@@ -46,6 +50,11 @@ class Client:
         with suppress(psycopg.OperationalError):  # `receive` reports that the session has ended.
             if protocol == "simple":
                 self._pq.send_query(text.encode())
+            elif protocol == "pipeline":
+                self._pq.enter_pipeline_mode()
+                for statement in text.split("; "):
+                    self._pq.send_query_params(statement.encode(), [])
+                self._pq.pipeline_sync()
             else:
                 self._pq.send_query_params(text.encode(), [], result_format=int(protocol == "binary"))
             while self._pq.flush():
@@ -54,21 +63,36 @@ class Client:
     def is_readable(self, seconds: float) -> bool:
         return bool(select.select([self._pq.socket], [], [], seconds)[0])
 
-    def receive(self) -> Answer:
-        results: list[object] = []
+    def has_answer(self, seconds: float = 0) -> bool:
+        """Return whether the whole answer has arrived. The first results of a query may come before it waits."""
         with suppress(psycopg.OperationalError):
             while True:
                 while self._pq.is_busy():
-                    if not self.is_readable(PATIENCE_S):
-                        self.connection.cancel_safe()
-                        return Answer("WAITING", "", [])
+                    if not self.is_readable(seconds):
+                        return False
                     self._pq.consume_input()
-                if (result := self._pq.get_result()) is None:
+                if (result := self._pq.get_result()) is not None:
+                    self._take(result)
+                elif not self._pq.pipeline_status or self.status == "UNKNOWN":
                     break
-                self._error = self._error or (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode()
-                rows = [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
-                results.append(rows or result.command_status)
-        error, self._error = self._error, ""
+        return True
+
+    def _take(self, result: pq.abc.PGresult) -> None:
+        if result.status == pq.ExecStatus.PIPELINE_SYNC:
+            self._pq.exit_pipeline_mode()
+        elif result.status == pq.ExecStatus.COPY_IN:
+            self._pq.put_copy_data(b"copied\n")
+            self._pq.put_copy_end()
+        else:
+            self._error = self._error or (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode()
+            rows = [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
+            self._results.append(rows or result.command_status)
+
+    def receive(self) -> Answer:
+        if not self.has_answer(PATIENCE_S):
+            self.connection.cancel_safe()
+            return Answer("WAITING", "", [])
+        error, results, self._error, self._results = self._error, self._results, "", []
         return Answer(self.status, error, [] if error else results)
 
     def ask(self, text: str, protocol: str = "simple") -> Answer:
@@ -83,10 +107,10 @@ class Client:
         last = self.ask("SELECT")
         return last._replace(error=answer.error or last.error)
 
-    def cancel(self) -> Answer:
+    def cancel(self, after_s: float = 0.2) -> Answer:
         """A cancellation that arrives before its statement has no effect."""
-        for _ in range(5 * PATIENCE_S):
-            if self.is_readable(0.2):
+        for attempt in range(5 * PATIENCE_S):
+            if self.has_answer(0.2 if attempt else after_s):
                 break
             self.connection.cancel_safe()
         return self.receive()
@@ -113,7 +137,9 @@ class Twin:
         """After a permitted error, both transactions are rolled back."""
         given = self.cell.ask(text, protocol)
         if given.error not in permitted:
-            return self.compare(text, given, self.alone.ask(text, protocol))
+            return self.compare(
+                text if protocol == "simple" else f"{text} ({protocol})", given, self.alone.ask(text, protocol)
+            )
         self._log(f"{self.name}: {text[:300]} -> {given.error}, as permitted")
         self.cell.ask("ROLLBACK")
         self.alone.ask("ROLLBACK")
@@ -123,3 +149,15 @@ class Twin:
         answer = self.run(text)
         assert not answer.error, f"the history itself is wrong: {text} gives {answer.error}"
         return answer
+
+    def cancel(self, text: str, protocol: str = "simple") -> None:
+        answers = [one.send(text, protocol) or one.cancel() for one in (self.cell, self.alone)]
+        self.compare(f"{text} ({protocol}, canceled)", *answers)
+
+    def check_waiting(self) -> None:
+        if self.cell.has_answer():
+            raise Difference(f"{self.name} has not waited: {self.cell.receive()}")
+
+    def resume(self, text: str, protocol: str) -> None:
+        """Run in PostgreSQL what has waited in the cell."""
+        self.compare(f"{text} (after its wait)", self.cell.receive(), self.alone.ask(text, protocol)).check_valid()

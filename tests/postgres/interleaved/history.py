@@ -5,34 +5,35 @@ import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import NamedTuple
+from functools import partial
 
 from tests.postgres.interleaved import statements as sql
 from tests.postgres.interleaved.clients import PATIENCE_S, Answer, Client, Difference, Twin
+from tests.postgres.interleaved.parallel import Transfers, slow_query
+from tests.postgres.interleaved.scripts import needs_patience, run_script, scripts_for
+from tests.postgres.interleaved.stage import SCHEMA, Stage
+from tests.postgres.interleaved.subject import Subject
+from tests.postgres.interleaved.writers import Writers, deadlock
 from tests.postgres.plain import Environment
-from tests.postgres.replicas import Replicas
 from tests.postgres.values import VALUES, typed
 
 EPISODES = ("lock", "advisory_lock", "slow_statement", "idle_session", "lost_role", "values")
 _LIMIT_MS = 150
 _SLOW = ["SELECT pg_sleep(3600)", "SELECT count(*) FROM (SELECT generate_series(1, 1e15)) endless"]
+_STAGED = {
+    "slow_query": lambda stage, _count: slow_query(stage),
+    "transfers": lambda stage, count: Transfers(stage).run(2 * count),
+}
+_STAGED_WRITERS = {
+    "writers": lambda stage, count: Writers(stage).run(4 * count),
+    "deadlock": lambda stage, _count: deadlock(stage),
+}
+_READER_TURN_S = 0.3
 
 
-class Subject(NamedTuple):
-    """The cell under test."""
-
-    environment: Environment
-    idle_s: float
-    """The `--postgres-idle-s` of its proxy."""
-    replace_replica: Callable[[float], object]
-    """It gets a random number below 1."""
-
-
-def subject_of(replicas: Replicas, idle_s: float = 0.2) -> Subject:
-    def replace(chance: float) -> None:
-        replicas.do(replicas.restart if chance < 0.02 else replicas.reload if chance < 0.1 else replicas.rotate)
-
-    return Subject(replicas.environment | {"PGPORT": str(replicas.add_front(idle_s))}, idle_s, replace)
+def episodes_for(concurrent_writers: bool) -> list[str]:
+    """Return all but the scripts."""
+    return [*EPISODES, *_STAGED, *(_STAGED_WRITERS if concurrent_writers else ())]
 
 
 class History:
@@ -44,15 +45,19 @@ class History:
         self._choose, self._value_count = self._random.choice, 0
 
     def run(self, episodes: list[str] | None = None, statement_count: int = 25) -> None:
-        """Run that many statements before each episode. Raises `Difference`."""
+        """Run that many statements before each of `EPISODES`; the others grow with that number. Raises `Difference`."""
         with ExitStack() as stack:
             self._owner = stack.enter_context(self._connect("owner", role=""))
             columns = ", ".join(f'"{name}" pg_catalog."{name}"' for name in VALUES)
-            self._administer(sql.SCHEMA.format(columns=columns, password=self._password))
+            self._administer(sql.SCHEMA.format(columns=columns, password=self._password) + f"; {SCHEMA}")
             self._sessions = [stack.enter_context(self._connect(name)) for name in "ABC"]
-            for episode in episodes or self._random.choices(EPISODES, k=6):
-                self._interleave(statement_count)
-                getattr(self, f"_{episode}")()
+            for episode in episodes or self._choose_episodes():
+                self._log(f"-- {episode}")
+                if episode in EPISODES:
+                    self._interleave(statement_count)
+                    getattr(self, f"_{episode}")()
+                else:
+                    self._play(episode, statement_count)
             for session in self._sessions:
                 self._step(session, "COMMIT")
                 session.must(sql.SETTINGS)
@@ -60,6 +65,23 @@ class History:
             self._replace_replica()
             self._owner.must("TABLE notes ORDER BY id; TABLE accounts; TABLE kinds ORDER BY id; SELECT draw()")
             self._administer("DROP SCHEMA @ CASCADE; DROP ROLE @_web, @_a, @_b")
+
+    def _choose_episodes(self) -> list[str]:
+        is_concurrent = self._subject.concurrent_writers
+        staged = [*self._random.sample(sorted(scripts_for(is_concurrent)), 5), self._choose(sorted(_STAGED))]
+        staged += ["writers", "writers", "deadlock"] * is_concurrent
+        episodes, at = self._random.choices(EPISODES, k=6), self._random.randrange(7)
+        return episodes[:at] + self._random.sample(staged, len(staged)) + episodes[at:]
+
+    def _play(self, name: str, count: int) -> None:
+        """The transactions of two proxies would make each other give way, so all end first."""
+        for session in self._sessions:
+            if session.alone.status != "IDLE":
+                self._step(session, "COMMIT")
+        staged = _STAGED | _STAGED_WRITERS
+        episode = (lambda stage: staged[name](stage, count)) if name in staged else partial(run_script, name=name)
+        stage = Stage(self._subject, self._alone, self._schema, self._random, self._log)
+        stage.play(episode, is_patient=needs_patience(name))
 
     def _connect(self, name: str, role: str = "web", options: str = "") -> closing[Twin]:
         login = {"user": f"{self._schema}_{role}", "password": self._password} if role else {}
@@ -105,17 +127,36 @@ class History:
         )
 
     def _step(self, session: Twin, text: str, marks: str = "") -> Answer:
-        """A conflict is permitted only if another session has committed a write since this one has read (T3)."""
-        may_conflict = "overtaken" in session.marks and not session.marks.isdisjoint({"writes", "strict"})
+        subject, had = self._subject, set(session.marks)
+        if "passed" in had and not subject.concurrent_writers and subject.idle_s > _READER_TURN_S:
+            time.sleep(1.2 * subject.idle_s)  # Only then does a reader see the latest state, as in PostgreSQL.
+        session.marks = had - {"passed"} | set(marks.split())
+        if {"snapshot", "writes"} <= session.marks:
+            self._mark_open("lost the turn", "writes")
         protocol = self._choose(["simple", "simple", "extended"])
-        answer = session.run(text, "simple" if ";" in text else protocol, ["40001"] if may_conflict else [])
-        session.marks.update(marks.split())
+        permitted = ["40001"] if self._may_conflict(had, session.marks) else []
+        answer = session.run(text, "simple" if ";" in text else protocol, permitted)
         if session.alone.status == "IDLE":
-            for other in self._sessions:
-                if "writes" in session.marks and "reads" in other.marks:
-                    other.marks.add("overtaken")
+            if "writes" in session.marks:
+                self._mark_open("passed")
+                self._mark_open("overtaken", "reads")
             session.marks.clear()
         return answer
+
+    def _may_conflict(self, before: set[str], after: set[str]) -> bool:
+        """A conflict is permitted only if another session has committed a write since this one has read (T3)."""
+        if "overtaken" not in before:
+            return False
+        if "snapshot" in before:
+            return bool(after & {"writes", "met DDL"}) or ("locks" in after and not self._subject.concurrent_writers)
+        if self._subject.concurrent_writers and "met DDL" not in before:
+            return {"writes", "lost the turn"} <= before
+        return bool(before & {"writes", "cursor"})
+
+    def _mark_open(self, mark: str, *required: str) -> None:
+        for session in self._sessions:
+            if session.alone.status != "IDLE" and session.marks.issuperset(required):
+                session.marks.add(mark)
 
     # ── episodes ──
 
@@ -133,6 +174,8 @@ class History:
     def _lock(self) -> None:
         """A transaction locks the accounts, reads them, and writes what it has computed. Others try to get between."""
         lock = self._choose(sql.LOCKS)
+        has_turn = self._subject.is_cell and ("CK " in lock or not self._subject.concurrent_writers)
+        texts = [lock]
         with self._connect("holder") as holder, self._connect("waiter") as waiter:
             for text in ("BEGIN", lock):
                 holder.must(text)
@@ -141,10 +184,13 @@ class History:
             started_s = time.monotonic()
 
             def still_holds(text: str) -> bool:
-                may_end = time.monotonic() - started_s > 5 * self._subject.idle_s
+                if locks_table := any("CK " in one for one in texts):
+                    self._mark_open("met DDL")
+                may_end = (has_turn or locks_table) and time.monotonic() - started_s > 5 * self._subject.idle_s
                 return not holder.run(text, permitted=["25P03"] if may_end else []).error
 
             def contend(session: Twin, text: str, given: Answer) -> bool:
+                texts.append(text)
                 if not given.error and still_holds("SELECT"):
                     raise Difference(f"{text} has passed the lock of {lock}")
                 session.compare(text, given, session.alone.ask(text))
@@ -159,7 +205,7 @@ class History:
                 if not contend(session, text, session.cell.ask(text)):
                     return
             waiter.cell.send(sql.DEPOSIT)
-            if waiter.cell.is_readable(self._choose([2 * self._subject.idle_s + 0.2] * 3 + [PATIENCE_S])):
+            if waiter.cell.is_readable(self._choose([2 * self._subject.idle_s + 0.2] * 3 + [PATIENCE_S] * has_turn)):
                 contend(waiter, sql.DEPOSIT, waiter.cell.receive())
             else:
                 still_holds(f"UPDATE accounts SET balance = {balance - 10}; COMMIT")
@@ -173,22 +219,17 @@ class History:
             with self._limited(self._choose(["lock_timeout", "statement_timeout"])) as (session, prefix):
                 session.run(prefix + take)
             waiter.must("BEGIN; SELECT draw(); SAVEPOINT s")
-            self._cancel(waiter, take)
+            waiter.cancel(take)
             waiter.must("ROLLBACK TO s")
             waiter.cell.send(take)
             holder.must("SELECT draw()")
             self._replace_replica(0.5)
-            if waiter.cell.is_readable(0):
-                raise Difference(f"{take} has not waited: {waiter.cell.receive()}")
+            waiter.check_waiting()
             holder.must("SELECT pg_advisory_unlock(7)")
             waiter.compare(take, waiter.cell.receive(), waiter.alone.ask(take))
             waiter.must("SELECT currval('ids'), draw(), pg_advisory_unlock_all()")
             waiter.must(self._choose([*sql.ENDINGS, "SELECT 'the client leaves'"]))
         self._owner.must("SELECT draw()")
-
-    def _cancel(self, session: Twin, text: str) -> None:
-        answers = [one.send(text) or one.cancel() for one in (session.cell, session.alone)]
-        session.compare(f"{text} (canceled)", *answers)
 
     def _slow_statement(self) -> None:
         with self._limited("statement_timeout") as (session, prefix):
@@ -198,7 +239,7 @@ class History:
         session.must("BEGIN; SELECT draw(); DEALLOCATE ALL; PREPARE p AS SELECT 'new'")
         session.must(self._choose(["SAVEPOINT s", "SELECT"]))
         if self._random.random() < 0.5:
-            self._cancel(session, self._choose(_SLOW))
+            session.cancel(self._choose(_SLOW))
         else:
             session.run(f"SET LOCAL statement_timeout = {_LIMIT_MS}; {self._choose(_SLOW)}")
         for text in ("ROLLBACK TO s", "COMMIT", "SELECT currval('ids'), draw()", "EXECUTE p"):
@@ -214,6 +255,7 @@ class History:
 
     def _lost_role(self) -> None:
         """The session may end instead of giving PostgreSQL's answer (T6)."""
+        self._mark_open("met DDL")
         login = f"CREATE ROLE @_kim LOGIN PASSWORD '{self._password}'"
         self._administer(f"{login}; CREATE ROLE @_team ROLE @_kim")
         with self._connect("kim", role="kim") as session:

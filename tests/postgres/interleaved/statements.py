@@ -30,7 +30,7 @@ SETTINGS = (
 BEGINNINGS = [
     *[("BEGIN", "")] * 3,
     ("BEGIN READ ONLY", ""),
-    ("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE all_notes ORDER BY id", "reads strict"),
+    ("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE all_notes ORDER BY id", "reads snapshot"),
 ]
 ENDINGS = ["COMMIT", "COMMIT", "ROLLBACK"]
 TOPICS = {
@@ -75,17 +75,17 @@ TOPICS = {
         ("EXECUTE p", ""),
         ("DEALLOCATE p", ""),
         ("DISCARD ALL", ""),
-        *[("SELECT advance('c')", "strict")] * 2,
+        *[("SELECT advance('c')", "cursor")] * 2,
     ],
     "advisory locks": [
-        ("SELECT pg_try_advisory_lock{shared}({key})", ""),
-        ("SELECT pg_try_advisory_xact_lock{shared}({key})", ""),
+        ("SELECT pg_try_advisory_lock{shared}({key})", "locks"),
+        ("SELECT pg_try_advisory_xact_lock{shared}({key})", "locks"),
         *[("SELECT pg_advisory_unlock{shared}({key})", "")] * 2,
-        ("SELECT pg_try_advisory_lock({key}), pg_advisory_unlock({key}), pg_advisory_unlock({key})", ""),
+        ("SELECT pg_try_advisory_lock({key}), pg_advisory_unlock({key}), pg_advisory_unlock({key})", "locks"),
         ("SELECT pg_advisory_unlock_all()", ""),
     ],
 }
-"""Each statement has marks: it `reads` what others write, it `writes`, or it makes its transaction keep all results."""
+"""Each statement has marks: it `reads` what others write, `writes`, `locks`, or opens a `cursor` or a `snapshot`."""
 
 LOCKS = [
     "LOCK accounts",

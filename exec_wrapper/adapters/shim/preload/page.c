@@ -4,7 +4,8 @@
 #define ACCEPTORS_MAX 16
 #define MEMBERS_MAX 64
 #define SLEEPS_MAX 32
-#define LANES_MAX 16
+#define LANES_MAX 48 /* In a database for SQL clients, each connection has a lane. */
+#define IDS_MAX 64
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
@@ -29,6 +30,20 @@
 #define EXPORTED(name) dlsym(RTLD_DEFAULT, name)
 
 enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
+enum sharing { EXCLUSIVE, BESIDE_READERS, IN_ROUND }; /* see requests.py */
+
+/* A set. If its count exceeds IDS_MAX, it may have any id. */
+struct ids { uint32_t count, ids[IDS_MAX]; };
+
+static bool may_have_id(const struct ids *set, uint32_t id) {
+    for (unsigned at = 0; at < set->count; at++)
+        if (at == IDS_MAX || set->ids[at] == id) return true;
+    return false;
+}
+
+static void add_id(struct ids *set, uint32_t id) {
+    if (!may_have_id(set, id) && set->count++ < IDS_MAX) set->ids[set->count - 1] = id;
+}
 
 /* This layout must match shim/__init__.py. */
 struct shared_page {
@@ -73,8 +88,20 @@ struct shared_page {
     int32_t timeouts_ms[TIMEOUT_COUNT];
     int64_t statement_deadline_ns; /* on the real monotonic clock, or 0 */
     uint32_t first_lock;           /* the subtransaction that has taken the oldest explicit lock, or 0 */
-    uint32_t cursor_count;         /* 0 unless a transaction that only reads has an open cursor */
+    uint32_t cursor_count;         /* 0 unless a transaction that only reads, or is in the rounds, has an open cursor */
     uint8_t is_probe;              /* refuses any use of a table */
+
+    /* See sharing.c. */
+    uint8_t sharing, stop;
+    uint8_t has_read;            /* the step has used a table */
+    uint8_t forbids_locks;       /* an earlier step of the round has changed the advisory locks */
+    uint8_t names_holders, reads_latest;
+    uint32_t logged_bytes;       /* of the rows that the transaction has changed */
+    uint32_t snapshot_xmin, snapshot_xmax; /* unless the second is 0, all queries use this snapshot */
+    struct ids snapshot_running;
+    struct ids holders;          /* the processes for which a blocked step would wait */
+    struct ids sequences;        /* those that the connection has used */
+    struct ids deferring_tables; /* those with a deferrable unique or exclusion constraint */
 };
 
 static struct shared_page *process_page;

@@ -8,9 +8,10 @@
 enum { XACT_EVENT_COMMIT = 0, XACT_EVENT_ABORT = 2, SUBXACT_EVENT_ABORT = 2 };
 enum { NEXTVAL_OID = 1574, SETVAL_OID = 1576, SETVAL3_OID = 1765 };
 enum { STATEMENT_TIMEOUT = 0, EXPLAIN_ONLY = 1 };
-struct row_mark { void *relation; uint32_t ids[4]; int type, strength; };
-struct executor { int tag, direction; void *lists[3]; unsigned table_count; void *tables; struct row_mark **marks; };
-struct running_query { int operation; void *planned, *inputs[8]; struct executor *executor; };
+/* The server leaves `step` to foreign tables, which no client can create. */
+struct row_mark { void *relation; uint32_t ids[4]; int type, strength, wait_policy; short current[4]; uint64_t step; };
+struct executor { int tag, direction; void *lists[3]; unsigned table_count; void **tables; struct row_mark **marks; };
+struct running_query { int operation; void *planned, *text, *snapshot, *inputs[6]; struct executor *executor; };
 struct lock_statement { int tag; void *relations; int mode; bool is_nowait; };
 struct portal { const char *name, *statement; void *memory; };
 struct prepare_statement { int tag; const char *name; };
@@ -23,6 +24,7 @@ struct output_methods { void *others[4]; int (*put)(char, const char *, size_t);
 static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
 static int (*put_message)(char, const char *, size_t);
 static int64_t real_ns(clockid_t clock);
+static void report_sequences(void);
 
 /* ---- Timeouts ---- */
 
@@ -56,7 +58,6 @@ static void require_turn(bool is_nowait) {
 }
 
 static void note_lock(void) {
-    if (is_restricted()) require_turn(false); /* The server lets a read lock the rows of a temporary table. */
     if (!page->first_lock) page->first_lock = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();
 }
 
@@ -87,14 +88,15 @@ static void trim_prepared_text(const struct utility *utility) {
     text[size] = 0;
 }
 
-/* LOCK counts as a write, so only the transaction with the turn can execute it. */
+/* LOCK counts as a write, except in the mode that every query uses. */
 static long on_client_utility(EIGHT_WORDS) {
     static const char without_tables[] = "|BEGIN|START TRANSACTION|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|SET|RESET|SHOW|DO|CALL"
                                          "|EXECUTE|DEALLOCATE|DEALLOCATE ALL|DECLARE CURSOR|";
     const char *tag = tag_of(a);
     bool locks = !strcmp(tag, "LOCK TABLE");
-    if (page->is_probe ? !is_listed(tag, without_tables) : locks && is_restricted())
-        require_turn(locks && ((struct lock_statement *)utility_of(a)->statement)->is_nowait);
+    const struct lock_statement *lock = (void *)utility_of(a)->statement;
+    bool writes = locks && (lock->mode > ACCESS_SHARE_LOCK || page->sharing == EXCLUSIVE);
+    if (page->is_probe ? !is_listed(tag, without_tables) : writes && is_restricted()) require_turn(locks && lock->is_nowait);
     inner_utility(a, b, c, d, e, f, g, h);
     if (locks) note_lock();
     if (!strcmp(tag, "PREPARE")) trim_prepared_text(utility_of(a));
@@ -113,11 +115,14 @@ static long on_client_query(EIGHT_WORDS) {
     const struct portal *portal = *SERVER(struct portal **, "ActivePortal");
     if (page->is_probe) stop_at_tables(query->planned);
     inner_executor_start(a, b, c, d, e, f, g, h);
-    if (portal && *portal->name && is_restricted()) note_cursor(portal);
+    if (portal && *portal->name && (is_restricted() || page->sharing == IN_ROUND)) note_cursor(portal);
     bool checks_foreign_key = SERVER(bool (*)(void), "InNoForceRLSOperation")();
     struct row_mark **marks = checks_foreign_key || b & EXPLAIN_ONLY ? NULL : query->executor->marks;
     for (unsigned at = 0; marks && at < query->executor->table_count; at++)
-        if (marks[at] && marks[at]->strength) note_lock();
+        if (marks[at] && marks[at]->strength) {
+            if (is_restricted()) require_turn(false); /* The server lets a read lock the rows of a temporary table. */
+            note_lock();
+        }
     return 0;
 }
 
@@ -173,7 +178,7 @@ static void report_custom_settings(void) {
 /* ---- Installation ---- */
 
 static int on_message(char kind, const char *body, size_t size) {
-    if (kind == 'Z') report_custom_settings();
+    if (kind == 'Z') report_custom_settings(), report_sequences();
     if (kind != 'D' && kind != 'd') report_timeouts(strchr("CsIZ", kind));
     return put_message(kind, body, size);
 }

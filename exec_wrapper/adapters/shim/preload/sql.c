@@ -28,6 +28,7 @@ static void use_temporary_schema(uint32_t schema);
 static void define_objects(EIGHT_WORDS);
 static void mark_temporary(void);
 static void observe_client(void);
+static void share_database(void);
 static void protect_store(void);
 static void confine_clients(void);
 static void allow_appending(void);
@@ -146,6 +147,7 @@ static void observe_sql_session(void) {
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
         if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client();
         else allow_appending();
+        share_database();
         protect_store();
         watch_catalogs();
         confine_clients();

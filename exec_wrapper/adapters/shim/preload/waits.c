@@ -185,8 +185,10 @@ int select(int size, fd_set *reading, fd_set *writing, fd_set *failing, struct t
 int pselect(int size, fd_set *reading, fd_set *writing, fd_set *failing, const struct timespec *length,
             const sigset_t *mask)
     WAIT_FOR(POLLING(size), length_of(length), REAL(pselect)(size, reading, writing, failing, length, mask))
-int epoll_wait(int fd, struct epoll_event *events, int size, int length_ms)
+int epoll_wait(int fd, struct epoll_event *events, int size, int length_ms) {
+    if (cancels_lock_wait()) return errno = EINTR, -1;
     WAIT_FOR(FOR_EVENTS, length_ms * 1000000LL, REAL(epoll_wait)(fd, events, size, length_ms))
+}
 int epoll_pwait(int fd, struct epoll_event *events, int size, int length_ms, const sigset_t *mask)
     WAIT_FOR(FOR_EVENTS, length_ms * 1000000LL, REAL(epoll_pwait)(fd, events, size, length_ms, mask))
 #if __GLIBC_PREREQ(2, 35)

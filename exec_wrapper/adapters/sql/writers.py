@@ -1,0 +1,222 @@
+"""Executes rounds: the steps of several open transactions, one after the other (C1 to C4)."""
+
+import hashlib
+from typing import TYPE_CHECKING, Callable, Dict, List, Optional, Tuple
+
+from exec_wrapper.adapters.shim import SqlFields
+from exec_wrapper.adapters.sql.pool import Pool
+from exec_wrapper.adapters.sql.readers import Readers
+from exec_wrapper.adapters.sql.results import Repeat, Result, failure
+from exec_wrapper.adapters.sql.sequences import Draws
+from exec_wrapper.adapters.sql.transaction import Transaction, Watch
+from exec_wrapper.protocol.sql import requests, rounds
+from exec_wrapper.protocol.sql.kinds import ToServer
+from exec_wrapper.protocol.sql.requests import IDLE, IN_BLOCK, PAGE_BYTES, Reply, Request
+from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
+from exec_wrapper.protocol.sql.wire import SqlError, message
+
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.sql.postgresql_store import SqlStore
+
+_COMMITTED_BYTES_MAX = 256 * 1024
+"""Once the commits of a round have changed this much, further ones are postponed."""
+_SAVE, _RELEASE, _UNDO = (b'%s "spare step";' % one for one in (b"SAVEPOINT", b"RELEASE", b"ROLLBACK TO"))
+
+
+class _Writer:
+    def __init__(self, transaction: Transaction, session: bytes) -> None:
+        self.transaction, self.session, self.status = transaction, session, IDLE
+        self.has_savepoint = False
+        """Whether the hidden savepoint of its last step is still to be released."""
+
+
+class Writers:
+    """The open transactions of the rounds. One thread at a time may use it. After an exception, `close` must follow."""
+
+    def __init__(self, store: "SqlStore", pool: Pool, readers: Readers, watch: Callable[[bytes], Watch]) -> None:
+        """`watch` returns the check for an attempt."""
+        self._store, self._pool, self._readers, self._watch = store, pool, readers, watch
+        self._open: Dict[bytes, _Writer] = {}
+        self.draws = Draws(store)
+        self.base: Optional[bytes] = None
+        """The ordered round that the connections reflect, followed by `_records`. None calls for a rebuild."""
+        self._records = b""
+        self._is_stale = self._is_in_doubt = self._has_lock_calls = False
+        self._committed_bytes = 0
+        self._latest: Optional[Tuple[Request, Reply]] = None
+
+    def __bool__(self) -> bool:
+        return bool(self._open)
+
+    def close(self, base: Optional[bytes] = None, is_stale: bool = False) -> None:
+        """Roll everything back. With `is_stale`, rounds on `base` are refused."""
+        while self._open:
+            self._pool.abandon(self._open.popitem()[1].transaction.backend)
+        was_in_doubt, self._is_in_doubt = self._is_in_doubt, False
+        self.base, self._records, self._latest, self._is_stale = base, b"", None, is_stale
+        self.draws.revert(was_in_doubt)
+
+    def can_run(self, request: Request) -> bool:
+        """Return whether a round continues what the connections have executed, or repeats the last one."""
+        is_repeated = self._latest is not None and self._latest[0] == request
+        return is_repeated or (
+            self.base == request.key and request.tail.startswith(self._records, 0, request.staged_bytes)
+        )
+
+    def run(self, request: Request, timestamp_us: int) -> Reply:
+        """Execute a round. If it is ordered, the store has prepared its change. Raises `Repeat` if it has no effect."""
+        assert self.can_run(request), "C2: a round follows exactly the steps that were voted on"
+        if self._latest is not None and self._latest[0] == request:
+            return self._latest[1]
+        records, steps = rounds.split_round(request)
+        if self._is_stale or not all(map(self._repeat, rounds.read_steps(records[len(self._records) :]))):
+            raise Repeat(requests.STALE)
+        is_ordered, replies = request.action == requests.ORDERED_ROUND, self._run_all(steps)
+        assert is_ordered or not any(one.may_commit for one in steps), "C2: only an ordered round commits"
+        reply = Reply(requests.EXECUTED_ROUND, rounds.join_replies(replies))
+        done = [(step, replies[at]) for at, step in enumerate(steps) if replies[at].status in rounds.EXECUTED]
+        if is_ordered:
+            self._save(request, done, reply, timestamp_us)
+        else:
+            self._records, self._latest = records + b"".join(step.record(one) for step, one in done), (request, reply)
+        return reply
+
+    def restore(self, record: RoundStep) -> bool:
+        """Repeat a step of the window at its old place. Return whether it has had the same result."""
+        self.draws.set({oid: before for oid, before, _ in record.drawn})
+        return self._repeat(record._replace(may_commit=False))
+
+    def _repeat(self, record: RoundStep) -> bool:
+        self._has_lock_calls = False
+        try:
+            reply = self._run_step(record._replace(attempt=b""), is_timed=False)
+        except (SqlError, Repeat):
+            return False
+        return reply.digest == record.digest and reply.facts.get("drawn", ()) == record.drawn
+
+    def _run_all(self, steps: List[RoundStep]) -> List[Reply]:
+        replies, output_bytes = [], 0
+        self._has_lock_calls, self._committed_bytes = False, 0
+        for index, step in enumerate(steps):
+            if output_bytes > PAGE_BYTES // 2 or (step.may_commit and self._committed_bytes > _COMMITTED_BYTES_MAX):
+                reply = Reply(requests.POSTPONED)
+            elif step.session and self._store.window.is_full:
+                reply = Reply(requests.NEEDS_ALL)
+            else:
+                try:
+                    reply = self._run_step(step, is_timed=True)
+                except (SqlError, Repeat) as error:
+                    raise Repeat(requests.UNDONE, {"index": index, "reply": failure(error).pack().hex()}) from None
+            output_bytes += len(reply.output)
+            self._has_lock_calls |= "locks" in reply.facts
+            replies.append(reply)
+        return replies
+
+    def _save(self, request: Request, done: List[Tuple[RoundStep, Reply]], reply: Reply, timestamp_us: int) -> None:
+        """The proxy puts the steps that may commit first, so the others have seen the whole update."""
+        store, before = self._store, rounds.read_steps(request.tail[: request.staged_bytes] if self._open else b"")
+        earlier, later = [one.encode() for one in before if one.key in self._open], list[bytes]()
+        for step, own in done:
+            if step.key in self._open:
+                (earlier if step.may_commit else later).append(step.record(own))
+        if any(own.output and not step.only_commits for step, own in done):
+            store.include_result(hashlib.sha256(reply.output).digest())
+        store.prepare(self.draws.take())
+        store.extend_window(timestamp_us, self._open, request.attempt, b"".join(earlier), b"".join(later))
+        self.base, self._records, self._latest = request.attempt if self._open else NO_BASE, b"", None
+
+    # ── one step ──
+
+    def _run_step(self, step: RoundStep, is_timed: bool) -> Reply:
+        """Raises `SqlError` or `Repeat` if the step has no result, and only a rebuild can undo it."""
+        writer, watch = self._open.get(step.key), self._watch(step.attempt)
+        if (writer is None) != bool(step.session):
+            raise SqlError("08P01", "the transcript of the transaction is incomplete")
+        action, session = (
+            requests.COMMIT if step.may_commit else requests.TRY,
+            writer.session if writer else step.session,
+        )
+        request = Request(action, has_turn=True, session=session, tail=step.data, sharing=requests.IN_ROUND)
+        if writer is None:
+            self._readers.drop(step.key)
+            try:
+                backend = self._pool.take(session, watch)
+            except SqlError as error:
+                return failure(error)
+            backend.lane.sql.deferring_tables.set(self._store.outline.deferring_tables)
+            writer = self._open[step.key] = _Writer(Transaction(self._store, backend, request), session)
+        backend, fields = writer.transaction.backend, writer.transaction.backend.lane.sql
+        fields.forbids_locks, fields.names_holders, fields.holders.count = self._has_lock_calls, step.names_holders, 0
+        had_cursors, logged_bytes, self._is_in_doubt = fields.cursor_count, fields.logged_bytes, True
+        self.draws.resume()
+        try:
+            result = self._execute(writer, step, request, watch, is_timed)
+            if result.status not in rounds.EXECUTED or result.output.size > PAGE_BYTES:
+                raise Repeat(requests.NEEDS_TURN)
+        except Repeat as repeat:
+            if not backend.is_ready:
+                raise
+            fields.logged_bytes = logged_bytes
+            return self._undo(writer, step, failure(repeat), bool(had_cursors))
+        writer.status = result.status
+        writer.has_savepoint &= result.status == IN_BLOCK
+        self.draws.note(backend, step.data, result)
+        if result.status == IDLE:
+            self._committed_bytes += fields.logged_bytes if fields.effects & SqlFields.COMMITTED else 0
+            writer.transaction.save_session(result)
+            if result.output.size > PAGE_BYTES:
+                raise Repeat(requests.NEEDS_TURN)
+            del self._open[step.key]
+            self._pool.release(backend)
+        elif fields.effects & SqlFields.COMMITTED:
+            raise SqlError("0A000", "the end of this transaction was not recognized; send COMMIT by itself")
+        self._is_in_doubt = False
+        return result.reply(0)
+
+    def _execute(self, writer: _Writer, step: RoundStep, request: Request, watch: Watch, is_timed: bool) -> Result:
+        transaction, backend, notices = writer.transaction, writer.transaction.backend, b""
+        if step.only_commits and writer.status == IN_BLOCK and self._store.outline.has_deferred_triggers:
+            notices = self._check_deferred(writer, request, watch)
+        is_guarded = writer.status == IN_BLOCK and not step.is_bare
+        if not step.only_commits and (hidden := _RELEASE * writer.has_savepoint + _SAVE * is_guarded):
+            backend.queue(hidden, keeps_portal=not is_guarded)
+        writer.has_savepoint, transaction.offset = is_guarded, 0
+        result = transaction.run(request, (), watch, is_timed)
+        if notices:
+            result.prepend(notices)
+        return result
+
+    def _check_deferred(self, writer: _Writer, request: Request, watch: Watch) -> bytes:
+        """A COMMIT that meets a lock would end its transaction. Any error occurs again there. Return the notices."""
+        transaction, backend = writer.transaction, writer.transaction.backend
+        backend.queue(_RELEASE * writer.has_savepoint + _SAVE)
+        writer.has_savepoint, transaction.offset = True, 0
+        tail = requests.prologue(request.tail) + message(ToServer.QUERY, b"SET CONSTRAINTS ALL IMMEDIATE\0")
+        result = transaction.run(request._replace(tail=tail), (), watch, is_timed=False)
+        if result.status == IN_BLOCK and "locks" not in result.facts:
+            return result.notices()
+        self._roll_back_step(writer)
+        return b""
+
+    def _undo(self, writer: _Writer, step: RoundStep, reply: Reply, had_cursors: bool) -> Reply:
+        """A rollback neither moves a cursor back nor undoes PREPARE."""
+        backend = writer.transaction.backend
+        if holders := backend.lane.sql.holders.get():
+            keys = (key.hex() for key, one in self._open.items() if one.transaction.backend.process_id in holders)
+            reply.facts["holders"] = sorted(keys)
+        if step.session and not backend.lane.sql.effects & SqlFields.COMMITTED:
+            self.draws.undo(backend)
+            del self._open[step.key]
+            self._pool.abandon(backend)
+        elif (
+            writer.has_savepoint and not had_cursors and not writer.transaction.step_effects & SqlFields.CHANGED_SESSION
+        ):
+            self._roll_back_step(writer)
+        else:
+            raise Repeat(reply.status, reply.facts)
+        self._is_in_doubt = False
+        return reply
+
+    def _roll_back_step(self, writer: _Writer) -> None:
+        writer.transaction.backend.query(_UNDO + b"DISCARD SEQUENCES")
+        self.draws.undo(writer.transaction.backend)

@@ -1,0 +1,79 @@
+"""The content of a round: steps of several transactions, and their replies. No I/O."""
+
+import json
+import struct
+from typing import Iterable, Iterator, List, NamedTuple, Sequence, Tuple
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import Drawn, Reply, Request
+
+WRITERS_MAX = 20
+"""How many transactions can be open in rounds. Each has a connection in every active replica."""
+NO_BASE = bytes(8)
+EXECUTED = (requests.IDLE, requests.IN_BLOCK, requests.ABORTED)
+"""With any other status, a step has had no effect."""
+_STEP = struct.Struct(">8s8s????16sIII")
+
+
+class RoundStep(NamedTuple):
+    """A step of one transaction. Once it has its digest, it is a *record*, from which a replica can repeat it."""
+
+    key: bytes
+    """Names the transaction."""
+    attempt: bytes
+    """Names this execution, for `CANCEL`."""
+    may_commit: bool = False
+    only_commits: bool = False
+    is_bare: bool = False
+    """It cannot run under a savepoint, for example because it has a savepoint command."""
+    names_holders: bool = False
+    digest: bytes = b""
+    session: bytes = b""
+    """Only the first step of a transaction has this."""
+    data: bytes = b""
+    """The part of the transcript that no round has executed yet."""
+    drawn: Sequence[Drawn] = ()
+
+    def encode(self) -> bytes:
+        """Return the step in a form that can be concatenated."""
+        drawn = json.dumps(self.drawn).encode() if self.drawn else b""
+        return _STEP.pack(*self[:7], len(self.session), len(self.data), len(drawn)) + self.session + self.data + drawn
+
+    def record(self, reply: Reply) -> bytes:
+        """Return the encoded record of the step."""
+        return RoundStep(*self[:6], reply.digest, self.session, self.data, reply.facts.get("drawn", ())).encode()
+
+
+def read_steps(data: bytes) -> Iterator[RoundStep]:
+    """Decode concatenated steps or records."""
+    end = 0
+    while end < len(data):
+        *fields, session_bytes, data_bytes, drawn_bytes = _STEP.unpack_from(data, end)
+        start = end + _STEP.size + session_bytes
+        end = start + data_bytes + drawn_bytes
+        drawn = [tuple(one) for one in json.loads(data[end - drawn_bytes : end])] if drawn_bytes else ()
+        yield RoundStep._make([*fields, data[start - session_bytes : start], data[start : start + data_bytes], drawn])
+
+
+def round_request(name: bytes, base: bytes, records: bytes, steps: Iterable[RoundStep], is_ordered: bool) -> Request:
+    """`base` names the last ordered round, if that has left a transaction open. `records` are those since then."""
+    action, tail = requests.ORDERED_ROUND if is_ordered else requests.ROUND, b"".join(one.encode() for one in steps)
+    return Request(action, base, name, len(records), tail=records + tail, sharing=requests.IN_ROUND)
+
+
+def split_round(request: Request) -> Tuple[bytes, List[RoundStep]]:
+    """Return the records and the steps of a `round_request`."""
+    return request.tail[: request.staged_bytes], list(read_steps(request.tail[request.staged_bytes :]))
+
+
+def join_replies(replies: Iterable[Reply]) -> bytes:
+    """Return the output of a round."""
+    return b"".join(len(body).to_bytes(4, "big") + body for body in map(Reply.pack, replies))
+
+
+def read_replies(output: bytes) -> Iterator[Reply]:
+    """Reverse `join_replies`."""
+    end = 0
+    while end < len(output):
+        start, end = end + 4, end + 4 + int.from_bytes(output[end : end + 4], "big")
+        yield requests.unpack_reply(output[start:end])

@@ -1,0 +1,140 @@
+"""Keeps the state of each open reader available while others commit (C8)."""
+
+import asyncio
+import os
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import Reply, Request
+from exec_wrapper.protocol.sql.spool import Spool
+from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S
+
+
+class Reader(Protocol):
+    """A session."""
+
+    def maybe_unpin(self, *, is_awaited: bool) -> None:
+        """Called every `CHECK_S` once a commit has passed the reader, or while a transaction waits for its end."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class Pin:
+    """Names the state between two commits of this proxy."""
+
+    name: bytes = field(default_factory=lambda: os.urandom(8))
+    is_passed: bool = False
+    is_stored: bool = False
+    """The cell has confirmed that its window has the pin."""
+
+
+class Pins:
+    """A pin costs nothing unless a commit follows while it has a reader. All commits must therefore use `execute`."""
+
+    def __init__(self, cell: Cell) -> None:
+        self._cell, self._loop = cell, asyncio.get_running_loop()
+        self._current, self._committing = Pin(), asyncio.Lock()
+        self._readers: dict[Reader, Pin] = {}
+        self._queries: set[Hashable] = set()
+        self._stored: set[Pin] = set()
+        self._left = asyncio.Event()
+        self._awaited_count = 0
+        self._is_checking = False
+
+    async def enter(self, reader: Reader) -> Pin:
+        """Return the pin of the latest state."""
+        async with self._committing:
+            self._readers[reader] = self._current
+        return self._current
+
+    def leave(self, reader: Reader) -> None:
+        """The reader no longer needs its pin."""
+        if self._readers.pop(reader, None):
+            self._notify()
+
+    async def await_gap(self) -> None:
+        """Let a commit end first. The servers of `pbft` could otherwise begin a slow query on different states."""
+        if self._committing.locked():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LONG_TURN_S), self._committing:
+                    pass
+
+    @contextmanager
+    def query(self) -> Iterator[None]:
+        """Note a running query without a pin, which a schema change would interrupt."""
+        self._queries.add(token := object())
+        try:
+            yield
+        finally:
+            self._queries.remove(token)
+            self._notify()
+
+    def users(self) -> set[Hashable]:
+        """Return what an exclusive transaction would now have to wait for."""
+        return {*self._queries, *self._readers.items()}
+
+    async def await_change(self) -> None:
+        """Wait until one of the `users` leaves, but at most `CHECK_S`."""
+        self._awaited_count += 1
+        self._start_checking()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    await self._left.wait()
+        finally:
+            self._awaited_count -= 1
+
+    async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
+        """Like `Cell.execute`."""
+        if request.action not in (requests.COMMIT, requests.ORDERED_ROUND):
+            return await self._cell.execute(request)
+        async with self._committing:
+            if (pin := self._current) in self._readers.values():
+                pin.is_passed, self._current = True, Pin()
+                self._start_checking()
+                await self._store(pin.name)
+                pin.is_stored = True
+            return await self._cell.execute(request)
+
+    async def release_unused(self) -> None:
+        """Have the cell drop all other pins than those of this proxy's readers."""
+        has_more = True
+        while has_more:
+            async with self._committing:
+                has_more = (await self._store(requests.NO_PIN)).facts["has_more"]
+
+    async def _store(self, new: bytes) -> Reply:
+        self._stored = {pin for pin in self._readers.values() if pin.is_passed}
+        names = b"".join(pin.name for pin in self._stored)
+        return (await self._cell.execute(Request(requests.PIN, tail=names, sharing=requests.BESIDE_READERS, pin=new)))[
+            0
+        ]
+
+    @property
+    def has_stored(self) -> bool:
+        """Whether the window may have pins of this proxy."""
+        return bool(self._stored)
+
+    def _notify(self) -> None:
+        self._left.set()
+        self._left.clear()
+
+    def _start_checking(self) -> None:
+        if not self._is_checking:
+            self._is_checking = True
+            self._loop.call_later(CHECK_S, self._check)
+
+    def _check(self) -> None:
+        for reader, pin in list(self._readers.items()):
+            if pin.is_passed or self._awaited_count:
+                reader.maybe_unpin(is_awaited=bool(self._awaited_count))
+        if unused := self._stored.difference(self._readers.values()):
+            self._stored -= unused
+            self._cell.in_background(self.release_unused())
+        self._is_checking = False
+        if self._stored or self._awaited_count:
+            self._start_checking()

@@ -1,0 +1,119 @@
+"""The steps that wait for a round, and the choice of those that it takes (C1, C3). No I/O."""
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
+from typing import Protocol
+
+from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.rounds import RoundStep
+from replica_manager.proxy.postgresql.waiting import Wait
+
+COMPANY_ROUNDS_MAX = 5
+"""A commit lets this many rounds of other steps go first, so that their commits can join it."""
+ROUND_BYTES_MAX = 256 * 1024
+
+
+class Writer(Protocol):
+    """A session."""
+
+    process_id: int
+    awaited_lock: str
+
+    @property
+    def has_locks(self) -> bool:
+        """Whether its transaction has explicit locks."""
+        ...
+
+    def maybe_give_way(self) -> None:
+        """Called every `CHECK_S` while another transaction waits for the end of this one."""
+        ...
+
+    def lose_place(self, *, has_lost_values: bool) -> None:
+        """The replicas no longer have its open transaction. Others may draw its sequence values if they are lost."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """A step of a transaction. Without `build`, it is the wish to continue with the turn."""
+
+    writer: Writer
+    key: bytes
+    answer: asyncio.Future[Reply]
+    build: Callable[[], RoundStep] | None = None
+    """Is called for each execution, to give the step the present time and advisory locks."""
+    wait: Wait | None = None
+    """None for the proxy's own rollback."""
+    size: int = 0
+    may_commit: bool = False
+    ends: bool = False
+    """Its transaction ends even if it fails."""
+    is_ready: bool = True
+    """False while its session has not yet noticed that it was admitted."""
+    is_alone: bool = False
+    """It was in a round that has failed as a whole."""
+    is_costly: bool = False
+    """When it is blocked, the replicas must rebuild."""
+    passed_count: int = 0
+    sent: RoundStep | None = None
+    blocked_since_s: float = math.inf
+    blocked_count: int = 0
+    is_due: bool = True
+    """False while it is blocked, and nothing has released a lock."""
+    names_holders: bool = False
+    holders: frozenset[bytes] = frozenset()
+    awaited: str = ""
+    """The advisory lock that it waits for."""
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether it is too late to withdraw the step."""
+        return self.sent is not None or (self.answer.done() and not self.answer.cancelled())
+
+    def may_wait_for(self, keys: Iterable[bytes]) -> bool:
+        """Return whether one of these transactions may have the lock that blocks the step."""
+        return not self.is_due and not self.awaited and any(not self.holders or key in self.holders for key in keys)
+
+
+def choose(entries: list[Entry], members: Iterable[bytes], room: int) -> list[Entry]:
+    """Return the steps of the next round in their order. `room` more transactions can stay open."""
+    keys, steps = set(members), [one for one in entries if one.build and one.is_ready]
+    due = [one for one in steps if one.is_due and (room > 0 or one.ends or one.key in keys)]
+    if alone := [one for one in due if one.is_alone]:
+        return alone[:1]
+    commits = [one for one in due if one.may_commit]
+    if len(commits) < len(due) and all(one.passed_count < COMPANY_ROUNDS_MAX for one in commits):
+        for one in commits:
+            one.passed_count += 1
+        commits = []
+    chosen = [one for one in due if one.ends and not one.may_commit]
+    # A rebuild knows only the states before and after all commits, so a step that may stay open must precede them.
+    chosen += [one for one in commits if not one.ends][:1] + [one for one in commits if one.ends]
+    ending = [one.key for one in chosen if one.key in keys]
+    freed = [one for one in steps if not one.is_costly and one.may_wait_for(ending)]
+    if commits:
+        chosen += [one for one in freed if one.may_commit and one.ends]
+    chosen += [one for one in steps if not (one.may_commit or one.ends) and (one.is_due or one in freed)]
+    return _within_limits(chosen, keys, room)
+
+
+def _within_limits(chosen: list[Entry], members: set[bytes], room: int) -> list[Entry]:
+    taken, size = list[Entry](), 0
+    for one in chosen:
+        opens = one.key not in members and not one.ends
+        if (room > 0 or not opens) and (not taken or size + one.size <= ROUND_BYTES_MAX):
+            room, size = room - opens, size + one.size
+            taken.append(one)
+    return taken
+
+
+def find_cycle(waits: dict[Entry, list[Entry]]) -> list[Entry]:
+    """Return entries that wait for each other, if there are any."""
+    try:
+        TopologicalSorter(waits).prepare()
+    except CycleError as error:
+        return list(error.args[1])
+    return []

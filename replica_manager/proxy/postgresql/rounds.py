@@ -1,0 +1,368 @@
+"""Sends the steps of concurrent writers in rounds. See docs/internals/rules/postgresql-concurrency.md, C1 to C6."""
+
+import asyncio
+import math
+import os
+import time
+from dataclasses import dataclass
+
+from exec_wrapper.protocol.sql import requests, rounds
+from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.rounds import NO_BASE, WRITERS_MAX, RoundStep
+from exec_wrapper.protocol.sql.wire import SqlError
+from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
+from replica_manager.proxy.postgresql.pins import Pins
+from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose, find_cycle
+from replica_manager.proxy.postgresql.transcript import rollback_step
+from replica_manager.proxy.postgresql.waiting import CHECK_S, AdvisoryLocks, Turn
+
+DEADLOCK_S = 1.0
+"""As PostgreSQL's `deadlock_timeout`."""
+GATHER_S = 0.001
+"""A round waits at most this long for the clients that the last one has answered."""
+SHORT_S = 0.5
+"""New writers are delayed for the sake of a waiting one only while all open transactions are younger than this."""
+RECORDS_BYTES_MAX = 24 * 1024
+_STARVING_COUNT = 30
+"""A step starves if it has been blocked this often."""
+
+
+@dataclass(slots=True)
+class _Member:
+    writer: Writer | None
+    """None once its rollback is queued."""
+    joined_s: float
+    has_unsaved_values: bool = False
+
+
+class Rounds:
+    """Has the turn on behalf of all transactions that are open in rounds, its *members*."""
+
+    def __init__(self, cell: Cell, pins: Pins, turn: Turn, locks: AdvisoryLocks, idle_s: float) -> None:
+        self._cell, self._pins, self._turn, self._locks, self._idle_s = cell, pins, turn, locks, idle_s
+        self._loop = asyncio.get_running_loop()
+        self._members: dict[bytes, _Member] = {}
+        self._entries: list[Entry] = []
+        self._outside: dict[Entry, asyncio.Future[None]] = {}
+        """First steps that wait for admission."""
+        self._base, self._records = NO_BASE, b""
+        self._has_unsaved_values = self._must_order = self._is_closing = False
+        self._is_sending = self._is_checking = self._awaits_turn = self.is_executing = False
+        self._awaited_s = 0.0
+        self._expected: set[Writer] = set()
+        self._gathered = asyncio.Event()
+        locks.on_change = self._note_advisory_change
+
+    # ── for sessions ──
+
+    def admit(self, entry: Entry) -> asyncio.Future[None]:
+        """Return a future that is done when `submit` may follow. `withdraw` must follow in any case."""
+        given, entry.is_ready = self._loop.create_future(), False
+        if entry.key in self._members:
+            self._entries.append(entry)
+            given.set_result(None)
+        else:
+            self._outside[entry] = given
+            self._admit()
+        return given
+
+    def submit(self, entry: Entry) -> asyncio.Future[Reply]:
+        """Return the future of the step's reply. With `STALE`, the transaction must leave the rounds."""
+        entry.is_ready = True
+        self._expected.discard(entry.writer)
+        if not self._expected:
+            self._gathered.set()
+        self._wake()
+        return entry.answer
+
+    def withdraw(self, entry: Entry) -> None:
+        """Forget a step that has no answer yet."""
+        self._outside.pop(entry, None)
+        if entry in self._entries:
+            self._entries.remove(entry)
+            self._wake()
+
+    def may_have(self, entry: Entry) -> bool:
+        """Return whether the transaction of a step is a member, or may become one in the running round."""
+        return entry.key in self._members or entry.sent is not None
+
+    def leave(self, writer: Writer, key: bytes, *, keeps_locks: bool = False) -> asyncio.Future[Reply]:
+        """Roll a transaction back. With `keeps_locks`, no other step runs before the turn has passed on."""
+        step = RoundStep(key, os.urandom(8), is_bare=True, data=rollback_step())
+        self._entries.append(entry := Entry(writer, key, self._loop.create_future(), lambda: step, ends=True))
+        self._is_closing |= keeps_locks and self._turn.holder is self
+        if key in self._members:
+            self._members[key].writer = None
+        return self.submit(entry)
+
+    # ── the turn ──
+
+    @property
+    def idle_s(self) -> float:
+        """See `Holder`."""
+        return time.monotonic() - min((one.joined_s for one in self._members.values()), default=math.inf)
+
+    def maybe_give_way(self) -> None:
+        """See `Holder`. `_check` does this, also for members that wait for the turn."""
+
+    maybe_pass_turn = maybe_give_way
+
+    def _admit(self, *, has_got_turn: bool = False) -> None:
+        if not self._outside or self._awaits_turn:
+            return
+        if self._turn.holder is not self:
+            taken, has_got_turn = self._turn.take(self), True
+            if not taken.done():
+                self._awaits_turn = True
+                taken.add_done_callback(self._begin_turn)
+                return
+        if has_got_turn or self._is_open():
+            outside, self._outside = self._outside, {}
+            for entry, given in outside.items():
+                if not given.done():
+                    self._entries.append(entry)
+                    given.set_result(None)
+
+    def _begin_turn(self, _: object) -> None:
+        self._awaits_turn = False
+        self._admit(has_got_turn=True)
+        self._wake()
+
+    @property
+    def is_wanted(self) -> bool:
+        """See `Holder`."""
+        return bool(self._outside)
+
+    def _is_open(self) -> bool:
+        if self._is_closing or self._awaited_s > self._idle_s:
+            return False
+        waiting = {one.key for one in self._entries if not one.build or one.blocked_count > _STARVING_COUNT}
+        if not waiting and not self._turn.has_waiters:
+            return True
+        old_s = time.monotonic() - SHORT_S
+        return any(one.joined_s < old_s for key, one in self._members.items() if key not in waiting)
+
+    # ── sending ──
+
+    def _wake(self) -> None:
+        if not self._is_sending:
+            self._is_sending = True
+            self._cell.in_background(self._send_all())
+        if not self._is_checking:
+            self._is_checking = True
+            self._loop.call_later(CHECK_S, self._check)
+
+    async def _send_all(self) -> None:
+        try:
+            while True:
+                if self._answer_without_round():
+                    await asyncio.sleep(0)
+                self._admit()
+                chosen = choose(self._entries, self._members, WRITERS_MAX - len(self._members))
+                if self._is_closing:
+                    chosen = [one for one in chosen if one.key in self._members]
+                is_over = not self._members and all(one.awaited and not one.is_due for one in self._entries)
+                if self._turn.holder is not self or self._awaits_turn:
+                    return
+                if chosen or (is_over and (self._has_unsaved_values or self._base != NO_BASE)):
+                    await self._send(chosen)
+                    await self._gather()
+                elif is_over:
+                    self._records, self._is_closing, self._awaited_s = b"", False, 0
+                    self._turn.release(self)
+                else:
+                    return
+        finally:
+            self._is_sending = False
+
+    def _answer_without_round(self) -> bool:
+        is_closed, count = self._is_closing or self._turn.holder is not self, len(self._entries)
+        for entry in list(self._entries):
+            if entry.key in self._members:
+                if not entry.build and len(self._members) == 1:
+                    self._answer(entry, Reply(requests.NEEDS_TURN))
+            elif not entry.wait:
+                self._answer(entry, Reply())
+            elif is_closed and (entry.is_due or not entry.awaited):
+                self._answer(entry, Reply(requests.POSTPONED))
+        return len(self._entries) < count
+
+    async def _gather(self) -> None:
+        """The sessions record their advisory locks before the next round is built."""
+        await asyncio.sleep(0)
+        if self._expected and len(self._expected) + len(self._entries) > 1:
+            self._gathered.clear()
+            timer = self._loop.call_later(GATHER_S, self._gathered.set)
+            await self._gathered.wait()
+            timer.cancel()
+        self._expected.clear()
+
+    async def _send(self, chosen: list[Entry]) -> None:
+        assert self._turn.holder is self, "C6: no other transaction writes beside the rounds"
+        steps, name, locks_version = [one.build() for one in chosen if one.build], os.urandom(8), self._locks.version
+        for entry, step in zip(chosen, steps, strict=True):
+            entry.sent = step
+        is_ordered = self._must_order or not chosen or len(self._records) > RECORDS_BYTES_MAX
+        is_ordered |= any(one.may_commit or (one.ends and self._has_unsaved_values) for one in chosen)
+        self.is_executing = self._must_order = True  # After a round without effect, the replicas must rebuild.
+        try:
+            reply, _ = await self._pins.execute(
+                rounds.round_request(name, self._base, self._records, steps, is_ordered)
+            )
+        except SqlError as error:
+            self._fail(chosen, error)
+            return
+        finally:
+            self.is_executing = False
+            for entry in chosen:
+                entry.sent = None
+        if reply.status == requests.STALE:
+            self._lose_members()
+        elif reply.status == requests.UNDONE:
+            (cause := chosen[reply.facts["index"]]).is_costly = cause.names_holders = True
+            self._record_refusal(cause, requests.unpack_reply(bytes.fromhex(reply.facts["reply"])))
+        else:
+            for entry, step, own in zip(chosen, steps, rounds.read_replies(reply.output), strict=True):
+                self._record(entry, step, own)
+            self._must_order = False
+            if is_ordered:
+                self._note_saved(name if self._members else NO_BASE)
+        if locks_version != self._locks.version:
+            self._note_advisory_change()
+
+    # ── results ──
+
+    def _record(self, entry: Entry, step: RoundStep, reply: Reply) -> None:
+        if reply.status not in rounds.EXECUTED:
+            self._record_refusal(entry, reply)
+            return
+        self._records += step.record(reply)
+        if entry.key in self._members and (reply.status != requests.IN_BLOCK or step.is_bare):
+            for other in self._entries:
+                other.is_due |= other.may_wait_for([entry.key])
+        if reply.status == requests.IDLE:
+            self._members.pop(entry.key, None)
+        elif entry.key not in self._members:
+            self._members[entry.key] = _Member(None if entry.answer.done() else entry.writer, time.monotonic())
+        if any(before != after for _, before, after in reply.facts.get("drawn", ())):
+            self._has_unsaved_values = True
+            if entry.key in self._members:
+                self._members[entry.key].has_unsaved_values = True
+        self._expected.add(entry.writer)
+        self._answer(entry, reply)
+
+    def _record_refusal(self, entry: Entry, reply: Reply) -> None:
+        if reply.status == requests.POSTPONED:
+            entry.is_due = True
+        elif entry.wait is None:
+            self._lose_members()
+        elif reply.status not in (requests.BLOCKED, requests.LOCKED):
+            self._answer(entry, reply)
+        else:
+            entry.wait.record(reply)
+            entry.blocked_since_s = min(entry.blocked_since_s, time.monotonic())
+            entry.holders = frozenset(map(bytes.fromhex, reply.facts.get("holders", ())))
+            entry.awaited, entry.passed_count = reply.facts.get("awaited", ""), 0
+            entry.writer.awaited_lock = "advisory" if entry.awaited else "transactionid"
+            entry.blocked_count = 0 if entry.awaited else entry.blocked_count + 1
+            # In a round that was undone, the holder may have been a step that is sent again.
+            entry.is_due, entry.is_alone = entry.is_costly and not entry.is_alone, entry.is_costly
+            if not entry.is_due and (error := entry.wait.error(math.inf)):
+                self._answer(entry, error)
+
+    def _note_saved(self, base: bytes) -> None:
+        self._base, self._records, self._has_unsaved_values = base, b"", False
+        for member in self._members.values():
+            member.has_unsaved_values = False
+
+    def _fail(self, chosen: list[Entry], error: SqlError) -> None:
+        """Unless its outcome is unknown, the round has had no effect. Any one of its steps may be the cause."""
+        is_unknown = isinstance(error, UnknownOutcome)
+        if len(chosen) > 1 and not is_unknown and error.code != "57P03":
+            for entry in chosen:
+                entry.is_alone = True
+            return
+        for entry in chosen:
+            if entry.wait and (entry.may_commit or not is_unknown):
+                self._answer(entry, error)
+        if is_unknown or not chosen or not all(one.wait for one in chosen):
+            self._lose_members()
+
+    def _lose_members(self) -> None:
+        members, self._members = self._members, {}
+        for member in members.values():
+            if member.writer is not None:
+                member.writer.lose_place(has_lost_values=member.has_unsaved_values)
+        for entry in list(self._entries):
+            entry.is_due = True
+            if entry.key in members:
+                self._answer(entry, Reply(requests.STALE, facts={"is_lost": members[entry.key].has_unsaved_values}))
+        self._note_saved(NO_BASE)
+
+    def _answer(self, entry: Entry, result: Reply | SqlError) -> None:
+        if entry in self._entries:
+            self._entries.remove(entry)
+        if entry.answer.done():  # Its session has ended.
+            return
+        entry.answer.set_exception(result) if isinstance(result, SqlError) else entry.answer.set_result(result)
+
+    # ── waits ──
+
+    def _note_advisory_change(self) -> None:
+        for entry in self._entries:
+            if entry.awaited and not self._locks.holders(entry.awaited, entry.writer.process_id):
+                entry.is_due = True
+                self._wake()
+
+    def _check(self) -> None:
+        self._is_checking = False
+        is_full = len(self._members) >= WRITERS_MAX
+        crowded = [one for one in self._entries if is_full and one.key not in self._members and not one.ends]
+        for entry in list(self._entries):
+            is_waiting = entry.is_ready and not entry.sent and (not entry.is_due or not entry.build or entry in crowded)
+            if is_waiting and entry.wait and (error := entry.wait.error(math.inf)):
+                self._answer(entry, error)
+        self._break_cycle()
+        needs_turn = (self._turn.holder is self and self._turn.has_waiters) or not all(
+            one.build for one in self._entries
+        )
+        self._awaited_s = self._awaited_s + CHECK_S if needs_turn else 0
+        if needs_turn or crowded:
+            self._displace_members()
+        if self._members or self._entries or self._outside or self._turn.holder is self:
+            self._wake()
+
+    def _displace_members(self) -> None:
+        """The holder of an advisory lock may be the one that waits for the members."""
+        for member in list(self._members.values()):
+            if member.writer is not None:
+                member.writer.maybe_give_way()
+        for entry in list(self._entries):
+            is_late = entry.awaited and time.monotonic() - entry.blocked_since_s > self._idle_s
+            if is_late and entry.key in self._members and not entry.sent:
+                self._answer(entry, Reply(requests.STALE))
+
+    def _break_cycle(self) -> None:
+        """Replicas are asked for holders only late, because they may differ on the first lock that a step meets."""
+        leaving = [one for one in self._entries if not one.build]
+        before_s = time.monotonic() - (0 if leaving else DEADLOCK_S)
+        blocked = [one for one in self._entries if one.blocked_since_s < before_s and not (one.is_due or one.sent)]
+        if len(waiting := blocked + leaving) < 2:
+            return
+        for entry in blocked:
+            entry.is_due, entry.names_holders = not (entry.names_holders or entry.awaited), True
+        waits = {one: [other for other in waiting if self._waits_for(one, other)] for one in waiting}
+        first = max(leaving, key=lambda one: one.writer.has_locks, default=None)
+        while cycle := find_cycle(waits):
+            if all(one.build for one in cycle):
+                victim = max(cycle, key=lambda one: one.blocked_since_s)
+                self._answer(victim, SqlError("40P01", "deadlock detected"))
+            else:
+                victim = next(one for one in cycle if one is not first and one.key in self._members)
+                self._answer(victim, Reply(requests.STALE))
+            waits[victim] = []
+
+    def _waits_for(self, entry: Entry, other: Entry) -> bool:
+        if entry.awaited:
+            return other.writer.process_id in self._locks.holders(entry.awaited, entry.writer.process_id)
+        return other.key in entry.holders if entry.build else other is not entry and other.key in self._members

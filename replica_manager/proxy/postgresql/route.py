@@ -1,0 +1,478 @@
+"""Finds the cheapest way to execute a step, and waits for what that needs.
+
+From the cheapest: as a query by itself, on the latest state, on a pin, in a round, with the turn, and exclusively. The
+statement's text gives the first choice. A replica refuses a step that needs more (T2, C6).
+"""
+
+import asyncio
+import math
+import os
+import re
+import time
+from collections.abc import Awaitable, Callable
+
+from exec_wrapper.protocol.sql import extras, requests, rounds
+from exec_wrapper.protocol.sql.kinds import ToServer
+from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, PROBE, READ, TRY, Reply, Request
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.statements import WORD
+from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error, message
+from replica_manager.proxy.postgresql.cell import Disagreement
+from replica_manager.proxy.postgresql.round_queue import ROUND_BYTES_MAX, Entry
+from replica_manager.proxy.postgresql.steps import STEP_BYTES, Step
+from replica_manager.proxy.postgresql.transaction import Transaction
+from replica_manager.proxy.postgresql.transcript import TAIL_BYTES, Transcript
+from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, Wait
+
+GRACE_S = 1.0
+"""The proxy leaves the replicas this long to report a statement timeout themselves."""
+_MEMBER_BYTES_MAX, _RESERVATIONS_MAX = 1024 * 1024, 4096
+"""A larger transaction leaves the rounds, where the proxy has its whole transcript in memory."""
+_MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
+_MAY_TAKE_ADVISORY_LOCK = re.compile(rb"_advisory_(?:xact_)?lock\w*\(")
+"""Both are only hints, which save time."""
+_WITHOUT_SNAPSHOT = frozenset(b"begin start commit end rollback abort savepoint release set reset show".split())
+_AGAIN = Reply(requests.POSTPONED), None
+Result = tuple[Reply, Spool | None]
+FindInput = Callable[[bytes], Awaitable[bytes]]
+
+
+async def run_apart(transaction: Transaction, data: bytes, action: bytes = READ) -> Reply:
+    """Execute messages that have no effect, outside the transaction."""
+    cell, state = transaction.shared.cell, transaction.state
+    transcript = Transcript(cell)
+    transcript.begin_step(state.context(), data)
+    try:
+        reply, _ = await cell.execute(await transcript.request(action, state.encoded, has_turn=False, reorders=False))
+    finally:
+        transcript.close()
+    if reply.status != IDLE and action == READ:
+        raise SqlError("54000", "too many statements are described at once")
+    return reply
+
+
+class Route:
+    """The execution of one step, which is the last of its transaction's transcript."""
+
+    def __init__(self, transaction: Transaction, step: Step, find_input: FindInput | None, *, only_ends: bool) -> None:
+        self._own, self._step, self._find_input, self._only_ends = transaction, step, find_input, only_ends
+        self._shared, self._turn, self._known = transaction.shared, transaction.shared.turn, transaction.known
+        statements, status = step.executed, transaction.status
+        self._wait = Wait(transaction.timeouts, is_limited=not only_ends and (status != ABORTED or len(statements) > 1))
+        self._has_block = self._known.is_in_block or any(one.begins for one in statements)
+        self._may_end = step.last_kind != ToServer.FLUSH and (
+            not self._has_block or bool(statements and statements[-1].ends)
+        )
+        self._writes = transaction.transcript.writes or any(one.may_write for one in statements)
+        self._needs_pin = self._needs_turn = self._reorders = self._is_committing = False
+        self._takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
+        if self._turn.locked and not self._writes:
+            self._needs_turn = not self._turn.locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
+        self._entry: Entry | None = None
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether the cell has a request that may commit."""
+        return self._is_committing or bool(self._entry and self._entry.may_commit and self._entry.is_decided)
+
+    def interrupt(self, error: SqlError) -> bool:
+        """Have the replicas cancel the step. Return False if a round has it, and the caller must await the outcome."""
+        entry, cell = self._entry, self._shared.cell
+        attempt = entry.sent.attempt if entry and entry.sent else self._own.transcript.attempt
+        cell.in_background(cell.ask(Request(requests.CANCEL, attempt=attempt)))
+        self._wait.interruption = error
+        return not (entry and entry.is_decided)
+
+    async def run(self) -> Result:
+        """Return the step's reply. Raises `SqlError` if it has none."""
+        own = self._own
+        if not self._writes and own.status != IDLE:
+            self._maybe_drop_queries()
+        while True:
+            if self._known.is_lost:
+                raise CONFLICT()
+            try:
+                reply, output = await (self._write() if self._writes or self._reorders else self._read())
+            except Disagreement:
+                if self._reorders:
+                    raise
+                (reply, output), self._reorders, self._known.is_exclusive = _AGAIN, True, True
+            finally:
+                own.keeps_turn, own.awaited_lock = False, ""
+            self._is_committing = False
+            if reply.status in rounds.EXECUTED or reply.status in (requests.UNSYNCED, requests.COPYING):
+                return reply, output
+            if self._wait.interruption:
+                raise self._wait.interruption
+            own.transcript.attempt = os.urandom(8)
+            self._writes |= reply.status == requests.WRITES
+            self._known.is_exclusive |= reply.status == requests.NEEDS_ALL
+            if reply.status in extras.INPUTS:
+                await self._add_input(reply.status)
+            elif reply.status == requests.LOCKED:
+                self._wait.record(reply)
+                await self._await_unlock()
+
+    async def _add_input(self, kind: bytes) -> None:
+        """Prepare to repeat a step with an input that it lacks (T13)."""
+        inputs = self._own.state.inputs
+        if self._find_input is not None and kind not in inputs:
+            inputs[kind] = await self._find_input(kind)
+            if self._own.renew_step(self._step.data):
+                return
+        raise SqlError("0A000", "COPY FROM or a large statement cannot read sessions, channels or sizes")
+
+    async def _request(self, action: bytes, *, has_turn: bool = False) -> Request:
+        assert not has_turn or self._own.has_turn, "T2: one transaction has the turn"
+        transcript, state = self._own.transcript, self._own.state
+        session = state.encode(transcript.reservations) if transcript.reservations else state.encoded
+        return await transcript.request(action, session, has_turn=has_turn, reorders=self._reorders and has_turn)
+
+    # ── reading ──
+
+    @property
+    def _reads_latest(self) -> bool:
+        """Whether each statement sees what is committed when it starts."""
+        own = self._own
+        return own.is_concurrent and own.transcript.essential is not None and not self._known.is_strict
+
+    def _maybe_drop_queries(self) -> None:
+        own = self._own
+        is_unused = own.pin is not None and own.pin.is_passed and not (self._known.has_read or self._known.has_locks)
+        if is_unused or (self._reads_latest and own.transcript.step_offset > TAIL_BYTES):
+            self._drop_queries()
+
+    def _drop_queries(self) -> None:
+        if self._own.transcript.has_begun and self._own.drop_queries():
+            self._own.begin_step(self._step.data)
+
+    async def _read(self) -> Result:
+        own = self._own
+        if own.status == IDLE and self._may_end and not (self._needs_pin or self._needs_turn or self._takes_locks):
+            return await self._read_alone()
+        if not own.state.role or own.transcript.sharing == requests.EXCLUSIVE:
+            return await self._run_with_turn()
+        if not self._reads_latest or self._step.last_kind == ToServer.FLUSH:
+            return await self._read_on_pin()
+        if self._takes_locks:
+            return Reply(requests.WRITES), None
+        if self._needs_pin or self._needs_turn:
+            self._drop_queries()
+            result = await self._read_on_pin()
+            if not result[0].facts.get("is_strict"):
+                self._turn.release(own)
+                own.unpin()
+        else:
+            result = await self._query((await self._request(READ))._replace(pin=requests.LATEST))
+        return (Reply(requests.WRITES), None) if self._depends_on_state(result[0]) else result
+
+    def _depends_on_state(self, reply: Reply) -> bool:
+        """Only the rounds can repeat a step at its old place, such as one that opens a cursor."""
+        facts = reply.facts
+        if reply.status not in (IN_BLOCK, ABORTED) or facts["is_strict"]:
+            return False
+        if reply.status == ABORTED and not (self._known.has_savepoints or self._step.savepoints):
+            return False
+        is_dropped = self._step.is_plain(reply) or self._step.sole_beginning(reply)
+        return bool(facts["has_locks"] or facts["has_cursors"] or (facts["has_read"] and not is_dropped))
+
+    async def _read_alone(self) -> Result:
+        statements = self._step.executed
+        return await self._query(await self._request(READ), statements[0].form if len(statements) == 1 else 0)
+
+    async def _query(self, request: Request, form: int = 0) -> Result:
+        cell, batches, pins = self._shared.cell, self._shared.batches, self._shared.pins
+        if not request.sharing:
+            reply, output = await (batches.execute(request, form) if form else cell.execute(request))
+        else:
+            if not batches.is_quick(form):
+                await pins.await_gap()
+            with pins.query():
+                reply, output = await (batches.execute(request, form) if form else cell.execute(request))
+        self._known.is_strict |= reply.status == requests.NEEDS_PIN
+        self._needs_pin |= reply.status == requests.NEEDS_TURN
+        return reply, output
+
+    async def _read_on_pin(self) -> Result:
+        own, known, statements = self._own, self._known, self._step.executed
+        is_passing = (
+            own.pin is None and all(one.head[0] in _WITHOUT_SNAPSHOT for one in statements) and bool(statements)
+        )
+        if self._takes_locks and not known.is_strict and not own.has_turn:
+            self._leave_pin()  # What follows the lock must see what its last holder has written.
+        if (self._takes_locks or own.pin is None) and (reply := await self._take_pin(is_passing=is_passing)):
+            return reply, None
+        assert own.pin is not None
+        if own.pin.is_stored:
+            own.pinned_bytes = min(own.pinned_bytes, own.transcript.step_offset)
+        request = (await self._request(READ))._replace(pin=own.pin.name, pinned_bytes=own.pinned_bytes)
+        reply, output = await self._shared.cell.execute(request)
+        if is_passing:
+            own.unpin()
+        if not self._takes_locks and (reply.status == requests.LOCKED or _takes_lock(reply)):
+            self._takes_locks = True
+            return _AGAIN
+        return reply, output
+
+    async def _take_pin(self, *, is_passing: bool) -> Reply | None:
+        """A transaction that may write later also takes the turn, unless it would wait for a slow one (C9)."""
+        own, turn, known = self._own, self._turn, self._known
+        may_write = not (is_passing or self._may_end or self._reads_latest or (known.is_read_only and known.is_strict))
+        if may_write and not known.form:
+            known.form = next((one.form for one in self._step.executed if one.form), 1)
+        insists = self._takes_locks or self._needs_turn or (may_write and own.is_patient)
+
+        def may_pass() -> bool:
+            return not insists and (is_passing or not turn.is_exclusive) and (turn.is_slow or not may_write)
+
+        own.keeps_turn, had_turn = self._takes_locks, own.has_turn
+        while True:
+            if (may_write or not may_pass()) and (reply := await self._await(turn.take(own), may_pass)):
+                return reply
+            own.pin = own.pin or await self._shared.pins.enter(own)
+            if own.has_turn or is_passing or not turn.is_exclusive:
+                break
+            own.unpin()
+        if not (may_write or self._takes_locks or had_turn):
+            turn.release(own)
+        return None
+
+    def _leave_pin(self) -> None:
+        """The weakest table lock ends with the pin. The replay takes it again, and checks all results."""
+        if self._own.pin is not None:
+            self._own.unpin()
+            self._known.has_locks = False
+
+    # ── writing ──
+
+    async def _write(self) -> Result:
+        own, known = self._own, self._known
+        if self._reads_latest and not own.transcript.writes:
+            self._drop_queries()
+        elif own.transcript.has_begun and not own.transcript.writes:
+            known.avoids_rounds = True
+        own.note_write()
+        self._leave_pin()
+        known.is_exclusive |= any(one.is_exclusive for one in self._step.executed)
+        if self._fits_round():
+            return await self._run_in_round()
+        known.avoids_rounds = True
+        return await (self._leave_rounds() if own.may_be_member else self._run_with_turn())
+
+    def _fits_round(self) -> bool:
+        """Without concurrent writers, only whole transactions share a round, and only if they would have to wait."""
+        own, known, step, transcript = self._own, self._known, self._step, self._own.transcript
+        if not own.is_concurrent and (self._has_block or not own.state.role or self._turn.holder is None):
+            return False
+        if known.avoids_rounds or known.is_exclusive or known.is_strict or own.has_turn or transcript.is_staged:
+            return False
+        return (
+            own.status in rounds.EXECUTED
+            and step.last_kind != ToServer.FLUSH
+            and len(step.data) <= ROUND_BYTES_MAX
+            and (
+                self._only_ends
+                or (transcript.size <= _MEMBER_BYTES_MAX and len(transcript.reservations) < _RESERVATIONS_MAX)
+            )
+            and not any(one.awaits_data for one in step.executed)
+        )
+
+    async def _run_in_round(self) -> Result:
+        own, step, transcript = self._own, self._step, self._own.transcript
+        is_next = transcript.step_offset == transcript.round_bytes
+        rolls_back = self._only_ends and (own.status == ABORTED or step.executed[0].head[0] in (b"rollback", b"abort"))
+        may_commit, session = self._may_end and not rolls_back, b"" if own.may_be_member else own.state.encoded
+        flags = may_commit, may_commit and self._only_ends and is_next, step.is_bare or not is_next
+
+        def build() -> rounds.RoundStep:
+            if entry.blocked_since_s < math.inf or own.seen_locks != self._shared.locks.version:
+                own.renew_step(step.data)
+            own.may_be_member = True
+            return rounds.RoundStep(
+                transcript.key, os.urandom(8), *flags, entry.names_holders, b"", session, transcript.for_round()
+            )
+
+        entry = self._new_entry()
+        entry.build, entry.size, entry.may_commit = (
+            build,
+            transcript.size - transcript.round_bytes + len(session),
+            may_commit,
+        )
+        entry.ends = self._only_ends or not self._has_block
+        try:
+            reply = await self._submit(entry)
+        finally:
+            own.may_be_member = self._shared.rounds.may_have(entry)
+        transcript.writes |= own.may_be_member
+        if reply.status == requests.FAILED:
+            raise self._wait.interruption or decode_error(reply.output[HEAD.size :])
+        self._known.avoids_rounds |= reply.status == requests.NEEDS_TURN
+        if reply.status == requests.STALE:
+            await self._lose_place()
+        return reply, None
+
+    async def _leave_rounds(self) -> Result:
+        """Keep the transaction's locks until it is the only member, and then take the turn before anyone else (C6)."""
+        own = self._own
+        if self._known.is_exclusive:
+            await self._await_readers(math.inf)
+        if not own.may_be_member or (await self._submit(self._new_entry())).status == requests.STALE:
+            await self._lose_place()
+            return _AGAIN
+        given = self._turn.take(own, is_first=True)
+        own.release(keeps_locks=True)
+        try:
+            await given
+            await own.await_rollback()
+        finally:
+            self._known.is_lost |= own.has_locks and not own.has_turn
+        return _AGAIN
+
+    async def _lose_place(self) -> None:
+        self._own.release()
+        self._own.lose_place(has_lost_values=False)
+        await self._own.await_rollback()
+
+    def _new_entry(self) -> Entry:
+        return Entry(self._own, self._own.transcript.key, asyncio.get_running_loop().create_future(), wait=self._wait)
+
+    async def _submit(self, entry: Entry) -> Reply:
+        try:
+            if not (given := self._shared.rounds.admit(entry)).done() and (reply := await self._await(given)):
+                return reply
+            self._entry = entry
+            return await self._shared.rounds.submit(entry)
+        finally:
+            self._entry = None
+            self._shared.rounds.withdraw(entry)
+
+    async def _run_with_turn(self) -> Result:
+        own, turn, known = self._own, self._turn, self._known
+        assert own.has_turn or not known.has_locks, "T4: explicit locks keep the turn"
+        patience_s = LONG_TURN_S
+        while True:
+            if reply := await self._await(turn.take(own)):
+                return reply, None
+            if turn.is_exclusive or (own.state.role and not known.is_exclusive):
+                break
+            turn.is_exclusive = True
+            try:
+                has_waited = await self._await_readers(math.inf if known.has_locks else patience_s)
+            except BaseException:
+                turn.is_exclusive = False
+                raise
+            if has_waited:
+                own.transcript.sharing = requests.EXCLUSIVE
+                break
+            own.release()
+            await self._await_readers(math.inf)
+            await own.await_rollback()
+            patience_s *= 2  # New readers cannot starve it.
+        for one in self._step.executed:
+            turn.locked |= one.locked
+        if self._writes and not own.transcript.writes:
+            own.transcript.writes, own.transcript.attempt = True, os.urandom(8)
+        action = READ if not self._writes else COMMIT if self._may_end else TRY
+        request = await self._request(action, has_turn=True)
+        self._is_committing = action == COMMIT
+        return await self._shared.pins.execute(request)
+
+    # ── waiting ──
+
+    async def _await(self, given: asyncio.Future[None], may_pass: Callable[[], bool] | None = None) -> Reply | None:
+        """Wait for the turn or the rounds. Return the reply to a step that needs neither after all (T8)."""
+        own, turn, wait = self._own, self._turn, self._wait
+        must_wait, is_probed, own.awaited_lock = not given.done(), not own.state.role, "transactionid"
+        try:
+            while not given.done() and not (may_pass and may_pass()):
+                if (await asyncio.wait([given], timeout=CHECK_S))[0] or (may_pass and may_pass()):
+                    break
+                held_s = turn.held_s
+                if not is_probed and (
+                    held_s > LONG_TURN_S or wait.error(held_s) or _MAY_LIMIT_WAIT.search(self._step.data)
+                ):
+                    is_probed, limit = True, asyncio.create_task(self._limit_probe())
+                    try:
+                        if (reply := await self._probe()) is not None:
+                            return reply
+                    finally:
+                        limit.cancel()
+                if not given.done() and (error := wait.error(turn.held_s)):
+                    raise error
+        finally:
+            given.cancel()
+            own.awaited_lock = ""
+        if must_wait or own.seen_locks != self._shared.locks.version:
+            own.renew_step(self._step.data)
+        return None
+
+    async def _await_readers(self, limit_s: float) -> bool:
+        """Return whether the readers of this moment have ended within the limit."""
+        pins, started_s, is_probed = self._shared.pins, time.monotonic(), not self._own.state.role
+        awaited, self._own.awaited_lock = pins.users(), "relation"
+        while awaited:
+            if (waited_s := time.monotonic() - started_s) > limit_s:
+                return False
+            if waited_s > CHECK_S and not is_probed:
+                is_probed = True
+                await self._probe_apart()
+            if waited_s > CHECK_S and (error := self._wait.error(waited_s)):
+                raise error
+            await pins.await_change()
+            if not (awaited := awaited & pins.users()):
+                self._own.renew_step(self._step.data)
+        self._own.awaited_lock = ""
+        return True
+
+    async def _limit_probe(self) -> None:
+        """A probe may be queued behind the statement that it waits for."""
+        while True:
+            await asyncio.sleep(GRACE_S)
+            if self._is_turn_in_use and (error := self._wait.error(self._turn.held_s)):
+                self._own.cancel_step(error)
+
+    @property
+    def _is_turn_in_use(self) -> bool:
+        holder = self._turn.holder
+        return holder is not None and holder is not self._own and holder.is_executing
+
+    async def _probe_apart(self) -> None:
+        if len(self._step.data) <= STEP_BYTES and self._own.status != requests.COPYING:
+            reply = await run_apart(self._own, message(ToServer.QUERY, b"BEGIN\0") + self._step.data, PROBE)
+            self._wait.record(reply, is_complete=False)
+
+    async def _probe(self) -> Reply | None:
+        """Execute a step until it uses a table, and note its limits there. Return its reply if it uses none."""
+        own, step = self._own, self._step
+        if len(step.data) > STEP_BYTES or not own.renew_step(step.data):
+            return None
+        if own.pin or (own.transcript.writes and own.transcript.has_begun):  # Its earlier steps cannot be probed.
+            await self._probe_apart()
+            return None
+        reply, _ = await self._shared.cell.execute(await self._request(PROBE))
+        if reply.status not in (IDLE, IN_BLOCK):
+            self._wait.record(reply)
+            return reply if reply.status == requests.LOCKED else None
+        if (own.seen_locks != self._shared.locks.version or self._is_turn_in_use) and _takes_lock(reply):
+            return None
+        is_valid = "timeouts" in reply.facts and "pages" not in reply.facts and not own.transcript.writes
+        return reply if is_valid and not any(one.may_write for one in step.executed) else None
+
+    async def _await_unlock(self) -> None:
+        """Wait until the advisory locks change."""
+        own, locks, version = self._own, self._shared.locks, self._own.seen_locks
+        if own.status == requests.COPYING or not own.transcript.drop_step():
+            raise SqlError("55P03", "a large statement cannot wait for an advisory lock; take the lock before it")
+        if not own.has_locks:
+            own.give_way()
+        own.begin_step(self._step.data)
+        own.idle_since_s, own.awaited_lock = time.monotonic(), "advisory"
+        while not (error := self._wait.error(math.inf)) and version == locks.version:
+            await locks.change_after(version)
+        own.idle_since_s, own.awaited_lock = None, ""
+        if error:
+            raise error
+
+
+def _takes_lock(reply: Reply) -> bool:
+    return any("unlock" not in call for call in reply.facts.get("locks", ()))

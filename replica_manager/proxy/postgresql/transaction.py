@@ -1,0 +1,319 @@
+"""The open transaction of a session: what it holds, and how it gives that up (T3 to T5, C9)."""
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, Reply, Timeouts
+from exec_wrapper.protocol.sql.wire import SqlError
+from replica_manager.proxy.postgresql.batches import Batches
+from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.pins import Pin, Pins
+from replica_manager.proxy.postgresql.rounds import Rounds
+from replica_manager.proxy.postgresql.session_state import SessionState
+from replica_manager.proxy.postgresql.transcript import Transcript
+from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, AdvisoryLocks, Rollback, Turn
+
+LOCKED_IDLE_FACTOR = 6
+"""A transaction with explicit locks may keep others waiting this many times as long as one that can give way."""
+_FORMS_MAX = 64
+
+
+class Shared(NamedTuple):
+    """What the sessions of a proxy have in common."""
+
+    cell: Cell
+    batches: Batches
+    turn: Turn
+    locks: AdvisoryLocks
+    idle_s: float
+    pins: Pins
+    rounds: Rounds
+    has_concurrent_writers: bool
+
+
+@dataclass(slots=True)
+class Known:
+    """What the proxy knows about a transaction besides its transcript."""
+
+    timeouts: Timeouts | None = None
+    is_in_block: bool = False
+    has_savepoints: bool = False
+    has_locks: bool = False
+    has_cursors: bool = False
+    has_read: bool = False
+    has_changed_session: bool = False
+    keeps_queries: bool = False
+    """An image of release 0.3.0 reports only the first call of a function that changes the session."""
+    is_strict: bool = False
+    """It is above READ COMMITTED."""
+    is_read_only: bool = False
+    avoids_rounds: bool = False
+    is_exclusive: bool = False
+    is_lost: bool = False
+    """It has lost explicit locks or sequence values, so it can only fail."""
+    form: int = 0
+    """Of its first query, until it writes."""
+    hindered_s: float = 0.0
+    """How long its client has been idle while others were waiting, or after they had passed it."""
+
+
+class Transaction:
+    """Serves one transaction after the other. It is a `Holder`, a `Reader` and a `Writer`."""
+
+    is_wanted = True
+
+    def __init__(
+        self,
+        shared: Shared,
+        state: SessionState,
+        process_id: int,
+        cancel_step: Callable[[SqlError], None],
+        end_session: Callable[[SqlError], None],
+    ) -> None:
+        self.shared, self.state, self.process_id = shared, state, process_id
+        self.cancel_step, self._end_session = cancel_step, end_session
+        self.status, self.known, self.transcript = IDLE, Known(), self._new_transcript(b"", b"")
+        self.seen_locks = -1
+        """The version of the advisory locks in the context of the last step."""
+        self.pin: Pin | None = None
+        self.pinned_bytes = requests.NEVER
+        self.may_be_member = False
+        """Whether it may be open in the rounds."""
+        self.keeps_turn = False
+        """The running step may take an advisory lock."""
+        self.idle_since_s: float | None = None
+        self.awaited_lock = ""
+        """The `wait_event` of a step that waits for another session."""
+        self._writing_forms: list[int] = []
+        self._rolled_back: asyncio.Event | None = None
+        self._left_by_rollback: dict[str, Any] = {}
+        """The facts that apply if the transaction is not replayed."""
+
+    @property
+    def timeouts(self) -> Timeouts:
+        """Those of the next step."""
+        return self.known.timeouts or self.state.timeouts
+
+    @property
+    def is_concurrent(self) -> bool:
+        """Whether READ COMMITTED means what it means in PostgreSQL. An image of release 0.3.0 has no rounds."""
+        return self.shared.has_concurrent_writers and bool(self.state.role)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether only a rollback can follow. PostgreSQL has then released the transaction's locks."""
+        return self.status == ABORTED and not self.known.has_savepoints
+
+    @property
+    def has_turn(self) -> bool:
+        """Whether no other transaction can write."""
+        return self.shared.turn.holder is self
+
+    @property
+    def has_locks(self) -> bool:
+        """See `Writer`."""
+        return self.known.has_locks
+
+    @property
+    def is_executing(self) -> bool:
+        """See `Holder`."""
+        return self.idle_since_s is None or self.status == requests.COPYING
+
+    @property
+    def idle_s(self) -> float:
+        """See `Holder`."""
+        return time.monotonic() - (self.idle_since_s or math.inf)
+
+    # ── the transcript ──
+
+    def begin_step(self, data: bytes | bytearray) -> None:
+        """Append a step."""
+        self.seen_locks = self.shared.locks.version
+        self.transcript.begin_step(self.state.context(), data)
+
+    def renew_step(self, data: bytes | bytearray) -> bool:
+        """Give the last step the present time and advisory locks, if that is still possible."""
+        if self.status == requests.COPYING or not self.transcript.drop_step(was_sent=False):
+            return False
+        self.begin_step(data)
+        return True
+
+    def drop_queries(self) -> bool:
+        """If it has only read at READ COMMITTED, drop its plain queries and any unanswered step (T3)."""
+        old = self.transcript
+        if old.essential is None:
+            return False
+        self.unpin()
+        self.known.is_exclusive &= old.sharing != requests.EXCLUSIVE
+        self.restart(bytes(old.essential), b"" if old.is_staged else old.key)
+        return True
+
+    def restart(self, steps: bytes = b"", key: bytes = b"") -> None:
+        """Replace the transcript. A replica drops the reader that it has kept under the same key."""
+        self.transcript.close(after=self._rolled_back)
+        self.transcript = self._new_transcript(steps, key)
+        self.transcript.has_begun = bool(steps)
+
+    def _new_transcript(self, steps: bytes, key: bytes) -> Transcript:
+        transcript = Transcript(self.shared.cell, steps, key)
+        transcript.sharing = requests.BESIDE_READERS if self.state.role else requests.EXCLUSIVE
+        return transcript
+
+    # ── giving way ──
+
+    def maybe_give_way(self) -> None:
+        """See `Holder`."""
+        if not (self.pin and self.known.has_locks) and self._has_hindered_too_long():
+            self.give_way()
+
+    def maybe_pass_turn(self) -> None:
+        """See `Holder`. A reader has the turn only to spare itself a conflict if it writes later."""
+        if self.pin and not self.keeps_turn and (self.known.has_locks or not self.is_patient):
+            self.shared.turn.release(self)
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether it waits for the turn and keeps it like a writer, although it has only read (C9)."""
+        gives_way_first = self.shared.idle_s <= LONG_TURN_S and not self.is_concurrent
+        return gives_way_first or self.known.form in self._writing_forms
+
+    def note_write(self) -> None:
+        """Expect the session's next transaction with the same first query to write too, such as a retry."""
+        if self.known.form:
+            self._writing_forms = [*self._writing_forms[1 - _FORMS_MAX :], self.known.form]
+            self.known.form = 0
+
+    def maybe_unpin(self, *, is_awaited: bool) -> None:
+        """See `Reader`."""
+        known = self.known
+        moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
+        if (is_awaited or moves_on) and self._has_hindered_too_long():
+            self.give_way()
+            self.unpin()
+
+    def _has_hindered_too_long(self) -> bool:
+        """Return whether to give way. A transaction with explicit locks fails instead (T4)."""
+        known, idle_s, limit_s = self.known, self.idle_s, self.shared.idle_s
+        if idle_s < CHECK_S / 2:
+            return False
+        known.hindered_s += CHECK_S
+        if not known.has_locks:
+            counted_s = idle_s if self.transcript.essential is None else max(idle_s, known.hindered_s)
+            if counted_s >= limit_s or self.is_over:
+                known.hindered_s = limit_s
+                return True
+        elif self.awaited_lock and known.hindered_s >= limit_s:
+            text = "deadlock assumed: others wait for this transaction; take advisory locks before all other locks"
+            self.cancel_step(SqlError("40P01", text))
+        elif known.hindered_s >= (limit_s := LOCKED_IDLE_FACTOR * limit_s):
+            text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
+            self._end_session(SqlError("25P03", text))
+        return False
+
+    def note_progress(self) -> None:
+        """The client has sent or read data, so it has not abandoned its locks."""
+        if self.known.has_locks:
+            self.known.hindered_s = 0
+
+    def give_way(self) -> None:
+        """Let others write. A replay then checks the results on which the transaction still depends."""
+        assert not self.known.has_locks, "T4: a transaction with explicit locks never gives way"
+        self.release()
+        self.drop_queries()
+
+    def lose_place(self, *, has_lost_values: bool) -> None:
+        """See `Writer`."""
+        self.known.is_lost |= has_lost_values or self.known.has_locks
+        self.known.avoids_rounds, self.may_be_member = True, False
+
+    def unpin(self) -> None:
+        """Let the next step see the latest state."""
+        if self.pin is not None:
+            self.shared.pins.leave(self)
+            self.pin, self.pinned_bytes = None, requests.NEVER
+
+    def release(self, *, keeps_locks: bool = False) -> None:
+        """Leave the rounds or pass the turn on. The cell first keeps sequence values and PREPARE statements (T5)."""
+        transcript, turn = self.transcript, self.shared.turn
+        if self.may_be_member:
+            self.known.avoids_rounds, self.may_be_member = True, False
+            self._roll_back(self.shared.rounds.leave(self, transcript.key, keeps_locks=keeps_locks), None)
+            return
+        leaves_traces = self.state.role and (transcript.writes or self.known.has_changed_session)
+        if not leaves_traces or (rollback := transcript.take_rollback()) is None:
+            turn.release(self)
+            return
+        (request, start, end), holder = rollback, Rollback()
+        request = request._replace(session=self.state.encode(transcript.reservations, reserves=transcript.writes))
+        if request.action == requests.COMMIT:
+            assert self.has_turn, "T5: a transaction keeps the turn until its values are reserved"
+            turn.holder = holder
+        else:
+            turn.release(self)
+            request = request._replace(has_turn=False, sharing=requests.BESIDE_READERS, pinned_bytes=0)
+            if self.pin or not self.known.is_strict:
+                request = request._replace(pin=self.pin.name if self.pin else requests.LATEST)
+            else:
+                request = request._replace(action=requests.PROBE)
+
+        async def send() -> Reply:
+            reply, _ = await self.shared.pins.execute(request)
+            if drawn := reply.facts.get("drawn"):
+                transcript.reservations.append((start, end, drawn))
+            return reply
+
+        self._roll_back(send(), holder)
+
+    def _roll_back(self, sent: Awaitable[Reply], holder: Rollback | None) -> None:
+        known, done = self.known, asyncio.Event()
+        self._rolled_back = done
+
+        async def finish() -> None:
+            try:
+                reply = await sent
+                known.is_lost |= reply.facts.get("is_lost", False)
+                self._left_by_rollback = reply.facts if reply.status == IDLE else {}
+            except SqlError as error:
+                if error.code != "40001":  # The transaction itself gets that error.
+                    self._end_session(error)
+            finally:
+                done.set()
+                if holder is not None:
+                    self.shared.turn.release(holder)
+
+        self.shared.cell.in_background(finish())
+
+    async def await_rollback(self) -> None:
+        """Call this before a step."""
+        if self._rolled_back is not None:
+            await self._rolled_back.wait()
+            if not self.transcript.has_begun:
+                self.state.record(self._left_by_rollback)
+                self._rolled_back, self._left_by_rollback = None, {}
+
+    # ── its end ──
+
+    def release_locks(self) -> None:
+        """Release the advisory locks that end with the transaction."""
+        self.known.has_locks = False
+        self.shared.locks.release(self.process_id, of_transaction=True)
+
+    def note_end(self) -> None:
+        """The replicas have ended the transaction. `end` must follow."""
+        self.transcript.forget_answered()
+        self.may_be_member, self._rolled_back, self._left_by_rollback = False, None, {}
+
+    def end(self) -> None:
+        """Roll back whatever is open, and prepare for the next transaction."""
+        if self.known.form in self._writing_forms:
+            self._writing_forms = [one for one in self._writing_forms if one != self.known.form]
+        self.release_locks()
+        self.release()
+        self.unpin()
+        self.restart()
+        self.status, self.known = IDLE, Known()
