@@ -51,6 +51,7 @@ nav:
       - serve/databases.md
       - serve/mail-calls-jobs.md
       - serve/postgresql.md
+      - serve/postgresql-transactions.md
       - serve/move-data.md
       - serve/adapter.md
   - Operate:
@@ -111,6 +112,7 @@ nav:
               - internals/rules/pbft-pacing.md
               - internals/rules/pbft-planned-work.md
           - internals/rules/postgresql.md
+          - internals/rules/postgresql-concurrency.md
       - Design:
           - internals/design/wrapped-services.md
           - internals/design/gateway.md

@@ -11,6 +11,10 @@ request, and the rest *staged* in the replicated state. Any replica can thus exe
 transcript. A replica keeps the latest transaction open so that it need not, but that is only a cache. Open
 transactions therefore survive rewinds, recoveries and power cuts without any help from a manager.
 
+Readers and the writers of *rounds* are open at the same time. The *window* in the replicated state lets any replica
+rebuild them; see docs/internals/rules/postgresql-concurrency.md. `engine` coordinates `readers`, `writers` and
+`rebuild`.
+
 Only a step that ends a writing transaction changes the state. All others are tried as unordered reads.
 
 Unlike the rest of the wrapper, this package needs Python 3.11, which every image of a `service.toml` has.

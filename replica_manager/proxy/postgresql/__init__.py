@@ -6,5 +6,6 @@ Owns:   TLS, logins, sessions and the open transaction.
 Never:  passes a statement on before its client has logged in, or a row before it was voted on.
 Source: the PostgreSQL manual, "Frontend/Backend Protocol".
 
-`listener` takes a connection through TLS and the login (`scram`), and then hands it to `database`.
+`listener` takes a connection through TLS and the login (`scram`), and then hands it to `database`. Its
+`session` gives each step a `route`: by itself or in `batches`, on one of the `pins`, in `rounds`, or with the turn.
 """
