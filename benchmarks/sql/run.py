@@ -32,6 +32,7 @@ from benchmarks.sql.loads import ADD_COLUMN, LOADS, OTHER_TABLES, add_columns, r
 from benchmarks.sql.standby import has_replayed, primary_and_standby
 from images.catalog import Catalog
 from images.services.web_presets import setting_text
+from replica_manager.admin.operations import take_checkpoint
 from replica_manager.lab.cell import config_text, wait_until
 from replica_manager.services.site import Site, open_site
 
@@ -44,6 +45,7 @@ MEASURES: Final = {
     "median_ms": "median latency, ms",
     "cpu_ms": "CPU per transaction, ms",
 }
+_CHECKPOINT_S: Final = 900
 ALARMS: Final = ("request_disputed", "read_outvoted", "domain_suspected", "domain_gone", "internal_error")
 """Events that a cell without faults never has."""
 
@@ -85,6 +87,10 @@ class _Systems:
         self._front.close()
         self._front.enter_context(writers_setting(self.cell, is_concurrent=is_concurrent))
         self.sides["cell"], self._is_concurrent = _cell_side(self._front, self._site, self.cell), is_concurrent
+
+    def catch_up(self) -> None:
+        """Make the passive replicas apply all updates."""
+        take_checkpoint(self.cell.config, _CHECKPOINT_S)
 
     def side(self, system: str, *, is_concurrent: bool) -> Side:
         if is_concurrent != self._is_concurrent:
@@ -150,7 +156,7 @@ def _load_accounts(systems: _Systems, scale: int, report: Report) -> None:
     for system, side in systems.sides.items():
         report(f"{system}: loading scale {scale}")
         side.endpoint.pgbench("--initialize", "--quiet", f"--scale={scale}")
-    systems.cell.checkpoint()  # The passive replicas would otherwise load their rows during the first rounds.
+    systems.catch_up()  # The passive replicas would otherwise load their rows during the first rounds.
     systems.restart_front(is_concurrent=False)  # Its peak of memory is to be that of the sessions.
 
 
@@ -172,7 +178,7 @@ def _compare(systems: _Systems, settings: SqlSettings, report: Report) -> tuple[
         side = systems.side(system, is_concurrent=LOADS[load].is_concurrent)
         if load == ADD_COLUMN:
             replace_tables(side.endpoint, OTHER_TABLES if system == "with" and number != WARM_UP else 0)
-            systems.cell.checkpoint()
+            systems.catch_up()
             sample = _metered(side, add_columns)
         else:
             duration_s = (settings.duration_s + 1) // 2 if number == WARM_UP else settings.duration_s
