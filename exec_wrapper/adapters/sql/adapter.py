@@ -57,7 +57,6 @@ class SqlAdapter(GenericAdapter):
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         options = next(spec.options for spec in description.stores if spec.name == self._store.name)
         self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
-        self._schema_version = self._store.schema.version
         self._roles = Roles(self._store)
         self._engine = Engine(description, self._store, self._roles)
 
@@ -90,7 +89,7 @@ class SqlAdapter(GenericAdapter):
     def _try(self, request: Request, context: RequestContext) -> Optional[Outcome]:
         """Return None if the server or a connection has failed, which may have happened before this request."""
         try:
-            self._drop_outdated_connections()
+            self._engine.drop_outdated_connections()
             reply = self._answer(request, context, is_alone=True)
             update = self._state.capture(context.sequence, [self._store.name]) if self._store.is_prepared else b""
             return Outcome(reply.encode(), update)
@@ -170,7 +169,7 @@ class SqlAdapter(GenericAdapter):
 
     def begin_reads(self) -> None:
         """See `ConcurrentReader`."""
-        self._drop_outdated_connections()
+        self._engine.drop_outdated_connections()
         try:
             if self._store.ahead is None and self._can_rebuild:
                 self._roles.refresh()
@@ -264,8 +263,3 @@ class SqlAdapter(GenericAdapter):
     def _disconnect(self) -> None:
         with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
             self._engine.close()
-
-    def _drop_outdated_connections(self) -> None:
-        if self._schema_version != self._store.schema.version:
-            self._schema_version = self._store.schema.version
-            self._engine.disconnect()

@@ -88,7 +88,7 @@ class Backend:
         self._parsed = self._description = self._parameter_types = b""
         self._statement_index = 0
         self._unchanged: Set[int] = set()
-        """The hash of each `REPARSE` whose signature was checked. A schema change closes the connection."""
+        """The hash of each `REPARSE` whose signature was checked since the last schema change."""
         self._may_have_redefined = False
         """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
 
@@ -126,8 +126,18 @@ class Backend:
             setup = [_SETS_ROLE + "'none', false)", *setup]
         self.call("restore_session", setup)
         self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
-        self._unchanged = set()
+        self.forget_signatures()
         return setup
+
+    def forget_signatures(self) -> None:
+        """Check again whether the client's prepared statements still have their result types."""
+        self._unchanged = set()
+
+    @property
+    def has_own_objects(self) -> bool:
+        """Whether the session has a temporary schema, or statements of PREPARE."""
+        has_prepared = any(isinstance(one, list) for one in json.loads(self.session)[1])
+        return bool(has_prepared or self.temporary_schema or self.lane.sql.temporary_schema)
 
     @property
     def timeouts(self) -> requests.Timeouts:

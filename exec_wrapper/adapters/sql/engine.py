@@ -151,6 +151,10 @@ class Engine:
         """Close the idle connections, which may have cached roles and definitions."""
         self._pool.disconnect()
 
+    def drop_outdated_connections(self) -> None:
+        """See `Pool.drop_outdated`."""
+        self._pool.drop_outdated()
+
     def _rebuild(self, is_alone: bool) -> None:
         if not is_alone:
             raise NotInLane
@@ -272,10 +276,7 @@ class Engine:
         backend.lane.sql.effects |= SqlFields.COMMITTED
         if request.sharing and result.output.size > requests.PAGE_BYTES:  # It would be committed in parts.
             raise Repeat(requests.NEEDS_ALL)
-        used, is_complete = (
-            sequences.used_by(backend, store),
-            not (options.reservations or store.schema.has_changed_catalog),
-        )
+        used = sequences.used_by(backend, store)
 
         def take(_moved: List[int]) -> Dict[str, int]:
             oids = sequences.used_by(backend, store)
@@ -288,7 +289,7 @@ class Engine:
             store.include_result(result.output.hash.digest())
         if request.sharing == EXCLUSIVE:
             store.window.end()
-        moved = store.prepare(used if is_complete else None)
+        moved = store.prepare(None if options.reservations else used)
         if request.sharing:
             store.extend_window(timestamp_us)
         self._readers.note_commit()

@@ -32,6 +32,7 @@ class Pool:
         ]
         self._idle: List[Backend] = []
         self._lock = threading.RLock()
+        self._version, self._connection_version = store.schema.version, store.schema.connection_version
 
     def take(self, session: bytes, watch: Callable[[Backend], None]) -> Backend:
         """Return a connection in the state of a session. Restoring a PREPARE may wait for a lock, hence `watch`."""
@@ -88,6 +89,19 @@ class Pool:
         effects = int(backend.lane.sql.effects)
         self._lanes.insert(0, backend.lane)
         return effects
+
+    def drop_outdated(self) -> None:
+        """After a schema change, close the idle connections that could answer differently from new ones."""
+        schema = self._store.schema
+        if self._version == schema.version:
+            return
+        with self._lock:
+            for backend in list(self._idle):
+                backend.forget_signatures()
+                if self._connection_version != schema.connection_version or backend.has_own_objects:
+                    self._idle.remove(backend)
+                    self.close(backend)
+            self._version, self._connection_version = schema.version, schema.connection_version
 
     def disconnect(self) -> None:
         """Close the idle connections, which may have cached roles and definitions."""

@@ -235,7 +235,7 @@ class SqlStore(BaseStore[SqlSession]):
     def prepare(self, used: Optional[List[int]] = None) -> List[int]:
         """Read the committed change for the next `capture`. Return the sequences that have moved.
 
-        If the catalog is unchanged, `used` may list the only sequences that can have moved.
+        `used` may list the only sequences that can have moved, apart from those that a schema change has renewed.
 
         Raises:
             UnsupportedChange: other replicas could not copy the change. Unless it is undone, a rebuild must follow.
@@ -247,17 +247,22 @@ class SqlStore(BaseStore[SqlSession]):
             unwatched: Set[int] = set()
             unsorted: List[str] = []
             renewed: Set[str] = set()
+            names, kept = self._names(used), before
             if self.schema.has_changed_catalog:
                 orders, sequences = session.view_orders, session.catalog.sequences
                 difference, unwatched = self.schema.read_change()
                 renewed = session.renewed_sequences(sequences, difference.new.files)
+                if (remaining := session.catalog.sequences) is not sequences:
+                    kept = {name: value for name, value in before.items() if name in remaining}
+                if names is not None:
+                    names = [NEXT_OID, *renewed.union(filter(remaining.__contains__, names))]
                 unsorted = list(self._large_changes.unsorted_views(difference, orders))
                 unwatched.update(session.tables[name].oid for name in unsorted)
             has_only_rows = difference.is_empty and not unwatched
-            log = session.take_log(self._history.number, PART_BYTES if has_only_rows else -1)
-            values, self._included = {**self._included, **session.sequences(self._names(used))}, {}
+            log = session.take_log(self._history.number, PART_BYTES) if has_only_rows else None
+            values, self._included = {**self._included, **session.sequences(names)}, {}
             moved = sorted(name for name, value in values.items() if before.get(name) != value)
-            self._rows.sequences = values if used is None else {**before, **values} if moved else before
+            self._rows.sequences = values if used is None else {**kept, **values} if moved else kept
             try:
                 if log is not None:
                     self._prepared, self.ahead = self._rows.logged_change(log, before, moved), None

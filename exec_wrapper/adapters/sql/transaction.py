@@ -136,7 +136,9 @@ class Transaction:
         """Tell the proxy what the transaction has left in its session, and remove all else from the connection."""
         backend = self.backend
         may_have_defined = self.writes and self._store.schema.has_changed_catalog
-        if not backend.lane.sql.effects & SqlFields.CHANGED_SESSION and not may_have_defined:
+        if may_have_defined:
+            backend.forget_signatures()
+        if not (backend.lane.sql.effects & SqlFields.CHANGED_SESSION or (may_have_defined and backend.has_own_objects)):
             return
         found = backend.call("describe_session", sorted(backend.custom_settings))
         for name, text in found["cursors"]:
