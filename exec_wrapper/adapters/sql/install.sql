@@ -242,25 +242,29 @@ CREATE FUNCTION spare_capture.to_anyarray(bytea) RETURNS bytea LANGUAGE internal
 UPDATE pg_proc SET prorettype = 'anyarray'::regtype WHERE oid = 'spare_capture.to_anyarray'::regproc;
 
 -- Only a command can create or remove a file, so a short-lived relation gives or takes it. A relation without a
--- file has its displaced OID as the number of one that does not exist.
+-- file has its displaced OID as the number of one that does not exist. Each carrier has another name, because a
+-- search for a name meets all rows that have had it in the same transaction.
 CREATE FUNCTION spare_capture.create_file(relation pg_class) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE kind text := CASE relation.relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END;
+DECLARE
+    kind text := CASE relation.relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END;
+    carrier text := 'spare_capture.carrier_' || relation.oid;
 BEGIN
-    EXECUTE format('CREATE %s %s spare_capture.carrier %s',
-        CASE relation.relpersistence WHEN 'u' THEN 'UNLOGGED' END, kind, CASE kind WHEN 'TABLE' THEN '()' END);
+    EXECUTE format('CREATE %s %s %s %s',
+        CASE relation.relpersistence WHEN 'u' THEN 'UNLOGGED' END, kind, carrier, CASE kind WHEN 'TABLE' THEN '()' END);
     UPDATE pg_class SET (relfilenode, relpages, reltuples, relallvisible, relfrozenxid, relminmxid) = (
         SELECT relfilenode, relpages, reltuples, relallvisible, relfrozenxid, relminmxid
-        FROM pg_class WHERE oid = to_regclass('spare_capture.carrier')
+        FROM pg_class WHERE oid = to_regclass(carrier)
     ) WHERE oid = relation.oid;
-    UPDATE pg_class SET relfilenode = spare_capture.displaced(oid) WHERE oid = to_regclass('spare_capture.carrier');
-    EXECUTE format('DROP %s spare_capture.carrier', kind);
+    UPDATE pg_class SET relfilenode = spare_capture.displaced(oid) WHERE oid = to_regclass(carrier);
+    EXECUTE format('DROP %s %s', kind, carrier);
 END $$;
 
 CREATE FUNCTION spare_capture.remove_file(file oid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE carrier text := 'spare_capture.carrier_' || file;
 BEGIN
-    CREATE VIEW spare_capture.carrier AS SELECT;
-    UPDATE pg_class SET relkind = 'm', relam = 2, relfilenode = file WHERE oid = to_regclass('spare_capture.carrier');
-    DROP MATERIALIZED VIEW spare_capture.carrier;
+    EXECUTE format('CREATE VIEW %s AS SELECT', carrier);
+    UPDATE pg_class SET relkind = 'm', relam = 2, relfilenode = file WHERE oid = to_regclass(carrier);
+    EXECUTE 'DROP MATERIALIZED VIEW ' || carrier;
 END $$;
 
 -- The server would let a table's owner drop the hidden trigger, and the rest of that transaction would not be logged.

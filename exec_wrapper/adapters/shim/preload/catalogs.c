@@ -22,7 +22,7 @@ struct seen_block { uint64_t position; struct seen_row *rows; uint32_t count; bo
 struct seen_catalog { uint32_t oid, file, count; struct seen_block *blocks; };
 
 static long (*unbiased_planner)(EIGHT_WORDS);
-static uint64_t position_before_transaction;
+static uint64_t position_before_transaction, reported_position;
 
 static uint32_t count_blocks(void *relation) { return SERVER(uint32_t (*)(void *, int), "RelationGetNumberOfBlocksInFork")(relation, 0); }
 static uint64_t position_of(const struct heap_block *block) { return (uint64_t)block->position[0] << 32 | block->position[1]; }
@@ -108,7 +108,8 @@ static long changed_places(void *call) {
     return SERVER(long (*)(const char *), "cstring_to_text")(out->data);
 }
 
-/* Returns the places of the rows that the current transaction has written to pg_attribute, separated by spaces. */
+/* Returns the places of the rows that the current transaction has written to pg_attribute, separated by spaces. It may
+ * omit those that an earlier call has returned, unless a rollback may have undone what the caller did to them. */
 static long written_columns(void *call) {
     if (!is_superuser()) return SERVER(long (*)(void *), "pg_current_logfile")(call);
     struct text_buffer *out = SERVER(void *(*)(void), "makeStringInfo")();
@@ -116,13 +117,14 @@ static long written_columns(void *call) {
     for (uint32_t number = 0, count = count_blocks(relation); number < count; number++) {
         int buffer;
         struct heap_block *block = lock_block(relation, number, &buffer);
-        for (uint32_t at = 0; position_of(block) >= position_before_transaction && at < count_items(block); at++) {
+        for (uint32_t at = 0; position_of(block) >= reported_position && at < count_items(block); at++) {
             struct row_header *row = row_at(block, at);
             if (row && SERVER(bool (*)(uint32_t), "TransactionIdIsCurrentTransactionId")(row->xmin))
                 APPEND(out, "%s(%u,%u)", *out->data ? " " : "", number, at + 1);
         }
         SERVER(void (*)(int), "UnlockReleaseBuffer")(buffer);
     }
+    reported_position = SERVER(uint64_t (*)(void), "GetXLogInsertRecPtr")();
     SERVER(void (*)(void *, int), "relation_close")(relation, ACCESS_SHARE_LOCK);
     return SERVER(long (*)(const char *), "cstring_to_text")(out->data);
 }
@@ -145,7 +147,12 @@ static long sequence_value(void *call) {
 }
 
 static void note_position(int event) {
-    if (event == XACT_EVENT_COMMIT) position_before_transaction = SERVER(uint64_t (*)(void), "GetXLogInsertRecPtr")();
+    if (event == XACT_EVENT_COMMIT)
+        reported_position = position_before_transaction = SERVER(uint64_t (*)(void), "GetXLogInsertRecPtr")();
+}
+
+static void report_columns_again(int event) {
+    if (event == SUBXACT_EVENT_ABORT) reported_position = position_before_transaction;
 }
 
 /* The statistics of the catalogs date from when they were small, and the plans of `SqlSession.look_up` last. */
@@ -165,6 +172,7 @@ static void watch_catalogs(void) {
     if (!self.lane_page) unbiased_planner = chain_hook(EXPORTED("planner_hook"), plan_look_up, NULL);
     note_position(XACT_EVENT_COMMIT);
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(note_position, NULL);
+    SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(report_columns_again, NULL);
     replace_builtin(TABLESPACE_LOCATION_OID, sequence_value);
     replace_builtin(CURRENT_LOGFILE_OID, written_columns);
     replace_builtin(CURRENT_LOGFILE_1ARG_OID, changed_places);
