@@ -119,7 +119,8 @@ class Writers:
         for step, own in done:
             if step.key in self._open:
                 (earlier if step.may_commit else later).append(step.record(own))
-        if any(own.output and not step.only_commits for step, own in done):
+        names_holders = any("holders" in own.facts for own in rounds.read_replies(reply.output))
+        if names_holders or any(not step.only_commits or "failed_at" in own.facts for step, own in done):
             store.include_result(hashlib.sha256(reply.output).digest())
         store.prepare(self.draws.take())
         store.extend_window(timestamp_us, self._open, request.attempt, b"".join(earlier), b"".join(later))

@@ -10,6 +10,7 @@ from typing import Protocol
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S
 
@@ -43,7 +44,7 @@ class Pins:
         self._stored: set[Pin] = set()
         self._left = asyncio.Event()
         self._awaited_count = 0
-        self._is_checking = False
+        self._is_checking = self._has_failed_release = False
 
     async def enter(self, reader: Reader) -> Pin:
         """Return the pin of the latest state."""
@@ -95,24 +96,34 @@ class Pins:
         async with self._committing:
             if (pin := self._current) in self._readers.values():
                 pin.is_passed, self._current = True, Pin()
+            while unstored := next((one for one in self._readers.values() if not one.is_stored), None):
                 self._start_checking()
-                await self._store(pin.name)
-                pin.is_stored = True
+                try:
+                    await self._store(unstored.name)
+                except SqlError:
+                    unstored.name = os.urandom(8)  # The request may yet take effect, on another state.
+                    raise
+                unstored.is_stored = True
+            if self._has_failed_release:
+                self._has_failed_release = False
+                self._cell.in_background(self.release_unused())
             return await self._cell.execute(request)
 
     async def release_unused(self) -> None:
-        """Have the cell drop all other pins than those of this proxy's readers."""
+        """Drop all pins but those of this proxy's readers. If that fails, it is repeated after the next commit."""
         has_more = True
-        while has_more:
-            async with self._committing:
-                has_more = (await self._store(requests.NO_PIN)).facts["has_more"]
+        try:
+            while has_more:
+                async with self._committing:
+                    has_more = (await self._store(requests.NO_PIN)).facts["has_more"]
+        except SqlError:
+            self._has_failed_release = True
 
     async def _store(self, new: bytes) -> Reply:
         self._stored = {pin for pin in self._readers.values() if pin.is_passed}
         names = b"".join(pin.name for pin in self._stored)
-        return (await self._cell.execute(Request(requests.PIN, tail=names, sharing=requests.BESIDE_READERS, pin=new)))[
-            0
-        ]
+        reply, _ = await self._cell.execute(Request(requests.PIN, tail=names, sharing=requests.BESIDE_READERS, pin=new))
+        return reply
 
     @property
     def has_stored(self) -> bool:

@@ -80,7 +80,8 @@ class Entry:
 
 def choose(entries: list[Entry], members: Iterable[bytes], room: int) -> list[Entry]:
     """Return the steps of the next round in their order. `room` more transactions can stay open."""
-    keys, steps = set(members), [one for one in entries if one.build and one.is_ready]
+    # A canceled step stays in the queue until its session runs again.
+    keys, steps = set(members), [one for one in entries if one.build and one.is_ready and not one.answer.done()]
     due = [one for one in steps if one.is_due and (room > 0 or one.ends or one.key in keys)]
     if alone := [one for one in due if one.is_alone]:
         return alone[:1]

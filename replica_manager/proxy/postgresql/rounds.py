@@ -178,7 +178,9 @@ class Rounds:
     def _answer_without_round(self) -> bool:
         is_closed, count = self._is_closing or self._turn.holder is not self, len(self._entries)
         for entry in list(self._entries):
-            if entry.key in self._members:
+            if entry.is_ready and entry.wait and entry.wait.interruption:  # Its round has ended without executing it.
+                self._answer(entry, entry.wait.interruption)
+            elif entry.key in self._members:
                 if not entry.build and len(self._members) == 1:
                     self._answer(entry, Reply(requests.NEEDS_TURN))
             elif not entry.wait:
@@ -188,8 +190,9 @@ class Rounds:
         return len(self._entries) < count
 
     async def _gather(self) -> None:
-        """The sessions record their advisory locks before the next round is built."""
+        """The sessions record their advisory locks before the next round is built, and before a probe takes one."""
         await asyncio.sleep(0)
+        self.is_executing = False
         if self._expected and len(self._expected) + len(self._entries) > 1:
             self._gathered.clear()
             timer = self._loop.call_later(GATHER_S, self._gathered.set)
@@ -213,7 +216,6 @@ class Rounds:
             self._fail(chosen, error)
             return
         finally:
-            self.is_executing = False
             for entry in chosen:
                 entry.sent = None
         if reply.status == requests.STALE:
@@ -285,6 +287,9 @@ class Rounds:
         for entry in chosen:
             if entry.wait and (entry.may_commit or not is_unknown):
                 self._answer(entry, error)
+            elif entry.is_alone and entry.key not in self._members:  # It would otherwise be sent again without end.
+                self._answer(entry, Reply(requests.STALE))
+            entry.is_alone = True
         if is_unknown or not chosen or not all(one.wait for one in chosen):
             self._lose_members()
 
@@ -322,6 +327,7 @@ class Rounds:
             is_waiting = entry.is_ready and not entry.sent and (not entry.is_due or not entry.build or entry in crowded)
             if is_waiting and entry.wait and (error := entry.wait.error(math.inf)):
                 self._answer(entry, error)
+            entry.is_due |= not entry.awaited and self._members.keys() <= {entry.key}  # No member can wake it.
         self._break_cycle()
         needs_turn = (self._turn.holder is self and self._turn.has_waiters) or not all(
             one.build for one in self._entries

@@ -96,7 +96,7 @@ class Route:
             except Disagreement:
                 if self._reorders:
                     raise
-                (reply, output), self._reorders, self._known.is_exclusive = _AGAIN, True, True
+                (reply, output), self._reorders = _AGAIN, True
             finally:
                 own.keeps_turn, own.awaited_lock = False, ""
             self._is_committing = False
@@ -199,7 +199,8 @@ class Route:
             own.pin is None and all(one.head[0] in _WITHOUT_SNAPSHOT for one in statements) and bool(statements)
         )
         if self._takes_locks and not known.is_strict and not own.has_turn:
-            self._leave_pin()  # What follows the lock must see what its last holder has written.
+            own.note_write()
+            own.leave_pin()  # What follows the lock must see what its last holder has written.
         if (self._takes_locks or own.pin is None) and (reply := await self._take_pin(is_passing=is_passing)):
             return reply, None
         assert own.pin is not None
@@ -237,12 +238,6 @@ class Route:
             turn.release(own)
         return None
 
-    def _leave_pin(self) -> None:
-        """The weakest table lock ends with the pin. The replay takes it again, and checks all results."""
-        if self._own.pin is not None:
-            self._own.unpin()
-            self._known.has_locks = False
-
     # ── writing ──
 
     async def _write(self) -> Result:
@@ -252,8 +247,8 @@ class Route:
         elif own.transcript.has_begun and not own.transcript.writes:
             known.avoids_rounds = True
         own.note_write()
-        self._leave_pin()
-        known.is_exclusive |= any(one.is_exclusive for one in self._step.executed)
+        own.leave_pin()
+        known.is_exclusive |= self._reorders or any(one.is_exclusive for one in self._step.executed)
         if self._fits_round():
             return await self._run_in_round()
         known.avoids_rounds = True
@@ -362,12 +357,13 @@ class Route:
                 turn.is_exclusive = False
                 raise
             if has_waited:
-                own.transcript.sharing = requests.EXCLUSIVE
                 break
             own.release()
             await self._await_readers(math.inf)
             await own.await_rollback()
             patience_s *= 2  # New readers cannot starve it.
+        if turn.is_exclusive:
+            own.transcript.sharing = requests.EXCLUSIVE
         for one in self._step.executed:
             turn.locked |= one.locked
         if self._writes and not own.transcript.writes:

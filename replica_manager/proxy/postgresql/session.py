@@ -170,7 +170,8 @@ class Session:
                 return Reply(), [shared]
             if self.transaction.is_concurrent and self.status in (IN_BLOCK, ABORTED):
                 step.replace_flush()
-            self.transaction.known.is_read_only |= any(one.is_read_only for one in step.executed)
+            if not (self.transaction.known.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
+                self.transaction.known.is_read_only |= any(one.is_read_only for one in step.executed)
             self.transaction.known.is_strict |= any(one.is_strict for one in step.executed)
             self.transaction.begin_step(step.data)
             if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):

@@ -192,7 +192,11 @@ class Transaction:
         """See `Reader`."""
         known = self.known
         moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
-        if (is_awaited or moves_on) and self._has_hindered_too_long():
+        if is_awaited and self.awaited_lock == "transactionid":  # The holder of the turn may be the one that waits.
+            known.hindered_s += CHECK_S
+            if known.hindered_s >= self.shared.idle_s:
+                self.leave_pin()
+        elif (is_awaited or moves_on) and self._has_hindered_too_long():
             self.give_way()
             self.unpin()
 
@@ -236,6 +240,11 @@ class Transaction:
         if self.pin is not None:
             self.shared.pins.leave(self)
             self.pin, self.pinned_bytes = None, requests.NEVER
+
+    def leave_pin(self) -> None:
+        """A reader's table locks end with its pin. The replay takes them again, and checks all results."""
+        self.unpin()
+        self.known.has_locks &= self.transcript.writes
 
     def release(self, *, keeps_locks: bool = False) -> None:
         """Leave the rounds or pass the turn on. The cell first keeps sequence values and PREPARE statements (T5)."""

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.wire import SqlError, encode_row, message
 from exec_wrapper.stores.fields import pack_fields
@@ -65,6 +65,20 @@ def test_differing_updates_show_the_transaction_and_the_row(capsys: pytest.Captu
     shown = capsys.readouterr().out
     assert "| UPDATE t SET n = n + 1\n  | COMMIT\n" in shown
     assert "| table public.t, row bob: (bob,7)\n" in shown
+
+
+def test_a_round_shows_its_new_steps_and_their_rows(capsys: pytest.CaptureFixture[str]) -> None:
+    texts = b"DELETE FROM earlier", b"UPDATE t SET password = 'hunter22'", b"SELECT balance FROM t"
+    record, *steps = (rounds.RoundStep(bytes(8), bytes(8), data=query(text)) for text in texts)
+    sent = SIGNER.encode(rounds.round_request(bytes(8), rounds.NO_BASE, record.encode(), steps, True)).data
+    replies = ([Reply(requests.BLOCKED), requests.decode_reply(reply(balance=one))] for one in (250, 999))
+    sides = [(Reply(requests.EXECUTED_ROUND, rounds.join_replies(one)).encode(), b"") for one in replies]
+    print_explanation({"sequence": 7}, _dispute(*sides, sent), is_disputed=True)
+    shown = capsys.readouterr().out
+    for line in ("UPDATE t SET password = [masked", "SELECT balance FROM t", "row (balance) 250", "row (balance) 999"):
+        assert f"| {line}" in shown
+    assert "DELETE" not in shown
+    assert SECRET.decode() not in shown
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,158 @@
+"""Real sessions, rounds, pins and the turn against a model of the cell, in simulated time.
+
+Clients pause, cancel and disconnect at random. Each commit must take effect as its client was told, no lock may have
+two holders, every wait must end, and the proxy must fall quiet afterwards.
+"""
+
+import asyncio
+import random
+import selectors
+import sys
+from contextlib import closing, suppress
+from types import SimpleNamespace
+
+import pytest
+
+from exec_wrapper.protocol.sql import wire
+from exec_wrapper.protocol.sql.requests import IDLE
+from replica_manager.proxy.postgresql import rounds
+from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.session import Session
+from replica_manager.proxy.postgresql.steps import Steps
+from tests.replica_manager.proxy.postgresql.model_cell import ROWS, TICK_S, ModelCell
+from tests.tiers import long, release
+
+pytestmark = pytest.mark.plain
+IDLE_S, END_S = 2, 2000
+ADVISORY, STRICT = "SELECT pg_advisory_xact_lock(1)", "BEGIN ISOLATION LEVEL SERIALIZABLE"
+UPDATE, QUERY, LOCK = "UPDATE {row} {element}", "TABLE {row}", "TABLE {row} FOR UPDATE"
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """Advances its clock instead of waiting, and stops when nothing is scheduled."""
+
+    def __init__(self) -> None:
+        self._now_s, self._busy_count, selector = 1.0, 0, selectors.SelectSelector()
+        selector.select = self._advance
+        super().__init__(selector)
+
+    def time(self) -> float:
+        return self._now_s
+
+    def _advance(self, timeout_s: float | None) -> list:
+        self._now_s, self._busy_count = self._now_s + (timeout_s or 0), 0 if timeout_s else self._busy_count + 1
+        if timeout_s is None or self._now_s > END_S or self._busy_count > 1000:
+            self.stop()
+        return []
+
+
+class _Simulation:
+    def __init__(self, seed: int) -> None:
+        chance = self._chance = random.Random(seed)
+        self._fault_rate, self._cancel_rate = chance.choice([0, 0, 0.02, 0.15]), chance.choice([0, 0.4])
+        self._texts = [
+            UPDATE,
+            UPDATE,
+            QUERY,
+            *chance.sample([LOCK, ADVISORY, "TRUNCATE x", f"SAVEPOINT s; {UPDATE}"], 3),
+        ]
+        self._roles, self._cell = chance.choice([[1]] * 5 + [[0, 1]]), ModelCell(chance, self._fault_rate)
+        self._shared = Database(self._cell, b"key", IDLE_S, concurrent_writers=seed % 3 > 0)._shared
+        self._confirmed, self._unknown = set(), set()
+
+    async def run(self) -> None:
+        await asyncio.gather(*map(self._serve, range(1, 7)))
+        await asyncio.sleep(60)
+        self._cell.fault_rate = self._cancel_rate = 0
+        if self._fault_rate:  # The next commit repeats a release of pins that has failed.
+            self._confirmed.add("last")
+            await self._ask(Session(self._shared, 1, {}, 1), "UPDATE a last")
+            await asyncio.sleep(60)
+        stored = [element for row in self._cell.rows.values() for element in row]
+        assert len(stored) == len(set(stored))
+        assert set(stored) - self._unknown == self._confirmed
+        assert not (self._shared.turn.holder)
+        assert not (self._shared.pins.users())
+        assert not (self._shared.locks.view(0)["others"])
+        assert not (self._cell.pins)
+        assert not (self._cell.open)
+
+    async def _serve(self, process_id: int) -> None:
+        for _ in range(3):
+            await asyncio.create_task(
+                self._use(Session(self._shared, process_id, {}, self._chance.choice(self._roles)))
+            )
+
+    async def _use(self, session: Session) -> None:
+        with closing(session), suppress(wire.SqlError):
+            async with session.until_ended():
+                while await self._transact(session) and self._chance.random() < 0.6:
+                    await self._ask(session, "ROLLBACK")
+
+    async def _transact(self, session: Session) -> bool:
+        """Return False to disconnect."""
+        chance, written, seen, saved = self._chance, {}, {}, None
+        begin = chance.choice(["", "BEGIN", "BEGIN", "BEGIN", STRICT, STRICT + " READ ONLY"])
+        texts = chance.choices([QUERY] if "ONLY" in begin else self._texts, k=chance.randint(1, 4))
+        for text in [begin, *texts, "COMMIT"] if begin else [UPDATE]:
+            row, element = chance.choice(ROWS), f"e{chance.getrandbits(48)}"
+            await asyncio.sleep(chance.choice([0] * 20 + [TICK_S] * 10 + [0.5, 0.5, 1.5 * IDLE_S]))
+            if chance.random() < 0.04:
+                return chance.random() < 0.5
+            before, written = written, written | ({element: row} if UPDATE in text else {})
+            try:
+                result = await self._ask(session, text.format(row=row, element=element))
+            except wire.SqlError as error:
+                self._unknown.update(written if error.code == "08007" else ())
+                raise
+            if isinstance(result, wire.SqlError):
+                is_disturbed = self._cell.may_differ or "TRUNCATE x" in self._texts or 0 in self._roles
+                assert is_disturbed or "ONLY" not in begin or result.code != "40001", "C8: a reader keeps its state"
+                if not session.transaction.known.has_savepoints or await self._ask(session, "ROLLBACK TO s"):
+                    return True
+                written, seen = saved
+            elif text == ADVISORY:
+                assert not self._shared.locks.holders("1x", session.identity[0])
+            elif text == LOCK or (text == QUERY and STRICT in begin):
+                assert seen.get(row, int(result)) == int(result)
+                seen = seen | {row: int(result)}
+            elif "SAVEPOINT" in text:
+                saved = before, seen
+        assert session.status == IDLE
+        self._confirmed.update(written)
+        assert all(self._cell.rows[row][seen[row]] in written for row in seen.keys() & written.values()), (
+            "a lost update"
+        )
+        return True
+
+    async def _ask(self, session: Session, text: str) -> bytes | wire.SqlError:
+        loop, chance = asyncio.get_running_loop(), self._chance
+        if "ROLLBACK" not in text and chance.random() < self._cancel_rate:
+            hops = [loop.call_soon] * chance.randrange(4)
+            loop.call_later(chance.choice([0, 0, 1, 2, 4, 50]) * TICK_S, *hops, session.cancel)
+        reply, output = await session.run(next(Steps().feed(b"Q", text.encode() + b"\0")))
+        data = b"".join(output)
+        return wire.decode_error(data[wire.HEAD.size :]) if "failed_at" in reply.facts else data
+
+
+async def _simulate(seed: int) -> None:
+    await _Simulation(seed).run()
+
+
+@pytest.mark.parametrize("seeds", [range(12), long(range(12, 200)), release(range(200, 3000))], ids=str)
+def test_sessions_keep_their_promises_through_faults_and_cancellations(monkeypatch, seeds):
+    monkeypatch.setattr(rounds, "WRITERS_MAX", 3)
+    clock, errors = SimpleNamespace(time_ns=lambda: 0), []
+    for name, module in list(sys.modules.items()):
+        if name.startswith(rounds.__package__) and hasattr(module, "time"):
+            monkeypatch.setattr(module, "time", clock)
+    for seed in seeds:
+        print("seed", seed)
+        with closing(_Loop()) as loop:
+            clock.monotonic, task = loop.time, loop.create_task(_simulate(seed))
+            loop.set_exception_handler(lambda _, context: errors.append(context))
+            loop.run_forever()
+            assert not errors
+            assert task.done(), "a session waits forever, or the proxy spins"
+            task.result()
+            assert loop.time() < END_S, "the proxy does not fall quiet"
