@@ -9,6 +9,7 @@ Source: SPARE §4.2.4; docs/internals/rules.md, A4: store before sending.
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Final
 
 from agreement.changes import Change
 from agreement.changes import Delivery as Delivery
@@ -147,7 +148,7 @@ class Output:
     events: tuple[Event, ...] = ()
 
 
-NOTHING = Output()
+NOTHING: Final = Output()
 
 
 class Outbox:
@@ -226,6 +227,5 @@ class Outbox:
             self._token += 1
             token = self._token
         output = Output(tuple(self._sends), tuple(self._writes), token, tuple(self._deliveries), tuple(self._events))
-        for collected in (self._sends, self._writes, self._deliveries, self._events):
-            collected.clear()
+        self._sends, self._writes, self._deliveries, self._events = [], [], [], []
         return output

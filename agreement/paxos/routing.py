@@ -47,9 +47,9 @@ from agreement.paxos.startup import Start
 from agreement.paxos.voting import Voting
 
 LogMessage = (
-    Prepare | Promise | Accept | Accepted | Nack | Decision | Forward | ForwardChange | Heartbeat | HeartbeatAck
+    Accepted | Accept | Forward | Heartbeat | HeartbeatAck | Prepare | Promise | Nack | Decision | ForwardChange
 )
-"""The messages that apply only to the log of one configuration."""
+"""The messages that apply only to the log of one configuration. The frequent ones are first, for `isinstance`."""
 
 
 CUT_OFF_FACTOR = 2
@@ -150,18 +150,13 @@ class Router:
     @property
     def next_timer_ms(self) -> int | None:
         """The earliest timer of any component, or None."""
-        parts = (
-            self._election,
-            self._leader,
-            self._learner,
-            self._learner.leaving,
-            self._snapshot_receiver,
-            self._cold_start,
-            self.origin,
-            self.changing,
-        )
-        timers = [timer_ms for part in parts if (timer_ms := part.next_timer_ms) is not None]
-        return min(timers, default=None)
+        due_ms = _earlier(self._election.next_timer_ms, self._leader.next_timer_ms)
+        due_ms = _earlier(due_ms, self._learner.next_timer_ms)
+        due_ms = _earlier(due_ms, self._learner.leaving.next_timer_ms)
+        due_ms = _earlier(due_ms, self._snapshot_receiver.next_timer_ms)
+        due_ms = _earlier(due_ms, self._cold_start.next_timer_ms)
+        due_ms = _earlier(due_ms, self.origin.next_timer_ms)
+        return _earlier(due_ms, self.changing.next_timer_ms)
 
     def flush(self) -> None:
         """Turn the inputs since the last call into messages: new batches, and one `Accepted` for all new votes."""
@@ -396,3 +391,7 @@ class Router:
             self._learner.poll()
         if context.is_removed:
             self.origin.forget_all()
+
+
+def _earlier(one_ms: int | None, other_ms: int | None) -> int | None:
+    return other_ms if one_ms is None or (other_ms is not None and other_ms < one_ms) else one_ms

@@ -1,12 +1,15 @@
 """The work that the core requests from its caller, which performs it in the order of the fields of `CoreOutput`."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from agreement.import_aliases import keep_former_names
 from exec_wrapper.protocol.wire import StatePart, ToWrapper
 from replica_manager.core.cell.effects import RequestResolved, StateCompared, StateRefused
 from replica_manager.core.cell.entries import CellEntry
 from replica_manager.core.execution.power import PowerAction
+from replica_manager.core.named_events import NamedEvent as NamedEvent
+from replica_manager.core.named_events import ReplayedEvent as ReplayedEvent
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import ManagerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink
@@ -56,66 +59,81 @@ class ExportFailed(NamedTuple):
     """Whether another snapshot transfer took precedence. A later attempt may then succeed."""
 
 
-class NamedEvent(NamedTuple):
-    """An entry for the event log."""
-
-    kind: str
-    data: dict[str, Any]
-
-
-class ReplayedEvent(NamedEvent):
-    """An event from a log entry that was reported before: by an earlier process of this server, or by a peer."""
-
-    __slots__ = ()
-
-
-@dataclass(slots=True)
+@dataclass(slots=True, init=False)
 class CoreOutput:
     """The work that has accumulated since the last `take_output`."""
 
-    proposals: list[bytes] = field(default_factory=list)
+    proposals: list[bytes]
     """Encoded entries to propose to agreement."""
-    broadcasts: list[ManagerMessage] = field(default_factory=list)
+    broadcasts: list[ManagerMessage]
     """Messages for every other live server."""
-    sends: list[tuple[int, ManagerMessage]] = field(default_factory=list)
+    sends: list[tuple[int, ManagerMessage]]
     """Messages for one server each."""
-    frames: list[tuple[DomainId, ToWrapper]] = field(default_factory=list)
+    frames: list[tuple[DomainId, ToWrapper]]
     """Frames for local domains."""
-    power: list[tuple[DomainId, PowerAction]] = field(default_factory=list)
+    power: list[tuple[DomainId, PowerAction]]
     """Actions for the hypervisor. The caller reports each completion with `on_power_done`."""
-    openings: list[ClientOpening] = field(default_factory=list)
-    replies: list[ClientReply] = field(default_factory=list)
-    events: list[NamedEvent] = field(default_factory=list)
-    points: list[StateCompared | StateRefused] = field(default_factory=list)
+    openings: list[ClientOpening]
+    replies: list[ClientReply]
+    events: list[NamedEvent]
+    points: list[StateCompared | StateRefused]
     """Checkpoints that have finished, and requests for a snapshot that were refused."""
-    parts: list[tuple[DomainId, StatePart]] = field(default_factory=list)
+    parts: list[tuple[DomainId, StatePart]]
     """Snapshot parts from local domains. They stay on this server's disk until their position is in `points_ended`."""
-    parts_wanted: list[PartWanted] = field(default_factory=list)
+    parts_wanted: list[PartWanted]
     """Stored parts to read. Each is passed to `on_part`, or sent as a `Part` to the server that requested it."""
-    export: list[ToWrapper | ExportFailed] = field(default_factory=list)
+    export: list[ToWrapper | ExportFailed]
     """Frames for the export file, the same that a fresh domain would receive. The file answers by `on_export_frame`."""
-    points_ended: list[int] = field(default_factory=list)
+    points_ended: list[int]
     """Snapshot positions whose stored parts can be deleted."""
-    boots: list[FreshBoot] = field(default_factory=list)
+    boots: list[FreshBoot]
     """Domains with new names. `ManagerCore.former_of` says whether one takes over an existing disk."""
-    boots_from_disk: list[DomainId] = field(default_factory=list)
+    boots_from_disk: list[DomainId]
     """Domains to boot from their own disks after a cell restart."""
-    joins_with: tuple[DomainId, ...] | None = None
+    joins_with: tuple[DomainId, ...] | None
     """Set when this server is ready to join the cell: its domains, the active one first."""
-    resolved: list[RequestResolved] = field(default_factory=list)
+    resolved: list[RequestResolved]
     """Results of commands to skip or retry a request, including refusals."""
-    has_new_member_state: bool = False
+    has_new_member_state: bool
     """Whether the member state (`ManagerCore.member_state`) has changed."""
-    must_rejoin: bool = False
+    must_rejoin: bool
     """Whether the cell has continued without this server, which must rejoin without its persistent state."""
-    departures: list[int] = field(default_factory=list)
+    departures: list[int]
     """Live servers to evict because they lag too far behind."""
-    is_leaving: bool = False
+    is_leaving: bool
     """Whether this server must leave the cell because none of its domains can vote any more."""
-    must_restart: bool = False
+    must_restart: bool
     """Whether this server must restart from its log, together with all others, because too few domains are left."""
-    large_proposals: list[CellEntry] = field(default_factory=list)
+    large_proposals: list[CellEntry]
     """Entries with a large value, not yet encoded. `take_output` turns them into `proposals`."""
+
+    def __init__(self, **work: Any) -> None:
+        """Start with the given fields, and no other work. A generated constructor would not be compiled."""
+        self.proposals = []
+        self.broadcasts = []
+        self.sends = []
+        self.frames = []
+        self.power = []
+        self.openings = []
+        self.replies = []
+        self.events = []
+        self.points = []
+        self.parts = []
+        self.parts_wanted = []
+        self.export = []
+        self.points_ended = []
+        self.boots = []
+        self.boots_from_disk = []
+        self.joins_with = None
+        self.resolved = []
+        self.has_new_member_state = False
+        self.must_rejoin = False
+        self.departures = []
+        self.is_leaving = False
+        self.must_restart = False
+        self.large_proposals = []
+        for name, value in work.items():
+            setattr(self, name, value)
 
     @property
     def has_more(self) -> bool:
@@ -127,4 +145,5 @@ class CoreOutput:
         domains = self.power or self.boots or self.boots_from_disk or self.joins_with is not None
         return bool(self.events or self.resolved or is_moving or transfers or domains)
 
-    has_new_standing = property(lambda self: self.has_new_member_state)  # the name in release 0.2.0
+
+keep_former_names(CoreOutput, has_new_standing="has_new_member_state")

@@ -124,8 +124,7 @@ class CellState:
     @property
     def live_servers(self) -> tuple[int, ...]:
         """The servers that have not left, ascending."""
-        # This runs for every message, and a list comprehension costs fewer calls than a generator.
-        return tuple([server for server, member in sorted(self.members.items()) if member.is_live])
+        return tuple(sorted([server for server, member in self.members.items() if member.is_live]))
 
     @property
     def domains(self) -> dict[DomainId, DomainRecord]:
@@ -154,7 +153,7 @@ class CellState:
 
     def domains_in(self, role: Role) -> tuple[DomainRecord, ...]:
         """Return the domains in `role`, sorted by name."""
-        return self.table.in_role(role)
+        return self.table.records.in_role(role)
 
     @property
     def lasting(self) -> tuple[DomainRecord, ...]:
@@ -221,7 +220,34 @@ class CellState:
 
     def load(self, other: "CellState") -> None:
         """Replace this state in place with `other`, so that every component that refers to it sees the new state."""
-        self.__dict__.update(other.__dict__)
+        self.mode = other.mode
+        self.settlement = other.settlement
+        self.version = other.version
+        self.clock_start_us = other.clock_start_us
+        self.clock_offset_us = other.clock_offset_us
+        self.sequence = other.sequence
+        self.last_timestamp_us = other.last_timestamp_us
+        self.members = other.members
+        self.table = other.table
+        self.clients = other.clients
+        self.partials = other.partials
+        self.assembled = other.assembled
+        self.rounds = other.rounds
+        self.poison = other.poison
+        self.revival = other.revival
+        self.absences = other.absences
+        self.recoveries = other.recoveries
+        self.roll_outs = other.roll_outs
+        self.state_point = other.state_point
+        self.restarted_at = other.restarted_at
+        self.restart_token = other.restart_token
+        self.restarting = other.restarting
+        self.roles_changed_at = other.roles_changed_at
+        self.stable_all = other.stable_all
+        self.durable_all = other.durable_all
+        self.chain = other.chain
+        self.f_prime = other.f_prime
+        self.threshold = other.threshold
 
     # -- digests and encoding ----------------------------------------------------------------------------------
 

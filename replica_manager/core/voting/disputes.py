@@ -74,7 +74,8 @@ class Disputes:
     def on_result(self, record: RequestRecord, cause: str, now_ms: int) -> None:
         """Record the dissenters of a decided request. `cause` is why it is void or disputed, if this server knows."""
         dissenters = self._dissenters(record)
-        self.dissents.update(dissenters)
+        for domain in dissenters:
+            self.dissents[domain] += 1
         if dissenters or record.failure is not None:
             self._report(record, cause, now_ms)
 

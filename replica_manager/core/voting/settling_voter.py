@@ -293,6 +293,8 @@ class SettlingVoter(Voter):
 
     def _judge(self, record: RequestRecord, output: CoreOutput, *, is_serving: bool) -> None:
         state = self._open[record.sequence]
+        if not (record.votes or record.is_held or self._is_closed(record)):
+            return  # the domains are still executing it
         if state.enough_votes_ms is None and len(self.counted_votes(record)) >= self._cell.threshold:
             state.enough_votes_ms = self.now_ms
         outcome = self.outcome_of(record)

@@ -6,7 +6,6 @@ result that the service can produce. Unlike in strict voting, a differing vote d
 See docs/serve/environment.md#when-replicas-differ.
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from hashlib import sha256
 
@@ -83,4 +82,9 @@ def judge_split_votes(
 
 def _most_common(digests: Iterable[bytes]) -> tuple[bytes, int]:
     # Sorted, so that all servers break a tie in the same way, whatever order the votes arrived in.
-    return next(iter(Counter(sorted(digests)).most_common(1)), (b"", 0))
+    ordered = sorted(digests)
+    leading, leading_votes = b"", 0
+    for digest in ordered:
+        if (votes := ordered.count(digest)) > leading_votes:
+            leading, leading_votes = digest, votes
+    return leading, leading_votes

@@ -317,3 +317,10 @@ def test_a_client_in_use_is_not_evicted_by_newcomers(count: int) -> None:
         open_client(state)
         for _ in range(count):
             assert type(request(state, first, 1, 100)).__name__ == "RequestRepeated"
+
+
+def test_loading_a_state_replaces_every_attribute() -> None:
+    state, other = CellState(1, 10), CellState(1, 10)
+    vars(other).update({name: object() for name in vars(other)})
+    state.load(other)
+    assert vars(state) == vars(other)
