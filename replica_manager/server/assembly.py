@@ -364,7 +364,7 @@ class ServerAssembly:
         self.driver: AgreementDriver = AgreementDriver(
             node,
             self._log.storage,
-            post=self._channel.post,
+            post=self._channel.queue,
             flush=self.server.flush,
             handler=DriverHandler(
                 on_deliveries=self.server.on_deliveries,

@@ -117,6 +117,9 @@ class ReplicaServer:
         self._loop = asyncio.get_running_loop()
         self.started_s = time.monotonic()
         self._flush_handle: asyncio.Handle | None = None
+        self._has_input = False
+        """Whether the core has received an input since the last `take_output`."""
+        self._judged: tuple[Facts, Health] | None = None
         self._timer_handle: asyncio.TimerHandle | None = None
         self._resolutions: dict[int, asyncio.Future[str]] = {}
         self._checkpoints = Checkpoints(core, self._touch, events.record)
@@ -281,7 +284,8 @@ class ReplicaServer:
     # -- carrying out the core's output ------------------------------------------------------------------------
 
     def _touch(self) -> None:
-        if self._flush_handle is None and not self._is_halted:
+        self._has_input = True
+        if self._flush_handle is None and not self._is_halted and not self.driver.will_flush:
             self._flush_handle = self._loop.call_soon(self._flush)
 
     def flush(self) -> None:
@@ -290,19 +294,20 @@ class ReplicaServer:
         The agreement driver calls this at the end of each pass. Its messages and the core's then leave in one frame,
         and delivered entries reach the domains one loop iteration earlier.
         """
-        if self._flush_handle is not None and not self._is_halted:
-            self._flush_handle.cancel()
+        if self._has_input and not self._is_halted:
+            if self._flush_handle is not None:
+                self._flush_handle.cancel()
             self._flush()
         self.channel.flush()
 
     def _flush(self) -> None:
-        self._flush_handle = None
+        self._flush_handle, self._has_input = None, False
         output = self.core.take_output()
         for payload in output.proposals:
             self._propose(payload)
         if output.broadcasts or output.sends:
             self.peers.send(output)
-            if not output.proposals:  # else they leave in one frame with the messages of agreement
+            if not self.driver.will_flush:  # else they leave in one frame with the messages of agreement
                 self.channel.flush()
         for domain, frame in output.frames:
             self.domains.send(domain, frame)
@@ -459,7 +464,10 @@ class ReplicaServer:
     @property
     def health(self) -> Health:
         """Whether the server answers clients, how many faults the cell tolerates now, and why."""
-        health = judge(self.facts).with_warnings(self.service_watch.outbox_warnings(self.active_domains))
+        facts = self.facts
+        if self._judged is None or self._judged[0] != facts:  # asked several times a second, and they rarely change
+            self._judged = (facts, judge(facts))
+        health = self._judged[1].with_warnings(self.service_watch.outbox_warnings(self.active_domains))
         return self.service_watch.judge(health, self._filled_domains, self.core.cell.sequence, self.tally.split_count)
 
     @property

@@ -21,7 +21,7 @@ the writes, frames and slots.
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from agreement.changes import Change
 from agreement.identifiers import MemberId
@@ -32,7 +32,7 @@ from replica_manager.server.storage.storage_worker import StorageWorker
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.histogram import DurationHistogram
 
-OUTPUTS_PER_PASS_MAX = 16
+OUTPUTS_PER_PASS_MAX: Final = 16
 """The most outputs that one pass carries out before it yields to the event loop."""
 
 
@@ -121,6 +121,11 @@ class MemberDriver(Generic[CoreT]):
         self.core.receive(sender, message, self._clock_ms())
         self._touch()
 
+    @property
+    def will_flush(self) -> bool:
+        """Whether a pass is running or scheduled, which will end with a call of `flush`."""
+        return self._is_passing or (self._pass_handle is not None and not self._is_closed)
+
     def close(self) -> None:
         """Finish the submitted writes and stop. Idempotent."""
         if self._is_closed:
@@ -200,7 +205,8 @@ class MemberDriver(Generic[CoreT]):
         self.core.on_persisted(token, self._clock_ms())
         if self._handler.on_written is not None:
             self._handler.on_written()
-        self._touch()
+        if self._pass_handle is None and not self._is_closed:
+            self._pass()  # this callback already follows the inputs of its loop iteration
 
     def _failed(self, error: Exception) -> None:
         """The storage thread has failed."""

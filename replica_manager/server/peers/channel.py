@@ -48,6 +48,12 @@ class PeerChannel(Generic[MessageT]):
         Raises:
             MessageTooLarge: the message does not fit into a frame, which is a bug in the caller.
         """
+        self.queue(member, message)
+        if self._flush_handle is None:
+            self._flush_handle = asyncio.get_running_loop().call_soon(self.flush)
+
+    def queue(self, member: MemberId, message: MessageT) -> None:
+        """Like `post`, for a caller that calls `flush` itself. This saves an iteration of the event loop."""
         last, encoded = self._last
         if message is not last:
             # A broadcast posts the same object for each member. Encode it only once.
@@ -58,8 +64,6 @@ class PeerChannel(Generic[MessageT]):
             self._posted[member] = [encoded]
         else:
             posted.append(encoded)
-        if self._flush_handle is None:
-            self._flush_handle = asyncio.get_running_loop().call_soon(self.flush)
 
     def drop_posted(self, member: MemberId) -> None:
         """Drop the unsent messages for a member, so that the next one is the first on its new link."""
@@ -67,10 +71,11 @@ class PeerChannel(Generic[MessageT]):
 
     def flush(self) -> None:
         """Send the queued messages now, instead of in the next event loop iteration."""
-        if self._flush_handle is None:
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+            self._flush_handle = None
+        if not self._posted:
             return
-        self._flush_handle.cancel()
-        self._flush_handle = None
         posted, self._posted = self._posted, {}
         self._last = (None, b"")
         for member, encoded in posted.items():

@@ -7,7 +7,7 @@ Source: the msgpack specification, formats `fixarray`, `array 16`, `array 32`.
 
 import struct
 from collections.abc import Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
@@ -21,6 +21,7 @@ JOINED_BYTES_MAX = 512 * 1024
 larger one would delay its first message until the receiver times out.
 """
 ARRAY_HEADER_BYTES_MAX = 3
+_ARRAY_OF_ONE: Final = b"\x91"
 _ARRAY_16 = struct.Struct(">BH")
 
 
@@ -48,6 +49,8 @@ class PeerCodec(Generic[MessageT]):
 
     def frames(self, encoded: Sequence[bytes]) -> list[bytes]:
         """Join encoded messages, in order, into as few frames as the limits allow."""
+        if len(encoded) == 1:
+            return [_ARRAY_OF_ONE + encoded[0]]
         if len(encoded) <= MESSAGES_PER_FRAME_MAX and sum(map(len, encoded)) <= self._joined_bytes_max:
             return [_frame(encoded)] if encoded else []
         frames: list[bytes] = []

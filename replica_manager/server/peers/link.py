@@ -11,6 +11,7 @@ ends exchange announcements, the link opens with the peer's announcement instead
 import ssl
 import struct
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
 
@@ -31,8 +32,9 @@ from replica_manager.server.peers.hello import (
 from replica_manager.server.peers.tls import peer_identity
 from replica_manager.system.certificate_fields import key_id
 
-LENGTH = struct.Struct(">I")
-READ_BYTES = 16 * 1024
+LENGTH: Final = struct.Struct(">I")
+LENGTH_BYTES: Final = 4
+READ_BYTES: Final = 16 * 1024
 """The largest TLS record. Each read returns at most one record, but allocates this much."""
 
 
@@ -144,7 +146,7 @@ class PeerLink:
         """Decrypt all complete TLS records into `_plain`."""
         tls, incoming, plain = self._tls, self._incoming, self._plain
         try:
-            while incoming.pending or tls.pending():
+            while incoming.pending:  # `tls` keeps nothing back, because each read has room for a whole record
                 piece = tls.read(READ_BYTES)
                 if not piece:
                     self.is_ended = True
@@ -185,10 +187,14 @@ def split_frames(buffer: bytearray, frame_bytes_max: int, count_max: int | None 
     """
     frames: list[bytes] = []
     position, size = 0, len(buffer)
+    if LENGTH_BYTES < size <= min(READ_BYTES, frame_bytes_max) and LENGTH.unpack_from(buffer)[0] == size - LENGTH_BYTES:
+        frames.append(bytes(buffer)[LENGTH_BYTES:])  # the common case, in which a copy is cheaper than a view
+        buffer.clear()
+        return frames
     with memoryview(buffer) as view:
-        while size - position >= LENGTH.size and len(frames) != count_max:
+        while size - position >= LENGTH_BYTES and len(frames) != count_max:
             (length,) = LENGTH.unpack_from(view, position)
-            start = position + LENGTH.size
+            start = position + LENGTH_BYTES
             if not 0 < length <= frame_bytes_max:
                 raise _bad_length(length, frame_bytes_max)
             if size - start < length:

@@ -1,6 +1,8 @@
 """Routes incoming peer messages to agreement, the core or the health monitor, and sends the core's messages."""
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Final, cast
 
 from agreement.errors import MalformedMessage
 from agreement.identifiers import MemberId
@@ -43,7 +45,9 @@ MANAGER_MESSAGES = (
     Votes, StableNotice, FetchResult, Result, StateDigests, Position, FetchPart, Part, StatusMessage, Relay, Returned,
     ResultPart, ResultReceived, Overloaded, Reads, ReadVotes, FetchUpdates, Updates, UpdatesDropped,
 )  # fmt: skip
-_ABOUT_READS = (Reads, ReadVotes)
+_FOR_CORE: Final = frozenset(MANAGER_MESSAGES)
+_ABOUT_READS: Final = (Reads, ReadVotes)
+_member: Final = lru_cache(MemberId.server)
 
 
 class PeerMessaging:
@@ -71,27 +75,29 @@ class PeerMessaging:
     def on_tick(self) -> None:
         """Send this server's position to every peer that does not have the current one."""
         for server in self._core.followers():
-            if self._sent_positions.get(server) != self._core.position:
-                self._send_position(server)
+            self._maybe_queue_position(server)
+        self._channel.flush()
 
     def on_messages(self, member: MemberId, messages: Sequence[PeerMessage]) -> None:
         """Route the messages of one member, in the order in which it sent them."""
         now_ms = monotonic_ms()
         try:
             for message in messages:
-                if isinstance(message, Links):
-                    self._monitor.on_links(member, message)
-                elif isinstance(message, ClockReading):
-                    self._on_clock_reading(member, message)
-                elif isinstance(message, Maintenance):
-                    self._on_maintenance(member, message)
-                elif not isinstance(message, MANAGER_MESSAGES):
-                    self._receive(member, message)
-                elif member.is_server:
-                    self._core.on_peer_message(member.number, message, now_ms)
+                # Not `isinstance`, which calls a struct's metaclass for each type that does not match.
+                kind = type(message)
+                if kind in _FOR_CORE:
+                    if not member.is_server:
+                        raise MalformedMessage(f"{kind.__name__} from a witness, but only servers may send it")
+                    self._core.on_peer_message(member.number, cast(ManagerMessage, message), now_ms)
                     self._touch()
+                elif type(message) is Links:
+                    self._monitor.on_links(member, message)
+                elif type(message) is ClockReading:
+                    self._on_clock_reading(member, message)
+                elif type(message) is Maintenance:
+                    self._on_maintenance(member, message)
                 else:
-                    raise MalformedMessage(f"{type(message).__name__} from a witness, but only servers may send it")
+                    self._receive(member, cast(Message, message))
         except MalformedMessage as error:
             # The remaining messages are dropped with the connection. The sender repeats them on a new one.
             self._channel.transport.disconnect(member, RefusalReason.MESSAGE, str(error))
@@ -123,27 +129,27 @@ class PeerMessaging:
         self._record(kind, **data)
 
     def send(self, output: CoreOutput) -> None:
-        """Queue the core's messages. A changed position is sent first, unless they only concern unordered reads."""
-        if not output.broadcasts and all(type(message) in _ABOUT_READS for _, message in output.sends):
-            for server, message in output.sends:
-                self.post(server, message)
-            return
-        for message in output.broadcasts:
-            if isinstance(message, Votes):
-                self.vote_count += len(message.sequences)
-        for server in self._core.followers():
-            if self._sent_positions.get(server) != self._core.position:
-                self._send_position(server)
+        """Queue the core's messages. The caller must flush the channel.
+
+        A changed position is sent first, unless they only concern unordered reads.
+        """
+        if output.broadcasts or not all(type(message) in _ABOUT_READS for _, message in output.sends):
             for message in output.broadcasts:
-                self.post(server, message)
+                if isinstance(message, Votes):
+                    self.vote_count += len(message.sequences)
+            for server in self._core.followers():
+                self._maybe_queue_position(server)
+                for message in output.broadcasts:
+                    self._channel.queue(_member(server), message)
         for server, message in output.sends:
-            self.post(server, message)
+            self._channel.queue(_member(server), message)
 
     def post(self, server: int, message: ManagerMessage) -> None:
-        """Queue one message for a server."""
-        self._channel.post(MemberId.server(server), message)
+        """Send one message to a server, after this iteration of the event loop."""
+        self._channel.post(_member(server), message)
 
-    def _send_position(self, server: int) -> None:
+    def _maybe_queue_position(self, server: int) -> None:
         position = self._core.position
-        self._sent_positions[server] = position
-        self.post(server, position)
+        if self._sent_positions.get(server) != position:
+            self._sent_positions[server] = position
+            self._channel.queue(_member(server), position)

@@ -213,8 +213,9 @@ class TlsPeerTransport:
         assert connection.member is not None
         if self._peers[connection.member].connection is not connection:
             return
-        self.counters.received_frame_count += len(frames)
-        self.counters.received_byte_count += sum(map(len, frames))
+        for frame in frames:
+            self.counters.received_frame_count += 1
+            self.counters.received_byte_count += len(frame)
         self._handler.on_frames(connection.member, frames)
 
     def connection_drained(self, connection: PeerConnection) -> None:

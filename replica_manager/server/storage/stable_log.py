@@ -273,7 +273,7 @@ class SqliteStableStorage:
             raise self.sync_failure
         started = time.perf_counter()
         serial = self.serial + 1
-        statements = list(self._statements(batch, serial))
+        statements = self._statements(batch, serial)
         if self._discarded or statements[-1][0] is _DELETE:
             statements.append(self._put((Put(_SERIAL_KEY, b""),), serial))
         if self._discarded:
@@ -323,18 +323,22 @@ class SqliteStableStorage:
                 execute("ROLLBACK")
             raise
 
-    def _statements(self, batch: Sequence[Write], serial: int) -> Iterator[_Statement]:
+    def _statements(self, batch: Sequence[Write], serial: int) -> list[_Statement]:
         """Convert a batch to statements, merging adjacent puts."""
+        if len(batch) == 1 and type(batch[0]) is Put:  # the common case
+            return [self._put(batch, serial)]
+        statements: list[_Statement] = []
         for kind, writes in groupby(batch, key=type):
             if kind is DeleteRange:
-                yield from ((_DELETE, tuple(write)) for write in writes)
+                statements += [(_DELETE, tuple(write)) for write in writes]
             elif kind is Discard:
                 for first, end in writes:
                     self._discarded[first] = max(end, self._discarded.get(first, end))
             else:
                 puts = list(writes)
                 for start in range(0, len(puts), PUTS_PER_STATEMENT_MAX):
-                    yield self._put(puts[start : start + PUTS_PER_STATEMENT_MAX], serial)
+                    statements.append(self._put(puts[start : start + PUTS_PER_STATEMENT_MAX], serial))
+        return statements
 
     def _put(self, puts: Sequence[Write], serial: int) -> _Statement:
         parameters: list[bytes | int] = []
@@ -354,7 +358,9 @@ class SqliteStableStorage:
         counters = self.counters
         counters.batch_count += 1
         counters.sync_count += self._durability == "sync"
-        counters.byte_count += sum(len(write.key) + len(write.value) for write in batch if isinstance(write, Put))
+        for write in batch:
+            if type(write) is Put:
+                counters.byte_count += len(write.key) + len(write.value)
         counters.write_ms.observe(duration_ms)
 
 

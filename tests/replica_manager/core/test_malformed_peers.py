@@ -86,7 +86,7 @@ class OneServer:
         self.driver = AgreementDriver(
             node,
             FakeStableStorage(),
-            post=self.channel.post,
+            post=self.channel.queue,
             flush=server.flush,
             handler=DriverHandler(server.on_deliveries, server.on_agreement_events, lambda _: None, on_written=None),
         )

@@ -169,6 +169,20 @@ def test_all_inputs_of_an_iteration_are_handled_before_one_pass() -> None:
     run(scenario)
 
 
+def test_a_flush_is_promised_only_if_it_will_come() -> None:
+    async def scenario(bench: Bench) -> None:
+        promises = [bench.driver.will_flush]
+        bench.input()
+        promises.append(bench.driver.will_flush)
+        bench.driver._flush = lambda: promises.append(bench.driver.will_flush)
+        await asyncio.sleep(0)
+        bench.input()
+        bench.driver.close()
+        assert [*promises, bench.driver.will_flush] == [False, True, False, False]
+
+    run(scenario)
+
+
 def test_writes_that_come_while_one_is_in_flight_are_merged_in_order() -> None:
     async def scenario(bench: Bench) -> None:
         bench.storage.gate.clear()

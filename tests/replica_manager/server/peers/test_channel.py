@@ -66,6 +66,17 @@ def test_messages_of_one_iteration_are_one_frame_per_member() -> None:
     run((S0, S1, W0), scenario)
 
 
+def test_a_queued_message_waits_for_a_flush_and_keeps_its_place() -> None:
+    async def scenario(ends: Ends) -> None:
+        for send, heard in ((ends.channels[S0].queue, []), (ends.channels[S0].post, ["queue", "post"])):
+            send(S1, Say(send.__name__))
+            await asyncio.sleep(0)
+            ends.network.settle()
+            assert [words for _, words in ends.heard[S1]] == heard
+
+    run((S0, S1), scenario)
+
+
 def test_flush_sends_at_once_and_only_once() -> None:
     async def scenario(ends: Ends) -> None:
         channel = ends.channels[S0]
