@@ -19,6 +19,8 @@ MEMBERS_MAX = 16
 MEMBER_BYTES_MAX = 16 * 1024
 TOTAL_BYTES_MAX = 63 * 1024
 """Of all members. A server keeps 64 KiB of a disputed request, and can mask only the credentials in those."""
+STEP_US = 101
+"""The time between two members. Each call of PHP's uniqid() advances the clock, which must not reach the next."""
 METHODS = (b"POST ", b"PUT ", b"PATCH ", b"DELETE ")
 """Requests that usually write."""
 _REPLIES = b"SPARE-GROUP\r\n"

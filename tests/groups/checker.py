@@ -95,7 +95,7 @@ class Checker:
             assert reply == self._replies[payload], f"{kind} has another reply than alone"
 
     def _order(self, payload: bytes) -> tuple[Outcome, bytes]:
-        self._cell.now_us += 1000
+        self._cell.now_us += 10_000
         context = self._cell.context()
         first, second = (replica.execute(payload, context) for replica in self._cell.active)
         members = groups.decode_envelope(payload)

@@ -707,7 +707,7 @@ def member_contexts(context: RequestContext, count: int) -> Iterator[RequestCont
     """Yield a time and a seed for each member of an envelope. The cell has reserved the times before its own."""
     for index in range(count):
         seed = hashlib.sha256(b"member %d " % index + context.seed).digest()
-        yield context._replace(timestamp_us=context.timestamp_us - (count - 1 - index), seed=seed)
+        yield context._replace(timestamp_us=context.timestamp_us - (count - 1 - index) * groups.STEP_US, seed=seed)
 
 
 def _version(path: str) -> Optional[Tuple[int, int, int]]:

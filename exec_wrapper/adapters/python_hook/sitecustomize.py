@@ -20,8 +20,11 @@ _generation = b""
 def _is_new_request() -> bool:
     """A later connection, such as the barrier probe, must not reseed: a thread may be drawing numbers just then."""
     global _generation  # noqa: PLW0603 - one for the process
-    with open(_PAGE, "rb", buffering=0) as page:
-        known, _generation = _generation, page.read(8)
+    page = os.open(_PAGE, os.O_RDONLY)  # A file object would ask for the status, which is slow under the shim.
+    try:
+        known, _generation = _generation, os.read(page, 8)
+    finally:
+        os.close(page)
     return known != _generation
 
 

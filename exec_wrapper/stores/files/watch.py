@@ -135,11 +135,13 @@ class FileWatch:
             except BlockingIOError:
                 is_excluded = self._tree.exclusions.matches
                 return {path: doubt for path, doubt in doubts.items() if not (path and is_excluded(path))}
-            position = 0
+            position, seen = 0, set()
             while position < len(events):
                 watch, mask, _, length = _EVENT.unpack_from(events, position)
-                position += _EVENT.size + length
-                self._record(doubts, watch, mask, events[position - length : position].rstrip(b"\0"))
+                start, position = position, position + _EVENT.size + length
+                if (event := events[start:position]) not in seen:  # Each commit of SQLite repeats the same events.
+                    seen.add(event)
+                    self._record(doubts, watch, mask, event[_EVENT.size :].rstrip(b"\0"))
 
     def close(self) -> None:
         """Remove all watches."""

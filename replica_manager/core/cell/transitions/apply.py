@@ -254,7 +254,7 @@ def _apply_request(cell: CellState, sequence: int, request: Request) -> Effect:
             cell.clock_offset_us = cell.clock_start_us - request.timestamp_us
         timestamp_us = max(request.timestamp_us + cell.clock_offset_us, cell.last_timestamp_us + 1)
         if cell.mode.is_best_effort and groups.is_envelope(request.payload):  # Its members get the times before it.
-            timestamp_us = max(timestamp_us, cell.last_timestamp_us + groups.MEMBERS_MAX)
+            timestamp_us = max(timestamp_us, cell.last_timestamp_us + groups.MEMBERS_MAX * groups.STEP_US)
         cell.last_timestamp_us = timestamp_us
         seed = sha256(request.random + _SEQUENCE.pack(sequence)).digest()
         return new_tuple(RequestAccepted, (client, request.number, timestamp_us, seed, request.payload))
