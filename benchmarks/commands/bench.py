@@ -490,6 +490,7 @@ def _row(name: str, result: dict[str, Any]) -> tuple[str, ...]:
 SERVICES = ("wordpress", "mediawiki", "dokuwiki", "django")
 CELL_SERVICES = ("wordpress", "django")
 """These accept the same edit again and again. A wiki would report a conflict."""
+CELL_LOADS, SHOP_LOADS = ("reads", "10% writes", "writes"), ("write", "mail", "lookup", "effect")
 
 
 @bench.command("services")
@@ -500,6 +501,7 @@ CELL_SERVICES = ("wordpress", "django")
 @rounds_option(default=10, most=1000)
 @click.option("--cell", is_flag=True, help="Compare a whole cell with the service alone; WordPress and Django only.")
 @click.option("--outside", is_flag=True, help="Like --cell, for a shop's requests with a mail or an outside call.")
+@choices_option("--load", "loads", CELL_LOADS + SHOP_LOADS, "With --cell or --outside; repeatable.  [default: all]")
 @number_option("--lanes", click.IntRange(1, 64), default=1, help="With --cell: per replica.")
 @number_option("--clients", click.IntRange(1, 256), default=8, help="With --cell or --outside.")
 @session_option(default_s=3, least_s=0.5, summary="With --cell or --outside.")
@@ -519,6 +521,10 @@ def services_command(
     --cell, it measures throughput, latency and CPU time of a cell of child processes instead. Missing images are built.
     Needs root.
     """
+    load["loads"] = tuple(dict.fromkeys(load["loads"]))
+    for name in load["loads"]:
+        if name not in (SHOP_LOADS if outside else CELL_LOADS if cell else ()):
+            raise click.UsageError(f"--load '{name}' needs {'--outside' if name in SHOP_LOADS else '--cell'}")
     if outside:
         return _measure_outside(names, directory, images, rounds, output, load)
     if cell:

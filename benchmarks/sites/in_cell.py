@@ -15,7 +15,7 @@ from itertools import cycle, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.evaluation.figure import Figure, at_most, figure_of
+from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_of
 from benchmarks.evaluation.meter import Component, Meter
 from benchmarks.harness.cell import MeasuredPlan, MeasuredService, measured_cell
 from benchmarks.harness.environment import environment, require_real_disk
@@ -40,7 +40,11 @@ STALL_START_MS: Final = 10_000
 """A saturated machine delays replicas unequally. Replacing one for that would not be part of normal operation."""
 WARM_UP_S: Final = 0.5
 MEASURES: Final = {"throughput_rps": "requests/s", "p50_ms": "median latency, ms", "cpu_ms": "CPU per request, ms"}
-GOALS: Final = {("wordpress", "reads", "p50_ms", 1): at_most(1.3)}
+GOALS: Final = {
+    ("wordpress", "reads", "p50_ms", 1): at_most(1.3),
+    ("wordpress", "10% writes", "throughput_rps", 8): at_least(0.42),
+    ("shop", "write", "cpu_ms", 8): at_most(6),
+}
 """The targets for cell / alone, by service, load, measure and number of clients."""
 
 
@@ -54,6 +58,8 @@ class CellSettings:
     session_s: float = 3.0
     clients: int = 8
     lanes: int = 1
+    loads: tuple[str, ...] = ()
+    """Empty for all."""
 
 
 class Exchange(NamedTuple):
@@ -117,7 +123,7 @@ def compare(
         report(f"round {number + 1}: {load}, {system}: {sample['throughput_rps']}/s, p50 {sample['p50_ms']} ms")
         return {"round": number, "load": load, "system": system, **sample}
 
-    turns = alternating(sides, loads["cell"], settings.rounds)
+    turns = alternating(sides, settings.loads or loads["cell"], settings.rounds)
     found = measure_rounds(turns, take_turn, dict[str, Any], settings.directory, (settings, image_id), report)
     return [sample for _, _, sample in found]
 

@@ -78,7 +78,8 @@ def run_outside(settings: CellSettings, report: Report) -> dict[str, Any]:
         report("shop: starting the service alone and a cell")
         sides = {"alone": _alone(stack, site, image, settings), "cell": _cell(stack, site, image, settings, relay)}
         samples = compare(sides, dict.fromkeys(sides, _loads()), settings, report)
-    document |= {"samples": {"shop": samples}, "figures": [asdict(one) for one in site_figures("shop", samples)]}
+    figures = site_figures("shop", samples, settings.clients)
+    document |= {"samples": {"shop": samples}, "figures": [asdict(one) for one in figures]}
     write_report(settings.directory, document)
     return document
 

@@ -33,6 +33,7 @@ def test_a_reply_with_another_status_ends_the_measurement() -> None:
     ("words", "message"),
     [
         (["--outside", "--service", "django"], "its own shop"),
+        (["--cell", "--load", "mail"], "needs --outside"),
         (["--lanes", "2"], "--lanes needs --cell"),
         (["--cell", "--service", "dokuwiki"], "no load for dokuwiki"),
     ],

@@ -253,9 +253,11 @@ class Shim:
     def await_worker(self) -> bool:
         """Return whether a web server has passed the last request to one worker, and that soon asks for the next."""
         page, deadline_s = self._page, time.monotonic() + _WORKER_WAIT_S
-        while page.acceptor_count == 2 and time.monotonic() < deadline_s:
+        while page.acceptor_count == 2:
             if page.idle_acceptor == page.acceptors[1]:
                 return True
+            if time.monotonic() >= deadline_s:  # Not earlier: on a busy machine, one yield takes all the time.
+                break
             os.sched_yield()
         return False
 
