@@ -17,7 +17,7 @@ from replica_manager.protocol.framed_messages import TAKES_GROUPS
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from replica_manager.server.replica import ReplicaServer
+from replica_manager.records.events.log import EventLog
 from replica_manager.server.tally import Tally
 
 GROUPS_SINCE = 5
@@ -75,17 +75,19 @@ class GroupIntake:
             sink.replied(client, number, Outcome.MALFORMED, b"")
 
 
-def group_intake(config: Config, server: ReplicaServer) -> GroupIntake | None:
+def group_intake(
+    config: Config, port: IntakePort, cell: CellState, events: EventLog, tally: Tally
+) -> GroupIntake | None:
     """Return None if this server never takes groups. A recording and a drill need each request in its own entry."""
-    cell, is_able = server.core.cell, partial(executes_groups, config.hypervisor.image_dir)
+    is_able = partial(executes_groups, config.hypervisor.image_dir)
     if config.service.listen != "http" or config.service.record or not cell.mode.is_best_effort:
         return None
 
     def is_offered() -> bool:
-        is_drilling = server.events.mark is not None
+        is_drilling = events.mark is not None
         return not is_drilling and takes_groups(cell, is_able)
 
-    return GroupIntake(server, is_offered, lambda client: cell.clients.last_request(client), server.tally)
+    return GroupIntake(port, is_offered, lambda client: cell.clients.last_request(client), tally)
 
 
 class EnvelopePort:

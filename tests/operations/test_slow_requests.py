@@ -5,6 +5,8 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -17,10 +19,13 @@ from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
 pytestmark = pytest.mark.slow
 
 
-def start(make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, slow_ms: int) -> tuple[LiveCell, list[str]]:
+def start(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, slow_ms: int, lanes: int = 4
+) -> tuple[LiveCell, list[str]]:
     """Return a running cell, and the options for its proxy."""
     module = "tests.operations.slow_service"
     lines = GATED.format(root=REPOSITORY, python=sys.executable, module=module, gates=tmp_path, unordered="true")
+    lines = lines.replace("lanes = 4", f"lanes = {lanes}")
     cell = make_cell(
         cell=UNSUPERVISED,
         service_lines=f'{lines}listen = "http"\nrequest_timeout_s = 600\n',
@@ -54,7 +59,7 @@ def wait_for_reads(cell: LiveCell, proxy: Address) -> None:
 def test_a_slow_request_runs_once_and_is_named(
     make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str, methods: list[str], slow_ms: int
 ) -> None:
-    cell, options = start(make_cell, tmp_path, mode, slow_ms)
+    cell, options = start(make_cell, tmp_path, mode, slow_ms, lanes=1)  # With more, a slow read blocks no reader.
 
     def reporting(state: str, name: str) -> list[int]:
         answers = {server: cell.ask(server) for server in cell.servers}
@@ -85,6 +90,23 @@ def test_a_slow_request_runs_once_and_is_named(
             assert slow.result() == write.result() == (200, "done")
             cell.wait_whole()
             assert set(Counter((tmp_path / f"{method}.runs").read_text().split()).values()) == {1}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
+def test_reads_pass_a_write_behind_a_slow_read(make_cell: Callable[..., LiveCell], tmp_path: Path, mode: str) -> None:
+    cell, options = start(make_cell, tmp_path, mode, 3000)
+    with ThreadPoolExecutor() as pool, spare_proxy(cell.file, *options) as proxy:
+        wait_for_reads(cell, proxy.address)
+        slow = pool.submit(fetch, proxy.address, "/slow/page")
+        cell.wait("its start", (tmp_path / "page.runs").exists)
+        with closing(HTTPConnection(*proxy.address, timeout=TIMEOUT_S)) as writer:
+            writer.request("POST", "/")
+            cell.wait("its name", lambda: "/slow/page" in str([cell.ask(one)["conditions"] for one in cell.servers]))
+            assert {fetch(proxy.address, "/") for _ in range(20)} == {(200, "done")}
+            assert not slow.done()
+            (tmp_path / "page.gate").touch()
+            assert (slow.result(), writer.getresponse().read()) == ((200, "done"), b"done")
 
 
 @pytest.mark.long
