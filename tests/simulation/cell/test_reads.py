@@ -196,8 +196,8 @@ class ReadCanary:
 
 
 class HoldsWritesForEver(ReadOrigin):
-    def _delays_writes(self, read) -> bool:
-        return True
+    def maybe_release_writes(self, output) -> None:
+        pass
 
 
 def in_origin(planted: type[ReadOrigin]) -> Plant:
@@ -232,8 +232,10 @@ CANARIES = {
         busy(clients=8, requests_per_client=3, reads=ReadOptions(lanes=8, extra_max=3)),
         reads_queue_for_one_lane,
     ),
-    "waits-for-ever": ReadCanary(in_origin(WaitsForEver), "^rest: .* wait", busy(), first_read_vote_is_lost),
-    "holds-writes-for-ever": ReadCanary(in_origin(HoldsWritesForEver), "^liveness", busy()),
+    "waits-for-ever": ReadCanary(
+        in_origin(WaitsForEver), "^rest: .* wait", busy(reads=ReadOptions(keys=1)), first_read_vote_is_lost
+    ),
+    "holds-writes-for-ever": ReadCanary(in_origin(HoldsWritesForEver), "^liveness", busy(), domains_are_slow),
     "pauses-for-ever": ReadCanary(in_origin(PausesForEver), "every read is ordered", busy(), first_read_vote_is_lost),
 }
 
