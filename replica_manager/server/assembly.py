@@ -197,7 +197,7 @@ class ServerAssembly:
             self._stack,
             self.events.record,
             self._on_listening,
-            group_intake(self._config, self.server),
+            group_intake(self._config, self.server, core.cell, self.events, self.server.tally),
         )
         self._set_aside = SetAside(self._config, core, self.events.record)
         self._audit.open(self._log.member_state.value, core.cell, is_loss=self._log.has_loss)
