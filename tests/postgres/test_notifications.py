@@ -81,6 +81,17 @@ def test_replicas_agree_on_the_notifications_of_rows_that_they_store_in_differen
     assert heard(db) == ["z4", "a4", "z3", "a3"]
 
 
+@pytest.mark.long
+def test_a_commit_whose_notifications_differ_has_no_effect_until_they_agree(replicas, db):
+    db.execute("CREATE TABLE t (id int); CREATE TABLE u (); INSERT INTO t VALUES (2), (1); LISTEN a")
+    replicas.do(replicas.rotate)
+    for statement in ("BEGIN", "INSERT INTO u SELECT", "SELECT pg_notify('a', id::text) FROM t", "COMMIT"):
+        db.execute(statement)
+    assert (heard(db), value(db, "SELECT count(*) FROM u")) == (["1", "2"], 1)
+    assert replicas.differences
+    replicas.differences.clear()
+
+
 @pytest.mark.parametrize(("state", "code"), [("BEGIN", "54000"), ("SET client_encoding = LATIN1", "22P05")])
 def test_a_listener_that_would_miss_a_notification_ends_alone(replicas, db, monkeypatch, state, code):
     monkeypatch.setattr(notifications, "QUEUE_BYTES_MAX", 3000)

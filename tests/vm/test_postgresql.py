@@ -144,6 +144,18 @@ def test_commits_survive_a_falsified_row_and_a_power_cut(cell, site):
 
 
 @pytest.mark.long
+@in_modes("spare", release("rebft"), release("pbft"))
+def test_notifications_sessions_plans_and_sizes_raise_no_alarm(cell, site):
+    with phase(cell, "all"), running_front(cell, site) as front, connect(front) as db, connect(front) as listener:
+        listener.execute("LISTEN a")
+        db.execute("CREATE TEMP TABLE t AS SELECT 1 a; NOTIFY a, 'sent'")
+        assert [one.payload for one in listener.notifies(stop_after=1)] == ["sent"]
+        for query in ["SELECT * FROM t", "UPDATE t SET a = 2"] * 10:
+            assert "actual time" in db.execute(f"EXPLAIN ANALYZE {query}").fetchone()[0]
+        assert db.execute("SELECT pg_relation_size('t'), count(*) FROM pg_stat_activity").fetchone() == (8192, 2)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("scale", [1, release(10)])
 @in_modes("spare", release("rebft"), release("pbft"))
 def test_pgbench_through_every_fault(cell, site, scale):

@@ -120,7 +120,9 @@ class Writers:
             if step.key in self._open:
                 (earlier if step.may_commit else later).append(step.record(own))
         names_holders = any("holders" in own.facts for own in rounds.read_replies(reply.output))
-        if names_holders or any(not step.only_commits or "failed_at" in own.facts for step, own in done):
+        if names_holders or any(
+            not step.only_commits or own.facts.keys() & {"failed_at", "extras"} for step, own in done
+        ):
             store.include_result(hashlib.sha256(reply.output).digest())
         store.prepare(self.draws.take())
         store.extend_window(timestamp_us, self._open, request.attempt, b"".join(earlier), b"".join(later))
@@ -194,7 +196,7 @@ class Writers:
         writer.has_savepoint, transaction.offset = True, 0
         tail = requests.prologue(request.tail) + message(ToServer.QUERY, b"SET CONSTRAINTS ALL IMMEDIATE\0")
         result = transaction.run(request._replace(tail=tail), (), watch, is_timed=False)
-        if result.status == IN_BLOCK and "locks" not in result.facts:
+        if result.status == IN_BLOCK and result.facts.keys().isdisjoint(("locks", "extras")):
             return result.notices()
         self._roll_back_step(writer)
         return b""

@@ -145,6 +145,12 @@ class Twin:
         self.alone.ask("ROLLBACK")
         return given
 
+    def compare_notifications(self) -> None:
+        """Outside a transaction, all that have committed precede the end of the next query."""
+        self.must("SELECT")
+        heard = ([one.extra for one in iter(side.connection.pgconn.notifies, None)] for side in (self.cell, self.alone))
+        self.compare("notifications", *(Answer("IDLE", "", payloads) for payloads in heard))
+
     def must(self, text: str) -> Answer:
         answer = self.run(text)
         assert not answer.error, f"the history itself is wrong: {text} gives {answer.error}"

@@ -50,6 +50,7 @@ class History:
             self._owner = stack.enter_context(self._connect("owner", role=""))
             columns = ", ".join(f'"{name}" pg_catalog."{name}"' for name in VALUES)
             self._administer(sql.SCHEMA.format(columns=columns, password=self._password) + f"; {SCHEMA}")
+            self._owner.must("LISTEN news")
             self._sessions = [stack.enter_context(self._connect(name)) for name in "ABC"]
             for episode in episodes or self._choose_episodes():
                 self._log(f"-- {episode}")
@@ -64,6 +65,7 @@ class History:
                 session.must("SELECT pg_advisory_unlock_all()")
             self._replace_replica()
             self._owner.must("TABLE notes ORDER BY id; TABLE accounts; TABLE kinds ORDER BY id; SELECT draw()")
+            self._owner.compare_notifications()
             self._administer("DROP SCHEMA @ CASCADE; DROP ROLE @_web, @_a, @_b")
 
     def _choose_episodes(self) -> list[str]:
@@ -113,6 +115,7 @@ class History:
                 text, marks = self._choose(sql.ENDINGS), ""
             self._step(session, self._filled(text, session), marks)
             self._replace_replica(0.08)
+        self._owner.compare_notifications()
 
     def _filled(self, text: str, session: Twin) -> str:
         return text.format(

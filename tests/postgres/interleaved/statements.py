@@ -77,6 +77,14 @@ TOPICS = {
         ("DISCARD ALL", ""),
         *[("SELECT advance('c')", "cursor")] * 2,
     ],
+    "notifications": [
+        ("NOTIFY news, '{key}'", "writes"),
+        *[("SELECT pg_notify('news', '{me}{key}')", "")] * 2,
+        ("LISTEN channel{key}", ""),
+        ("UNLISTEN channel{key}", ""),
+        ("SELECT pg_listening_channels() ORDER BY 1", ""),
+        ("SELECT state FROM pg_stat_get_activity(pg_backend_pid())", ""),
+    ],
     "advisory locks": [
         ("SELECT pg_try_advisory_lock{shared}({key})", "locks"),
         ("SELECT pg_try_advisory_xact_lock{shared}({key})", "locks"),
