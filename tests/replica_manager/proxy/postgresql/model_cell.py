@@ -37,7 +37,7 @@ class ModelCell:
     def __init__(self, chance: random.Random, fault_rate: float) -> None:
         self._chance, self.fault_rate, self._loop = chance, fault_rate, asyncio.get_running_loop()
         self.may_differ, self._has_faults = fault_rate > 0 and chance.random() < 0.6, fault_rate > 0
-        self._faults = [Outcome.UNAVAILABLE, Outcome.UNDECIDED] + [Outcome.VOID, Outcome.DISPUTED] * self.may_differ
+        self.faults = [Outcome.UNAVAILABLE, Outcome.UNDECIDED] + [Outcome.VOID, Outcome.DISPUTED] * self.may_differ
         self.rows, self.pins = dict.fromkeys(ROWS, ()), {}
         self._rounds, self.open = {_NO_ROUND: {}}, {}
         """The open transactions: by base and records, and after the last round."""
@@ -51,7 +51,7 @@ class ModelCell:
         def answer() -> None:
             request, outcome, reply = requests.decode_request(payload, None), Outcome.ANSWERED, Reply()
             if self._chance.random() < self.fault_rate:
-                outcome = self._chance.choice(self._faults)
+                outcome = self._chance.choice(self.faults)
             if outcome in (Outcome.ANSWERED, Outcome.DISPUTED):
                 reply = self._answer(request)
             self._later(sink.replied, client, number, outcome, reply.encode())

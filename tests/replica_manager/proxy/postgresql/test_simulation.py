@@ -8,13 +8,14 @@ import asyncio
 import random
 import selectors
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
 
 from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.requests import IDLE
+from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.postgresql import rounds
 from replica_manager.proxy.postgresql.database import Database
 from replica_manager.proxy.postgresql.session import Session
@@ -71,11 +72,11 @@ class _Simulation:
         stored = [element for row in self._cell.rows.values() for element in row]
         assert len(stored) == len(set(stored))
         assert set(stored) - self._unknown == self._confirmed
-        assert not (self._shared.turn.holder)
-        assert not (self._shared.pins.users())
-        assert not (self._shared.locks.view(0)["others"])
-        assert not (self._cell.pins)
-        assert not (self._cell.open)
+        assert not self._shared.turn.holder
+        assert not self._shared.pins.users()
+        assert not self._shared.locks.view(0)["others"]
+        assert not self._cell.pins
+        assert not self._cell.open
 
     async def _serve(self, process_id: int) -> None:
         for _ in range(3):
@@ -130,29 +131,97 @@ class _Simulation:
         if "ROLLBACK" not in text and chance.random() < self._cancel_rate:
             hops = [loop.call_soon] * chance.randrange(4)
             loop.call_later(chance.choice([0, 0, 1, 2, 4, 50]) * TICK_S, *hops, session.cancel)
+        return await ask(session, text)
+
+
+async def ask(session: Session, *texts: str) -> bytes | wire.SqlError:
+    """Return the result of the last statement."""
+    for text in texts:
         reply, output = await session.run(next(Steps().feed(b"Q", text.encode() + b"\0")))
-        data = b"".join(output)
-        return wire.decode_error(data[wire.HEAD.size :]) if "failed_at" in reply.facts else data
+    data = b"".join(output)
+    return wire.decode_error(data[wire.HEAD.size :]) if "failed_at" in reply.facts else data
 
 
-async def _simulate(seed: int) -> None:
-    await _Simulation(seed).run()
-
-
-@pytest.mark.parametrize("seeds", [range(12), long(range(12, 200)), release(range(200, 3000))], ids=str)
-def test_sessions_keep_their_promises_through_faults_and_cancellations(monkeypatch, seeds):
+@pytest.fixture
+def simulate(monkeypatch):
+    """Runs a coroutine, and then the proxy until it has nothing scheduled."""
     monkeypatch.setattr(rounds, "WRITERS_MAX", 3)
     clock, errors = SimpleNamespace(time_ns=lambda: 0), []
     for name, module in list(sys.modules.items()):
         if name.startswith(rounds.__package__) and hasattr(module, "time"):
             monkeypatch.setattr(module, "time", clock)
-    for seed in seeds:
-        print("seed", seed)
+
+    def run(scenario) -> None:
         with closing(_Loop()) as loop:
-            clock.monotonic, task = loop.time, loop.create_task(_simulate(seed))
+            clock.monotonic, task = loop.time, loop.create_task(scenario)
             loop.set_exception_handler(lambda _, context: errors.append(context))
             loop.run_forever()
             assert not errors
             assert task.done(), "a session waits forever, or the proxy spins"
             task.result()
             assert loop.time() < END_S, "the proxy does not fall quiet"
+
+    return run
+
+
+@contextmanager
+def two_sessions():
+    shared = Database(cell := ModelCell(random.Random(1), 0), b"key", IDLE_S, concurrent_writers=True)._shared
+    with closing(Session(shared, 1, {}, 1)) as first, closing(Session(shared, 2, {}, 1)) as second:
+        yield cell, first, second
+
+
+@pytest.mark.parametrize("seeds", [range(12), long(range(12, 200)), release(range(200, 3000))], ids=str)
+def test_sessions_keep_their_promises_through_faults_and_cancellations(simulate, seeds):
+    async def scenario(seed):
+        print("seed", seed)
+        await _Simulation(seed).run()
+
+    for seed in seeds:
+        simulate(scenario(seed))
+
+
+@pytest.mark.parametrize("iterations", range(3))
+def test_a_canceled_write_commits_only_if_its_client_is_told_so(simulate, iterations):
+    async def scenario():
+        with two_sessions() as (cell, session, _):
+            call_soon = asyncio.get_running_loop().call_soon
+            call_soon(*[call_soon] * iterations, session.cancel)
+            error = await ask(session, "UPDATE a one")
+            await asyncio.sleep(1)
+            assert cell.rows["a"] == (() if error else ("one",))
+
+    simulate(scenario())
+
+
+def test_a_probe_and_a_round_never_get_the_same_advisory_lock(simulate):
+    async def scenario(ticks):
+        with two_sessions() as (_, member, waiter):
+            await ask(member, "BEGIN", "UPDATE a one")
+            await asyncio.sleep(1)
+            tasks = [asyncio.create_task(ask(waiter, STRICT, ADVISORY))]
+            await asyncio.sleep(ticks * TICK_S)
+            tasks.append(asyncio.create_task(ask(member, ADVISORY)))
+            await asyncio.wait(tasks, timeout=1)
+            assert [one.cancel() for one in tasks].count(False) == 1
+            await asyncio.wait(tasks)
+
+    for ticks in range(20):
+        simulate(scenario(ticks))
+
+
+def test_a_write_fails_during_an_outage_and_a_reader_keeps_its_state(simulate):
+    async def scenario():
+        with two_sessions() as (cell, reader, writer):
+            cell.fault_rate, cell.faults = 1, [Outcome.UNDECIDED]
+            for _ in range(2):  # The second round is ordered, so its outcome is unknown.
+                assert (await ask(writer, "BEGIN", "UPDATE a one")).code == "57P03"
+                await ask(writer, "ROLLBACK")
+            cell.fault_rate = 0
+            await ask(reader, STRICT + " READ ONLY", "TABLE a")
+            cell.fault_rate = 1
+            assert (await ask(writer, "UPDATE a one")).code == "57P03"
+            cell.fault_rate = 0
+            assert (await ask(writer, "UPDATE a one", "TABLE a"), await ask(reader, "TABLE a")) == (b"1", b"0")
+
+    simulate(scenario())
