@@ -52,6 +52,7 @@ nav:
       - serve/mail-calls-jobs.md
       - serve/postgresql.md
       - serve/postgresql-transactions.md
+      - serve/postgresql-sessions.md
       - serve/move-data.md
       - serve/adapter.md
   - Operate:

@@ -221,7 +221,8 @@ class Rounds:
         if reply.status == requests.STALE:
             self._lose_members()
         elif reply.status == requests.UNDONE:
-            (cause := chosen[reply.facts["index"]]).is_costly = cause.names_holders = True
+            cause = chosen[reply.facts["index"]]
+            cause.is_costly = cause.names_holders = True
             self._record_refusal(cause, requests.unpack_reply(bytes.fromhex(reply.facts["reply"])))
         else:
             for entry, step, own in zip(chosen, steps, rounds.read_replies(reply.output), strict=True):
