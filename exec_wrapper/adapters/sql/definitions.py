@@ -208,7 +208,7 @@ class Catalogs:
         session.look_up(_ADJUST, relations, [*reshaped([*gone, *new]), *emptied], emptied)
         if removed or emptied:
             session.look_up(_REPLACE_FILES, removed, emptied)
-        return session.look_up(_UNBUILT, relations, emptied)  # type: ignore[return-value]
+        return session.look_up(_UNBUILT, relations, emptied)
 
     def write_rows(self, gone: Rows, new: Rows) -> None:
         """Within a transaction, delete and insert rows. The former must not have moved since the mirror saw them."""

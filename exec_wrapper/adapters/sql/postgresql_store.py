@@ -415,7 +415,7 @@ class SqlStore(BaseStore[SqlSession]):
     def _captured_fingerprint(self) -> str:
         return self._session.mirror.fingerprint
 
-    def _schema_changes(self, marked: str) -> Tuple[List[str], str]:
+    def _read_fingerprint(self, marked: str) -> Tuple[List[str], str]:
         if not marked.startswith(FINGERPRINT_PREFIX):  # Release 0.3.0 has written the mark.
             return self._session.schema_changes()
         self.schema.read_definitions()

@@ -73,7 +73,7 @@ class BaseStore(ABC, Generic[SessionT]):
             self._connect()
             past = self._history.since(mark)
             is_outdated = mark.split()[2:] != [self._session.version]
-            commands, fingerprint = self._schema_changes(past.fingerprint)
+            commands, fingerprint = self._read_fingerprint(past.fingerprint)
             # A fingerprint begins with the number of relations, and `install` has added some to an older database.
             ignored = string.digits if is_outdated else ""
             if commands or fingerprint.lstrip(ignored) != past.fingerprint.lstrip(ignored):
@@ -135,7 +135,7 @@ class BaseStore(ABC, Generic[SessionT]):
             with path.open("wb") as file, closing(lines):
                 file.writelines(lines)
 
-    def _schema_changes(self, marked: str) -> Tuple[List[str], str]:
+    def _read_fingerprint(self, marked: str) -> Tuple[List[str], str]:
         """Like `Session.schema_changes`, with a fingerprint that can be compared with the `marked` one."""
         return self._session.schema_changes()
 
