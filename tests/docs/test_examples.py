@@ -8,10 +8,11 @@ import pytest
 from replica_manager.config.loader import load
 
 DOCS = Path(__file__).parents[2] / "docs"
-SMALLEST, DEVELOPMENT = re.findall(r"```toml\n(.*?)```", (DOCS / "install.md").read_text(), re.DOTALL)
+SMALLEST, DEVELOPMENT, SWAP = re.findall(r"```toml\n(.*?)```", (DOCS / "install.md").read_text(), re.DOTALL)
 EXAMPLES = [
     SMALLEST,
     DEVELOPMENT,
+    SMALLEST + SWAP,
     SMALLEST + '\n[hypervisor]\ndriver = "lxc"\n',
     SMALLEST.replace("[cell]\n", '[cell]\nmode = "appbft"\n'),
     (DOCS / "examples" / "hosts.toml").read_text(),
