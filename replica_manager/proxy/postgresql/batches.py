@@ -103,7 +103,8 @@ class Batches:
         started_s, reply = time.monotonic(), Reply()
         tail = new_step() + b"".join(one.data for one in members)
         with suppress(SqlError):
-            reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail))
+            sharing = requests.BESIDE_READERS if requests.options_of(session).role else requests.EXCLUSIVE
+            reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail, sharing=sharing))
         ends, now_s = reply.facts.get("ends", ()), time.monotonic()
         if len(ends) == len(members):
             for member, start, end in zip(members, [0, *ends], ends, strict=False):

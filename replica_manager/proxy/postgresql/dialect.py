@@ -1,9 +1,10 @@
 """What the proxy must know about a statement before it sends it. No I/O."""
 
 import re
+from functools import lru_cache
 from typing import NamedTuple
 
-from exec_wrapper.protocol.sql.statements import WORD, shape
+from exec_wrapper.protocol.sql.statements import WORD, shape, split
 from exec_wrapper.protocol.sql.wire import SqlError
 
 _QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
@@ -24,6 +25,10 @@ _LOCKS_AS_READER = re.compile(rb"lock .* in access share mode (nowait )?$")
 _READ_ONLY = re.compile(rb"(begin|start transaction|set transaction) .*read only ")
 _CONTROLS = re.compile(rb"(begin|start|commit|end|rollback|abort|savepoint|release) |set (session |local )?transaction")
 _DEFINING = frozenset(b"create alter drop grant revoke comment truncate vacuum analyze reindex cluster refresh".split())
+_FREQUENT = frozenset(b"select insert update delete with begin commit end".split())
+"""The traits of these commands do not depend on their numbers."""
+_NUMBER = re.compile(rb"(?<![\w$\x80-\xff])\d+")
+_CACHED_BYTES_MAX = 4096
 _DIFFERS = "is not supported, because its result differs between replicas"
 _COMMANDS = {
     rb"(prepare transaction '|(commit|rollback) prepared )": "two-phase commit is not supported",
@@ -107,6 +112,18 @@ def traits_of(tokens: list[bytes]) -> Traits:
         is_read_only=_READ_ONLY.match(outline) is not None,
         beginning=outline if begins and _BEGIN.fullmatch(outline) else b"",
     )
+
+
+def cached_traits(text: bytes) -> Traits | None:
+    """Return the traits of a short text with one frequent statement. Return None for any other text."""
+    return _frequent_traits(_NUMBER.sub(b"0", text)) if len(text) <= _CACHED_BYTES_MAX else None
+
+
+@lru_cache(1024)
+def _frequent_traits(text: bytes) -> Traits | None:
+    statements = split(text)
+    traits = traits_of(statements[0].tokens) if len(statements) == 1 else NO_STATEMENT
+    return traits if traits.head[0] in _FREQUENT else None
 
 
 def _excluded_tables(tokens: list[bytes]) -> frozenset[bytes]:

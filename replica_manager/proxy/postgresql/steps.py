@@ -12,7 +12,7 @@ from exec_wrapper.protocol.sql.kinds import Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.statements import name_of, split
 from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
-from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, traits_of
+from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, cached_traits, traits_of
 from replica_manager.proxy.postgresql.waiting import SAVEPOINT_COMMANDS
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
@@ -148,7 +148,9 @@ class Steps:
         return step
 
     def _query(self, text: bytes) -> Iterator[Step]:
-        statements, start, self.query = split(_limited(text)), 0, text[:SHOWN_BYTES]
+        if known := cached_traits(text):
+            self._execute(known)
+        statements, start, self.query = [] if known else split(_limited(text)), 0, text[:SHOWN_BYTES]
         for one in statements:
             traits, is_last = traits_of(one.tokens), one is statements[-1]
             if traits.refusal:
@@ -207,8 +209,11 @@ class Steps:
         return None
 
     def _parse(self, name: bytes, text: bytes, parameter_types: bytes) -> None:
-        step, name, statements = self._step, name[:_NAME_BYTES_MAX], split(_limited(text))
-        prepared = _Prepared(text, parameter_types, traits_of(statements[0].tokens) if statements else NO_STATEMENT)
+        step, name, known = self._step, name[:_NAME_BYTES_MAX], cached_traits(text)
+        statements = [] if known else split(_limited(text))
+        prepared = _Prepared(
+            text, parameter_types, traits_of(statements[0].tokens) if statements else known or NO_STATEMENT
+        )
         if name and name in self._prepared:
             self._raise(SqlError("42P05", f'prepared statement "{name.decode(errors="replace")}" already exists'))
         self._change(name, prepared)

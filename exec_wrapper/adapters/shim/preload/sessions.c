@@ -19,7 +19,7 @@ struct prepared { char name[64]; struct { int magic; void *tree; char *text; } *
 struct memory_callback { void (*call)(void *); void *argument, *next; };
 struct setting { const char *name; int context, group; const char *description; };
 struct builtin { uint32_t oid, traits; const char *name; void *call; };
-struct output_methods { void *others[4]; int (*put)(char, const char *, size_t); void *put_without_blocking; };
+struct output_methods { void *reset; int (*flush)(void); void *others[2]; int (*put)(char, const char *, size_t); void *put_without_blocking; };
 
 static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
 static int (*put_message)(char, const char *, size_t);
@@ -177,7 +177,25 @@ static void report_custom_settings(void) {
 
 /* ---- Installation ---- */
 
+static int (*flush_output)(void);
+static char last_kind;
+
+static bool has_unread_input(void) {
+    static ssize_t (*remaining)(void);
+    static bool (*has_data)(void); /* up to PostgreSQL 16 */
+    if (!remaining && !has_data) remaining = EXPORTED("pq_buffer_remaining_data"), has_data = EXPORTED("pq_buffer_has_data");
+    return remaining ? remaining() > 0 : has_data && has_data();
+}
+
+/* If another statement has arrived, the replies wait for it. Each would otherwise wake the adapter. */
+static int on_flush(void) {
+    int next = last_kind == 'Z' && has_unread_input() ? SERVER(int (*)(void), "pq_peekbyte")() : 0;
+    last_kind = 0;
+    return next == 'Q' || next == 'P' ? 0 : flush_output();
+}
+
 static int on_message(char kind, const char *body, size_t size) {
+    last_kind = kind;
     if (kind == 'Z') report_custom_settings(), report_sequences();
     if (kind != 'D' && kind != 'd') report_timeouts(strchr("CsIZ", kind));
     return put_message(kind, body, size);
@@ -189,6 +207,7 @@ static void observe_client(void) {
     struct output_methods **installed = EXPORTED("PqCommMethods");
     methods = **installed, *installed = &methods;
     put_message = methods.put, methods.put = on_message;
+    flush_output = methods.flush, methods.flush = on_flush;
     REAL(setitimer)(ITIMER_REAL, &(struct itimerval){0}, NULL);
     inner_utility = chain_hook(EXPORTED("ProcessUtility_hook"), on_client_utility, NULL);
     inner_executor_start = chain_hook(EXPORTED("ExecutorStart_hook"), on_client_query, NULL);
