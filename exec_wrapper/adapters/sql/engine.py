@@ -95,7 +95,7 @@ class Engine:
         return reply
 
     def set_pins(self, request: Request, timestamp_us: int) -> Reply:
-        """Answer `PIN`. With `has_turn`, the transactions of the rounds are dropped too."""
+        """Answer `PIN`."""
         store, pinned, new = self._store, self._readers.pinned, request.pin.hex()
         listed = {request.tail[at : at + len(NO_PIN)].hex() for at in range(0, len(request.tail), len(NO_PIN))} | {new}
         pins = [pin for pin in store.window.head.pins if pin in listed]
@@ -103,9 +103,7 @@ class Engine:
         if request.pin != NO_PIN and new not in pins:
             pinned[new] = store.snapshots.take()
             pins.append(new)
-        if request.has_turn:
-            self._writers.close(NO_BASE)
-        store.set_pins(pins, not request.has_turn, timestamp_us)
+        store.set_pins(pins, timestamp_us)
         return Reply(facts={"has_more": store.window.has_unused_parts})
 
     # ── the cache ──

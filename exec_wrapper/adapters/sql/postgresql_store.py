@@ -342,10 +342,10 @@ class SqlStore(BaseStore[SqlSession]):
         own = self.window.advance(part, self.window.head.pins, keys, base.hex(), timestamp_us)
         self._prepared = Change(change.update + own.update, change.undo + (own.undo or b""))
 
-    def set_pins(self, pins: List[str], keeps_writers: bool, timestamp_us: int) -> None:
+    def set_pins(self, pins: List[str], timestamp_us: int) -> None:
         """Prepare the change after which the window has these pins. A new one names the present state."""
         _, writers, base = self.window.head
-        self._prepared = self.window.advance(Part(), pins, writers if keeps_writers else (), base, timestamp_us)
+        self._prepared = self.window.advance(Part(), pins, writers, base, timestamp_us)
 
     def repeat_rows(self, updates: List[bytes], is_backward: bool = False, is_beside_locks: bool = False) -> None:
         """Undo or redo consecutive updates of the window. The caller must return to the replicated state."""
