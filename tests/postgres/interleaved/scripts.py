@@ -38,7 +38,7 @@ _READERS = {
         A conflicts: UPDATE parents SET n = 10 WHERE id = 1""",
     "write_skew": """A isolates | B isolates | A: {rows} | B: {rows} | B: SELECT bump(1) | B: COMMIT
         A conflicts: SELECT bump(2)""",
-    "phantom": """A isolates | B isolates | A: SELECT 1 | B: TABLE scraps | B: {scrap} | B: COMMIT
+    "phantom": """A isolates | B isolates | A: TABLE children | B: TABLE scraps | B: {scrap} | B: COMMIT
         A: TABLE scraps | A conflicts: {scrap}""",
     "unchanged_results": "A isolates | A: {rows} | B: {scrap} | A: SELECT bump(1) | A: COMMIT",
     "second_front": "A: BEGIN | A: SELECT bump(1) | X: SELECT bump(2) | A: SELECT bump(3) | A: COMMIT",
