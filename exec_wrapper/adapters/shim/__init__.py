@@ -84,7 +84,7 @@ class SqlFields(ctypes.Structure):
         ("snapshot_running", _Ids),
         ("holders", _Ids),
         ("sequences", _Ids),
-        ("deferring_tables", _Ids),
+        ("unshared_tables", _Ids),
     )
 
     def begin_transaction(self) -> None:

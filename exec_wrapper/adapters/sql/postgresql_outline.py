@@ -42,9 +42,10 @@ class Outline:
         return found
 
     @cached_property
-    def deferring_tables(self) -> List[int]:
-        """Those with a deferrable unique or exclusion constraint, whose check depends on uncommitted rows."""
-        return self._select("SELECT DISTINCT indrelid FROM pg_index WHERE NOT indimmediate")
+    def unshared_tables(self) -> List[int]:
+        """Those whose writers need the turn (C6)."""
+        keyless = [one.oid for one in self._connection.session.tables.values() if one.is_referenced and not one.lookup]
+        return keyless + self._select("SELECT DISTINCT indrelid FROM pg_index WHERE NOT indimmediate")
 
     @cached_property
     def has_deferred_triggers(self) -> bool:

@@ -12,10 +12,12 @@ from exec_wrapper.stores.store import Change
 class SqlRowCapture(RowCapture[SqlSession]):
     """Also limits the size of a row, and counts the changes that make a vacuum due."""
 
-    def logged_change(self, log: Log, before: Dict[str, str], moved: List[str]) -> Change:
+    def logged_change(
+        self, log: Log, before: Dict[str, str], moved: List[str], before_undo: Callable[[], None]
+    ) -> Change:
         """Check and return the change of the logged rows, and of the sequences that have `moved` since `before`."""
         effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
-        self.accept(effects, before)
+        self.accept(effects, before, before_undo)
         forward, backward = self.change_records(effects)
         forward += sequence_records({name: self.sequences[name] for name in moved})
         backward += sequence_records({name: before[name] for name in moved})

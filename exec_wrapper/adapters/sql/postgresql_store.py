@@ -232,10 +232,11 @@ class SqlStore(BaseStore[SqlSession]):
         """Whether a change waits for `capture`."""
         return self._prepared is not None
 
-    def prepare(self, used: Optional[List[int]] = None) -> List[int]:
+    def prepare(self, used: Optional[List[int]] = None, release_locks: Callable[[], None] = lambda: None) -> List[int]:
         """Read the committed change for the next `capture`. Return the sequences that have moved.
 
         `used` may list the only sequences that can have moved, apart from those that a schema change has renewed.
+        `release_locks` must end the open writers. It is called before refused rows are taken back.
 
         Raises:
             UnsupportedChange: other replicas could not copy the change. Unless it is undone, a rebuild must follow.
@@ -265,7 +266,7 @@ class SqlStore(BaseStore[SqlSession]):
             self._rows.sequences = values if used is None else {**kept, **values} if moved else kept
             try:
                 if log is not None:
-                    self._prepared, self.ahead = self._rows.logged_change(log, before, moved), None
+                    self._prepared, self.ahead = self._rows.logged_change(log, before, moved, release_locks), None
                     self._former = difference, before
                 else:
                     self._prepare_large(difference, before, sorted(renewed.union(moved)), unwatched, unsorted)

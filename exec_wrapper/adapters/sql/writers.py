@@ -124,7 +124,7 @@ class Writers:
             not step.only_commits or own.facts.keys() & {"failed_at", "extras"} for step, own in done
         ):
             store.include_result(hashlib.sha256(reply.output).digest())
-        store.prepare(self.draws.take())
+        store.prepare(self.draws.take(), release_locks=self.close)
         store.extend_window(timestamp_us, self._open, request.attempt, b"".join(earlier), b"".join(later))
         self.base, self._records, self._latest = request.attempt if self._open else NO_BASE, b"", None
 
@@ -146,7 +146,7 @@ class Writers:
                 backend = self._pool.take(session, watch)
             except SqlError as error:
                 return failure(error)
-            backend.lane.sql.deferring_tables.set(self._store.outline.deferring_tables)
+            backend.lane.sql.unshared_tables.set(self._store.outline.unshared_tables)
             writer = self._open[step.key] = _Writer(Transaction(self._store, backend, request), session)
         backend, fields = writer.transaction.backend, writer.transaction.backend.lane.sql
         fields.forbids_locks, fields.names_holders, fields.holders.count = self._has_lock_calls, step.names_holders, 0
@@ -190,13 +190,18 @@ class Writers:
         return result
 
     def _check_deferred(self, writer: _Writer, request: Request, watch: Watch) -> bytes:
-        """A COMMIT that meets a lock would end its transaction. Any error occurs again there. Return the notices."""
+        """A COMMIT that meets a lock would end its transaction. Any error occurs again there. Return the notices.
+
+        Triggers that write also run again there, because here the deferred triggers of their rows fire too early.
+        """
         transaction, backend = writer.transaction, writer.transaction.backend
+        logged_bytes = backend.lane.sql.logged_bytes
         backend.queue(_RELEASE * writer.has_savepoint + _SAVE)
         writer.has_savepoint, transaction.offset = True, 0
         tail = requests.prologue(request.tail) + message(ToServer.QUERY, b"SET CONSTRAINTS ALL IMMEDIATE\0")
         result = transaction.run(request._replace(tail=tail), (), watch, is_timed=False)
-        if result.status == IN_BLOCK and result.facts.keys().isdisjoint(("locks", "extras")):
+        has_written, backend.lane.sql.logged_bytes = backend.lane.sql.logged_bytes != logged_bytes, logged_bytes
+        if result.status == IN_BLOCK and not has_written and result.facts.keys().isdisjoint(("locks", "extras")):
             return result.notices()
         self._roll_back_step(writer)
         return b""

@@ -69,13 +69,16 @@ class RowCapture(Generic[SessionT]):
             backward += [*row_records(b"delete", name, new), *row_records(b"rows", name, gone)]
         return forward, backward
 
-    def accept(self, effects: List[Effect], sequences: Dict[str, str]) -> None:
+    def accept(
+        self, effects: List[Effect], sequences: Dict[str, str], before_undo: Callable[[], None] = lambda: None
+    ) -> None:
         """Check a change. If it is refused, undo it and return to `sequences`, which spares the caller a rebuild."""
         try:
             for name, gone, new in effects:
                 self.require_readable(name, gone)
                 self.require_copyable(name, new)
         except UnsupportedChange as error:
+            before_undo()
             self.take_back(effects)
             self.write(map(unpack_fields, sequence_records(dict(sequences.items() - self.sequences.items()))))
             raise UndoneChange(str(error)) from error

@@ -101,7 +101,7 @@ struct shared_page {
     struct ids snapshot_running;
     struct ids holders;          /* the processes for which a blocked step would wait */
     struct ids sequences;        /* those that the connection has used */
-    struct ids deferring_tables; /* those with a deferrable unique or exclusion constraint */
+    struct ids unshared_tables;  /* those whose writers need the turn */
 };
 
 static struct shared_page *process_page;

@@ -179,6 +179,7 @@ static void report_custom_settings(void) {
 
 static int (*flush_output)(void);
 static char last_kind;
+static bool stays_read_only; /* Releasing a savepoint restores the access mode, which a hidden one must not do (C3). */
 
 static bool has_unread_input(void) {
     static ssize_t (*remaining)(void);
@@ -196,6 +197,7 @@ static int on_flush(void) {
 
 static int on_message(char kind, const char *body, size_t size) {
     last_kind = kind;
+    if (stays_read_only && kind == 'C') *SERVER(bool *, "XactReadOnly") = true, stays_read_only = false;
     if (kind == 'Z') report_custom_settings(), report_sequences();
     if (kind != 'D' && kind != 'd') report_timeouts(strchr("CsIZ", kind));
     return put_message(kind, body, size);

@@ -7,8 +7,10 @@
 enum stop { BLOCKED = 'k', NEEDS_ALL = 'e', NEEDS_TURN = 't', LOCKED = 'l', POSTPONED = 'a', NEEDS_PIN = 'p' };
 enum { READ_COMMITTED = 1, ROW_EXCLUSIVE_LOCK = 3 };
 enum { WAIT_FOR_RELATION = 0x03000000, WAIT_FOR_PAGE = 0x03000003, WAIT_CLASS = 0xff000000, LOCK_WAIT_ERROR = 2 };
+enum { WAIT_FOR_BUFFER_PIN = 0x04000000 };
 enum { SHARED_BYTES_MAX = 1 << 20, ROW_OVERHEAD_BYTES = 32 };
 enum { NOTE_ROW_OID = 3582, NOTE_LOCK_OID = 3584 }; /* Only pg_upgrade calls these functions; see install.sql. */
+#define HIDDEN_RELEASE "RELEASE \"spare step\";" /* see writers.py */
 
 struct snapshot { int type; uint32_t xmin, xmax, *running, count, *children; int child_count; bool has_overflowed; };
 struct two_arguments { struct function_call call; long is_first_null, second; };
@@ -38,18 +40,29 @@ static void name_holders(void) {
     for (int at = 0; found->dimensions && at < found->count; at++) add_id(&page->holders, found->values[at]);
 }
 
+static bool cancel_wait(void) {
+    *SERVER(volatile int *, "QueryCancelPending") = *SERVER(volatile int *, "InterruptPending") = true;
+    SERVER(void (*)(void *), "SetLatch")(*SERVER(void **, "MyLatch"));
+    return true;
+}
+
+/* An index-only scan pins its page for as long as its cursor is idle. A vacuum would wait for that without a timeout.
+ * Only `SqlSession.maintain` vacuums in a read-only transaction. */
+static bool is_vacuum_blocked(void) {
+    return **SERVER(uint32_t **, "my_wait_event_info") == WAIT_FOR_BUFFER_PIN && *SERVER(bool *, "XactReadOnly") &&
+           *SERVER(int *, "SessionReplicationRole") == ROLE_REPLICA;
+}
+
 /* Called before a backend sleeps. Locks for extending a file, and those on pages, do not belong to a transaction. */
 static bool cancels_lock_wait(void) {
-    if (!unshared_start) return false;
+    if (!unshared_start) return next_utility && is_vacuum_blocked() && cancel_wait();
     if (page->is_probe) report_timeouts(false); /* The engine stops a probe where it waits. */
     if (page->sharing != IN_ROUND) return false;
     uint32_t event = **SERVER(uint32_t **, "my_wait_event_info");
     if ((event & WAIT_CLASS) != WAIT_FOR_RELATION || (event > WAIT_FOR_RELATION && event <= WAIT_FOR_PAGE)) return false;
     if (page->names_holders && !page->stop) name_holders();
     note_stop(BLOCKED);
-    *SERVER(volatile int *, "QueryCancelPending") = *SERVER(volatile int *, "InterruptPending") = true;
-    SERVER(void (*)(void *), "SetLatch")(*SERVER(void **, "MyLatch"));
-    return true;
+    return cancel_wait();
 }
 
 /* spare_note_row(image, table) returns the image. */
@@ -58,7 +71,7 @@ static long note_row(void *arguments) {
     if (!self.lane_page || page->sharing == EXCLUSIVE) return given->call.first;
     page->logged_bytes += SERVER(size_t (*)(long), "toast_raw_datum_size")(given->call.first) + ROW_OVERHEAD_BYTES;
     if (page->logged_bytes > SHARED_BYTES_MAX) stop_step(NEEDS_ALL);
-    if (page->sharing == IN_ROUND && may_have_id(&page->deferring_tables, given->second)) stop_step(NEEDS_TURN);
+    if (page->sharing == IN_ROUND && may_have_id(&page->unshared_tables, given->second)) stop_step(NEEDS_TURN);
     return given->call.first;
 }
 
@@ -121,6 +134,12 @@ static void report_sequences(void) {
     for (uint32_t *oid; (oid = SERVER(void *(*)(void *), "hash_seq_search")(scan));) add_id(&page->sequences, *oid);
 }
 
+/* That table lacks a sequence that a query only scans, perhaps through a view. */
+static void note_scan(const struct relation *relation) {
+    if (relation && page->sharing == IN_ROUND && SERVER(char (*)(uint32_t), "get_rel_relkind")(relation->oid) == 'S')
+        add_id(&page->sequences, relation->oid);
+}
+
 /* ---- Hooks ---- */
 
 /* A transaction that stays open must give the same results when it is rebuilt without those that have ended. */
@@ -141,6 +160,8 @@ static long on_shared_utility(EIGHT_WORDS) {
     if (!strcmp(tag, "COPY")) page->has_read = true, check_latest();
     impose_active_snapshot();
     unshared_utility(a, b, c, d, e, f, g, h);
+    if (!strcmp(tag, "RELEASE") && !strncmp((const char *)b, HIDDEN_RELEASE, strlen(HIDDEN_RELEASE)))
+        stays_read_only = *SERVER(bool *, "XactReadOnly");
     return check_isolation(), 0;
 }
 
@@ -158,6 +179,7 @@ static long on_shared_query(EIGHT_WORDS) {
     const struct executor *executor = query->executor;
     for (unsigned at = 0; at < executor->table_count; at++) {
         page->has_read |= !!executor->tables[at];
+        note_scan(executor->tables[at]);
         struct row_mark *mark = lock_on(executor, at);
         if (!mark) continue;
         mark->step = page->generation;

@@ -13,7 +13,10 @@ struct into_clause { int tag; struct range_var *relation; void *clauses[3]; int 
 struct create_table_as { int tag; void *query; struct into_clause *into; };
 struct utility { void *statement; int location, length; }; /* the last fields of PlannedStmt */
 struct query_description { int operation; void *planned; const char *text; };
-struct relation { uint32_t file[3]; void *storage; int references, backend; bool is_local_temporary; };
+struct relation {
+    uint32_t file[3]; void *storage; int references, backend; bool is_local_temporary, flags[4];
+    uint32_t subtransactions[4]; void *class, *columns; uint32_t oid;
+};
 struct tuple_table { void *description, **rows; uint64_t count; };
 
 static uint32_t temporary_schema(void) {
