@@ -30,7 +30,8 @@ def test_a_vacuum_does_not_wait_for_a_cursor_in_an_index(pair):
 
 def test_a_deferred_trigger_finishes_before_those_that_it_causes(pair):
     session, _ = pair
-    session.execute("""CREATE TABLE carts (); CREATE TABLE orders (id serial, total int); CREATE TABLE items (price int);
+    session.execute("""
+        CREATE TABLE carts (); CREATE TABLE orders (id serial, total int); CREATE TABLE items (price int);
         CREATE FUNCTION place() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
             INSERT INTO orders DEFAULT VALUES; INSERT INTO items VALUES (5); RETURN NULL; END';
         CREATE FUNCTION add_up() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
@@ -63,7 +64,8 @@ def test_a_write_to_a_referenced_table_without_a_key_takes_the_turn(pair):
 
 def test_a_refused_commit_is_undone_although_another_writer_has_locked_its_row(pair):
     child, parent = pair
-    parent.execute(f"""{SETTING}; CREATE TABLE parents (id int PRIMARY KEY, n int); CREATE INDEX ON parents (setting(n));
+    parent.execute(f"""{SETTING};
+        CREATE TABLE parents (id int PRIMARY KEY, n int); CREATE INDEX ON parents (setting(n));
         INSERT INTO parents VALUES (1, 0); CREATE TABLE children (parent int REFERENCES parents)""")
     run(child, "BEGIN", "INSERT INTO children VALUES (1)")
     assert sqlstate(parent, "SET LOCAL my.number = 1; UPDATE parents SET n = 1") == "0A000"
