@@ -115,7 +115,7 @@ class Dependents:
     def _parsed(self, rows: Iterable[Tuple[str, str]], names: Iterable[str]) -> Iterator[Tuple[str, Dict[str, str]]]:
         for name, row in rows:
             if name in names:
-                yield name, dict(zip(self._columns[name], json.loads(row), strict=True))
+                yield name, dict(zip(self._columns[name], json.loads(row)))  # noqa: B905 - needs 3.10
 
 
 def _is_special_index(row: Dict[str, str]) -> bool:

@@ -80,7 +80,7 @@ class SqlStore(BaseStore[SqlSession]):
         self.schema = Schema(self._connection, self._rows, self.staging, options)
         self._large_changes = LargeChanges(self._connection, self._rows, self.schema)
         self.window, self.snapshots = self.staging.window, Snapshots(self.socket_directory, self.database)
-        self.unvoted, self._outline = Unvoted(self), Outline(self._connection, -1)
+        self.unvoted, self._outline = Unvoted(self._measure), Outline(self._connection, -1)
         self._included: Dict[str, str] = {}
         self.ahead: Optional[Spool] = None
         """The update that is being staged, on a replica that has executed it."""
@@ -393,6 +393,10 @@ class SqlStore(BaseStore[SqlSession]):
         self.staging.apply(change)
 
     # ── internals ──
+
+    def _measure(self) -> bytes:
+        with self._connection.errors():
+            return str(self._session.query("SELECT spare_capture.measure()")[0][0]).encode()
 
     def _connect(self) -> None:
         self.close()

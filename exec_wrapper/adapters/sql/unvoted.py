@@ -1,13 +1,10 @@
 """What only this replica knows: its latest plans, and its files' sizes. See docs/internals/rules/postgresql.md, T14."""
 
 import threading
-from typing import TYPE_CHECKING, Dict, Mapping
+from typing import Callable, Dict, Mapping
 
 from exec_wrapper.protocol.sql import extras
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES
-
-if TYPE_CHECKING:
-    from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
 PLANS_MAX, PLAN_BYTES_MAX = 1024, 8 * 1024 * 1024
 """The proxy asks for a plan right after its step, so the oldest ones are dropped."""
@@ -16,8 +13,8 @@ PLANS_MAX, PLAN_BYTES_MAX = 1024, 8 * 1024 * 1024
 class Unvoted:
     """Several threads may use this at once."""
 
-    def __init__(self, store: "SqlStore") -> None:
-        self._store, self._lock = store, threading.Lock()
+    def __init__(self, measure: Callable[[], bytes]) -> None:
+        self._measure, self._lock = measure, threading.Lock()
         self._plans: Dict[bytes, bytes] = {}
 
     def keep(self, plans: Mapping[bytes, bytes]) -> None:
@@ -32,6 +29,5 @@ class Unvoted:
         """Answer a `LOOK_UP` request."""
         if key != extras.SIZES:
             return extras.found(self._plans.get(key, b""))
-        with self._store.own_session() as session:
-            sizes = session.query("SELECT spare_capture.measure()")[0][0].encode()
+        sizes = self._measure()
         return extras.found(sizes if len(sizes) <= PAGE_BYTES else b"")

@@ -14,7 +14,6 @@ from exec_wrapper.stores.dumps.errors import NOTES_MAX, DumpError, Notes, client
 from exec_wrapper.stores.dumps.scanner import Kind, Piece, code_pattern
 from exec_wrapper.stores.dumps.sources import Script, opened
 from exec_wrapper.stores.postgresql.dump_script import COPY_FROM_STDIN, END_OF_DATA, NAME, OF_INSTALLATION, Splitter
-from exec_wrapper.stores.postgresql.locales import SELECT_LOCALE
 from exec_wrapper.stores.sql_dumps import output_of
 from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS
 from exec_wrapper.stores.store import StoreError
@@ -157,7 +156,7 @@ class _Loader:
 
     def _note_locale(self, quoted: str) -> None:
         with self._connection.cursor() as cursor:
-            cursor.execute(SELECT_LOCALE)
+            cursor.execute("SELECT datcollate FROM pg_catalog.pg_database WHERE datname = current_catalog")
             (own,) = cursor.fetchone()
         if quoted.strip("'").partition(".")[0].lower() != own.partition(".")[0].lower():
             self._notes.add("the database's locale %s is left out: text is sorted as in %s" % (quoted, own))
