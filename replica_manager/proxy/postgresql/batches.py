@@ -17,15 +17,17 @@ from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.transcript import TAIL_BYTES, new_step
 
-QUICK_S = 0.02
+QUICK_S = 0.05
 GATHER_S = 0.002
-"""A query waits at most this long for the request before it."""
+"""A query waits for the request before it, until that has taken this much longer than usual."""
+GATHER_SHARE = 0.5
+"""A request waits for the clients that the last one has answered, but only for this share of the usual latency."""
 PAUSE_S = 1.0
 """How long all queries are sent by themselves after a batch has failed."""
 _OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
 _FORMS_MAX = 4096
-_OVERLAP_MIN = 4
-"""A batch of at least this size is sent early if it is as large as the running ones, to keep all processors busy."""
+_RUNNING_MAX = 16
+"""This many queries are sent without waiting for the batch before them, so that several lanes have work."""
 
 
 class _Member(NamedTuple):
@@ -45,7 +47,9 @@ class Batches:
         self._waiting_bytes = 0
         self._running_count = 0
         """The quick queries that have been sent and not answered."""
-        self._paused_until_s = 0.0
+        self._expected_count = 0
+        """The clients that have just been answered, and will probably send their next queries at once."""
+        self._paused_until_s = self._usual_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def is_quick(self, form: int) -> bool:
@@ -54,7 +58,11 @@ class Batches:
 
     def join(self, session: bytes, data: bytearray, form: int) -> asyncio.Future[bytes | None] | None:
         """Add a query to the next batch, if that pays. The result is its output, or None if it must be sent alone."""
-        is_useful = self._running_count and form in self._quick and len(data) < TAIL_BYTES / 2
+        is_useful = (
+            (self._running_count or self._waiting or self._expected_count > 1)
+            and form in self._quick
+            and len(data) < TAIL_BYTES / 2
+        )
         if not is_useful or time.monotonic() < self._paused_until_s:
             return None
         if self._waiting_bytes + len(data) > TAIL_BYTES:
@@ -62,20 +70,22 @@ class Batches:
         member = _Member(data, form, self._loop.create_future())
         self._waiting.setdefault(session, []).append(member)
         self._waiting_bytes += len(data)
-        self._timer = self._timer or self._loop.call_later(GATHER_S, self._send_all)
-        if len(self._waiting[session]) >= max(_OVERLAP_MIN, self._running_count):
+        limit_s = GATHER_S + self._usual_s if self._running_count else self._usual_s * GATHER_SHARE
+        self._timer = self._timer or self._loop.call_later(limit_s, self._send_all)
+        self._expected_count = max(self._expected_count - 1, 0)
+        if len(self._waiting[session]) >= _RUNNING_MAX or not (self._running_count or self._expected_count):
             self._send_all()
         return member.output
 
     async def execute(self, request: Request, form: int) -> tuple[Reply, Spool | None]:
         """Like `Cell.execute`, for a query that is sent alone."""
         started_s, is_quick = time.monotonic(), form in self._quick
-        self._running_count += is_quick
+        self._running_count, self._expected_count = self._running_count + is_quick, 0
         try:
             reply, spool = await self._cell.execute(request)
         finally:
             self._quick.discard(form)
-            self._finish(is_quick)
+            self._finish(is_quick, started_s)
         is_plain = reply.status == requests.IDLE and not reply.facts and len(reply.output) <= _OUTPUT_BYTES_MAX
         if is_plain and time.monotonic() - started_s < QUICK_S:
             if len(self._quick) >= _FORMS_MAX:
@@ -83,15 +93,21 @@ class Batches:
             self._quick.add(form)
         return reply, spool
 
-    def _finish(self, count: int) -> None:
+    def _finish(self, count: int, started_s: float) -> None:
+        if not count:
+            return
         self._running_count -= count
-        if self._waiting and not self._running_count:
-            self._send_all()
+        self._expected_count += count
+        self._usual_s += (min(time.monotonic() - started_s, QUICK_S / 2) - self._usual_s) / 8
+        if self._timer is not None and not self._running_count:
+            self._timer.cancel()
+            self._timer = self._loop.call_later(self._usual_s * GATHER_SHARE, self._send_all)
 
     def _send_all(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._waiting, self._waiting_bytes, self._timer = self._waiting, {}, 0, None
+        self._expected_count = 0
         for session, members in waiting.items():
             if len(members) == 1:
                 _answer(members[0], None)
@@ -115,7 +131,7 @@ class Batches:
                 _answer(member, None)
         if now_s - started_s >= QUICK_S:
             self._quick.difference_update(one.form for one in members)
-        self._finish(len(members))
+        self._finish(len(members), started_s)
 
 
 def _answer(member: _Member, output: bytes | None) -> None:

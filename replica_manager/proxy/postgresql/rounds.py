@@ -18,8 +18,8 @@ from replica_manager.proxy.postgresql.waiting import CHECK_S, AdvisoryLocks, Tur
 
 DEADLOCK_S = 1.0
 """As PostgreSQL's `deadlock_timeout`."""
-GATHER_S = 0.001
-"""A round waits at most this long for the clients that the last one has answered."""
+GATHER_S_MAX = 0.005
+"""A round waits for the clients that the last one has answered, at most this long and half as long as it took."""
 SHORT_S = 0.5
 """New writers are delayed for the sake of a waiting one only while all open transactions are younger than this."""
 RECORDS_BYTES_MAX = 24 * 1024
@@ -165,8 +165,9 @@ class Rounds:
                 if self._turn.holder is not self or self._awaits_turn:
                     return
                 if chosen or (is_over and (self._has_unsaved_values or self._base != NO_BASE)):
+                    started_s = time.monotonic()
                     await self._send(chosen)
-                    await self._gather()
+                    await self._gather(min((time.monotonic() - started_s) / 2, GATHER_S_MAX))
                 elif is_over:
                     self._records, self._is_closing, self._awaited_s = b"", False, 0
                     self._turn.release(self)
@@ -189,13 +190,13 @@ class Rounds:
                 self._answer(entry, Reply(requests.POSTPONED))
         return len(self._entries) < count
 
-    async def _gather(self) -> None:
+    async def _gather(self, limit_s: float) -> None:
         """The sessions record their advisory locks before the next round is built, and before a probe takes one."""
         await asyncio.sleep(0)
         self.is_executing = False
         if self._expected and len(self._expected) + len(self._entries) > 1:
             self._gathered.clear()
-            timer = self._loop.call_later(GATHER_S, self._gathered.set)
+            timer = self._loop.call_later(limit_s, self._gathered.set)
             await self._gathered.wait()
             timer.cancel()
         self._expected.clear()

@@ -177,7 +177,8 @@ static long plan_with_order(EIGHT_WORDS) {
     bool is_clients = is_client_statement(), is_open = false;
     strcpy(report, c & CURSOR_OPT_FAST_PLAN ? "cursor" : "open");
     if (is_clients && finds_rows(((struct query_head *)a)->command) && b &&
-        strnlen((const char *)b, EXAMINED_BYTES_MAX) < EXAMINED_BYTES_MAX) {
+        strnlen((const char *)b, EXAMINED_BYTES_MAX) < EXAMINED_BYTES_MAX &&
+        (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "returning"))) {
         char *query = tree_text((void *)a); /* The planner changes the tree. */
         is_open = tree_has(query, "canSetTag") && describe_open_order(query, report);
         SERVER(void (*)(void *), "pfree")(query);

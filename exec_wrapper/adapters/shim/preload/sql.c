@@ -42,9 +42,10 @@ static void refuse_write(const char *what) {
 }
 
 static bool is_listed(const char *tag, const char *list) {
-    char quoted[64];
-    snprintf(quoted, sizeof quoted, "|%s|", tag);
-    return strstr(list, quoted);
+    size_t size = tag ? strlen(tag) : 0;
+    for (const char *at = list; size && (at = strstr(at + 1, tag));)
+        if (at[-1] == '|' && at[size] == '|') return true;
+    return false;
 }
 
 static const char *tag_of(long statement) {
