@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapter_contract import make_context
-from exec_wrapper.adapters.sql import postgresql_window
+from exec_wrapper.adapters.sql import engine, postgresql_window
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import ORDERED_ROUND, ROUND
@@ -297,3 +297,29 @@ def test_a_result_is_checked_if_its_transaction_was_read_only_just_under_a_savep
     run(slow, "BEGIN", "SAVEPOINT a", "SET TRANSACTION READ ONLY", "RELEASE a", f"{ALL}, s")
     other.execute(BUMP(1))
     assert sqlstate(slow, "UPDATE t SET n = 1") == "40001"
+
+
+@pytest.mark.parametrize(
+    ("concurrent_writers", "first"), [(True, BUMP(1)), (False, BUMP(1)), (False, ALL)], ids=["round", "turn", "pin"]
+)
+def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
+    replicas, sessions, monkeypatch, concurrent_writers, first
+):
+    monkeypatch.setattr(engine, "_ORDERED_GRACE_S", 600)
+    [session] = sessions(1, concurrent_writers=concurrent_writers)
+    run(session, "BEGIN", first)
+    before = value(session, ALL)
+
+    def finish_on_one_and_cancel(request):
+        replicas.before_request = lambda _: None
+        reply, _ = replicas._lanes[replicas.adapters[0]].start(Signer(KEY).encode(request).data, replicas._context())
+        assert reply.result()
+        step = rounds.split_round(request)[1][0] if request.action == ROUND else request
+        replicas.adapters[1]._engine.cancel(step.attempt)
+
+    replicas.before_request = finish_on_one_and_cancel
+    assert value(session, "SELECT 1 FROM pg_sleep(0.2)") == 1
+    assert all(one[-1] == "unordered" for one in replicas.differences)
+    replicas.differences.clear()
+    session.execute("COMMIT")
+    assert value(session, ALL) == before
