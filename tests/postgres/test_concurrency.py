@@ -305,7 +305,7 @@ def test_a_result_is_checked_if_its_transaction_was_read_only_just_under_a_savep
 def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
     replicas, sessions, monkeypatch, concurrent_writers, first
 ):
-    monkeypatch.setattr(engine, "_ORDERED_GRACE_S", 600)
+    monkeypatch.setattr(engine, "_CANCEL_GRACE_S", 600)
     [session] = sessions(1, concurrent_writers=concurrent_writers)
     run(session, "BEGIN", first)
     before = value(session, ALL)
@@ -319,7 +319,6 @@ def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
 
     replicas.before_request = finish_on_one_and_cancel
     assert value(session, "SELECT 1 FROM pg_sleep(0.2)") == 1
-    assert all(one[-1] == "unordered" for one in replicas.differences)
-    replicas.differences.clear()
+    assert not replicas.log[-1][1], "a real cell also uses a lane for a read that it has ordered"
     session.execute("COMMIT")
     assert value(session, ALL) == before

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 _CHECK_S = 0.025
 """How often a running step is checked for a cancellation, and for a wait for a lock."""
-_ORDERED_GRACE_S = 1.0
-"""An ordered step ignores a cancellation this long. Another replica may lack that, or already have the result (T7)."""
+_CANCEL_GRACE_S = 1.0
+"""A step that starts after its cancellation runs this long, because another replica may have its result (T7)."""
 _WRITING_WAIT_S = 1.0
 """A replica that lags may get a step while it executes the one before."""
 
@@ -49,8 +49,6 @@ class Engine:
         self._latest: Optional[Tuple[Request, Result]] = None
         """For further pages, and for a request that is repeated in the log."""
         self._canceled: Deque[bytes] = deque(maxlen=64)
-        self._is_ordered = False
-        """Of the requests that are running and not detached."""
 
     def cancel(self, attempt: bytes) -> None:
         """End the running step of an attempt."""
@@ -66,7 +64,6 @@ class Engine:
         Raises:
             SqlError, Repeat, NotInLane, OSError: the caller must discard whatever a `COMMIT` has committed.
         """
-        self._is_ordered = is_alone
         if not request.has_turn:
             assert request.action not in (TRY, COMMIT), "T2: only the transaction with the turn writes"
             return self._read(request, is_alone, detach)
@@ -81,7 +78,6 @@ class Engine:
 
     def run_round(self, request: Request, is_alone: bool, timestamp_us: int) -> Reply:
         """Like `run`, for a round."""
-        self._is_ordered = is_alone
         if request.key != NO_BASE and request.key.hex() != self._store.window.head.base:
             raise Repeat(requests.STALE)
         with self._writing():
@@ -177,7 +173,7 @@ class Engine:
     def _watch(self, attempt: bytes, on_check: Optional[Watch] = None) -> Watch:
         checked_s = time.monotonic()
         deadline_s = checked_s + self._timeout_s
-        cancelable_s = checked_s + (_ORDERED_GRACE_S if self._is_ordered else 0)
+        cancelable_s = checked_s + (_CANCEL_GRACE_S if attempt in self._canceled else 0)
 
         def check(backend: Backend) -> None:
             nonlocal checked_s
