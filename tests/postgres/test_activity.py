@@ -71,3 +71,19 @@ def test_only_the_privileges_of_its_role_show_or_end_a_session(connect):
 def test_no_other_function_shows_the_sessions(db):
     assert "hush" not in value(db, "SELECT spare_context()::text hush FROM pg_stat_activity")
     assert sqlstate(db, "SELECT spare_capture.input('A')") == "42501"
+
+
+def test_a_do_block_does_not_wait_for_the_writer_that_it_ends(connect):
+    db, idle = connect(options="-c lock_timeout=5s"), connect()
+    db.execute("CREATE TABLE t (a int)")
+    idle.execute("BEGIN; LOCK t")
+    db.execute(f"DO $$ BEGIN PERFORM pg_terminate_backend({idle.info.backend_pid}, 60000); END $$")
+    assert sqlstate(idle, "COMMIT") == "57P01"
+    for ending in ("", "COMMIT;"):
+        db.execute(f"DO $$ BEGIN PERFORM pg_cancel_backend(-1); {ending} INSERT INTO t VALUES (1); END $$")
+    assert rows(db, "TABLE t") == [(1,), (1,)]
+
+
+def test_the_blockers_of_a_session_are_refused_because_no_replica_knows_them(db):
+    for function in ("pg_blocking_pids", "pg_safe_snapshot_blocking_pids"):
+        assert sqlstate(db, f"SELECT {function}(pid) FROM pg_stat_activity") == "0A000"

@@ -15,6 +15,7 @@ _HARMLESS = frozenset(
 _SIGNS_OF_WRITING = frozenset(
     [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
 )
+_SIGNALS = (b"pg_cancel_backend", b"pg_terminate_backend")
 _TABLE = rb"(?:only )?(?:\S+ \. )*\S+ (?:\* )?"
 _EXCLUDES_READERS = re.compile(
     rb"(?:(?:alter|drop|refresh) (?:table|(?:materialized )?view)|(?:truncate|lock)(?: table)?|cluster) (?:if exists )?"
@@ -80,6 +81,8 @@ class Traits(NamedTuple):
     controls_transaction: bool = False
     beginning: bytes = b""
     """For a valid BEGIN: its text."""
+    work: int = 0
+    """Like `form`, for any statement but a transaction command, whose savepoint may have a new name each time."""
 
 
 NO_STATEMENT = Traits([b""], is_query=True)
@@ -93,20 +96,23 @@ def traits_of(tokens: list[bytes]) -> Traits:
     if reason:
         return Traits([b""], refusal=SqlError("0A000", reason))
     is_query, begins = first in _QUERIES, first in (b"begin", b"start")
+    form = hash(tuple(one for one in tokens if one[0] not in b"'0123456789"))
+    controls_transaction = _CONTROLS.match(outline) is not None
     return Traits(
         tokens[:6],
         is_query,
-        may_write=not (is_query or first in _HARMLESS or _LOCKS_AS_READER.match(outline))
+        may_write=not (is_query or first in _HARMLESS or _LOCKS_AS_READER.match(outline) or _sends_signals(tokens))
         or not _SIGNS_OF_WRITING.isdisjoint(tokens)
         or (outline.startswith(b"set transaction ") and b"write" in tokens),
-        form=hash(tuple(one for one in tokens if one[0] not in b"'0123456789")) if is_query else 0,
+        form=form if is_query else 0,
+        work=0 if controls_transaction else form,
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
         awaits_data=first == b"copy" and b" from std" in outline,
         locked=frozenset() if is_query else _excluded_tables(tokens),
         may_lock=_LOCKS.search(outline) is not None,
-        controls_transaction=_CONTROLS.match(outline) is not None,
+        controls_transaction=controls_transaction,
         is_strict=begins and (b"serializable" in tokens or b"repeatable" in tokens),
         is_exclusive=first in _DEFINING,
         is_read_only=_READ_ONLY.match(outline) is not None,
@@ -124,6 +130,12 @@ def _frequent_traits(text: bytes) -> Traits | None:
     statements = split(text)
     traits = traits_of(statements[0].tokens) if len(statements) == 1 else NO_STATEMENT
     return traits if traits.head[0] in _FREQUENT else None
+
+
+def _sends_signals(tokens: list[bytes]) -> bool:
+    """As a write, such a DO block would wait for the transaction that it is meant to end. A read cannot commit."""
+    words = set(WORD.findall(b" ".join(tokens).lower()) if tokens[0] == b"do" else ())
+    return not words.isdisjoint(_SIGNALS) and words.isdisjoint((b"commit", b"rollback", b"call"))
 
 
 def _excluded_tables(tokens: list[bytes]) -> frozenset[bytes]:

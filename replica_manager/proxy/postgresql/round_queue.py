@@ -48,6 +48,8 @@ class Entry:
     wait: Wait | None = None
     """None for the proxy's own rollback."""
     size: int = 0
+    work: int = 0
+    """A hash of its statements without their constants."""
     may_commit: bool = False
     ends: bool = False
     """Its transaction ends even if it fails."""

@@ -14,7 +14,7 @@ from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose, find_cycle
 from replica_manager.proxy.postgresql.transcript import rollback_step
-from replica_manager.proxy.postgresql.waiting import CHECK_S, AdvisoryLocks, Turn
+from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, AdvisoryLocks, Turn
 
 DEADLOCK_S = 1.0
 """As PostgreSQL's `deadlock_timeout`."""
@@ -23,6 +23,7 @@ GATHER_S_MAX = 0.005
 SHORT_S = 0.5
 """New writers are delayed for the sake of a waiting one only while all open transactions are younger than this."""
 RECORDS_BYTES_MAX = 24 * 1024
+_QUICK_MAX = 4096
 _STARVING_COUNT = 30
 """A step starves if it has been blocked this often."""
 
@@ -50,6 +51,8 @@ class Rounds:
         self._is_sending = self._is_checking = self._awaits_turn = self.is_executing = False
         self._awaited_s = 0.0
         self._expected: set[Writer] = set()
+        self._quick: set[int] = set()
+        """The `work` of the steps whose last round was quick."""
         self._gathered = asyncio.Event()
         locks.on_change = self._note_advisory_change
 
@@ -201,24 +204,28 @@ class Rounds:
             timer.cancel()
         self._expected.clear()
 
-    async def _send(self, chosen: list[Entry]) -> None:
+    async def _send(self, due: list[Entry]) -> None:
         assert self._turn.holder is self, "C6: no other transaction writes beside the rounds"
+        is_ordered = self._must_order or not due or len(self._records) > RECORDS_BYTES_MAX
+        is_ordered |= any(one.may_commit or (one.ends and self._has_unsaved_values) for one in due)
+        chosen, started_s = self._without_slow_steps(due) if is_ordered else due, time.monotonic()
         steps, name, locks_version = [one.build() for one in chosen if one.build], os.urandom(8), self._locks.version
         for entry, step in zip(chosen, steps, strict=True):
             entry.sent = step
-        is_ordered = self._must_order or not chosen or len(self._records) > RECORDS_BYTES_MAX
-        is_ordered |= any(one.may_commit or (one.ends and self._has_unsaved_values) for one in chosen)
         self.is_executing = self._must_order = True  # After a round without effect, the replicas must rebuild.
         try:
             reply, _ = await self._pins.execute(
                 rounds.round_request(name, self._base, self._records, steps, is_ordered)
             )
         except SqlError as error:
-            self._fail(chosen, error)
+            self._fail(chosen or due, error)
             return
         finally:
+            is_quick = time.monotonic() - started_s < LONG_TURN_S
             for entry in chosen:
                 entry.sent = None
+                if not is_quick:
+                    self._quick.discard(entry.work)
         if reply.status == requests.STALE:
             self._lose_members()
         elif reply.status == requests.UNDONE:
@@ -228,11 +235,21 @@ class Rounds:
         else:
             for entry, step, own in zip(chosen, steps, rounds.read_replies(reply.output), strict=True):
                 self._record(entry, step, own)
+                if is_quick and own.status == requests.IN_BLOCK:
+                    self._quick.add(entry.work)
+            if len(self._quick) > _QUICK_MAX:
+                self._quick.clear()
             self._must_order = False
             if is_ordered:
                 self._note_saved(name if self._members else NO_BASE)
         if locks_version != self._locks.version:
             self._note_advisory_change()
+
+    def _without_slow_steps(self, due: list[Entry]) -> list[Entry]:
+        """Reads and cancellations wait for an ordered round (C1). Quick steps must not overtake one that stays out."""
+        if all(one.may_commit or one.ends or one.work in self._quick for one in due):
+            return due
+        return [one for one in due if one.may_commit or one.ends]
 
     # ── results ──
 
@@ -326,6 +343,8 @@ class Rounds:
         is_full = len(self._members) >= WRITERS_MAX
         crowded = [one for one in self._entries if is_full and one.key not in self._members and not one.ends]
         for entry in list(self._entries):
+            if entry.sent and entry.wait:  # It runs again, so `pg_stat_activity` must not show its earlier wait.
+                entry.writer.awaited_lock = ""
             is_waiting = entry.is_ready and not entry.sent and (not entry.is_due or not entry.build or entry in crowded)
             if is_waiting and entry.wait and (error := entry.wait.error(math.inf)):
                 self._answer(entry, error)

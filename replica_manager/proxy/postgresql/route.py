@@ -293,6 +293,7 @@ class Route:
             transcript.size - transcript.round_bytes + len(session),
             may_commit,
         )
+        entry.work = hash(frozenset(one.work for one in step.executed))
         entry.ends = self._only_ends or not self._has_block
         try:
             reply = await self._submit(entry)

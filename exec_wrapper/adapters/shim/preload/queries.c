@@ -41,7 +41,8 @@ static void refuse_local_object(const char *name) {
 static long check_function(EIGHT_WORDS) {
     static const char *const prefixes[] = {
         "pg_stat_", "txid_current", "txid_status", "pg_current_xact_id", "pg_current_snapshot", "pg_current_wal",
-        "pg_postmaster_start_time", "pg_conf_load_time", "pg_export_snapshot", "pg_relation_file", "setseed", NULL};
+        "pg_postmaster_start_time", "pg_conf_load_time", "pg_export_snapshot", "pg_relation_file", "setseed",
+        "pg_blocking_pids", "pg_safe_snapshot_blocking_pids", NULL};
     if ((int)a == OAT_FUNCTION_EXECUTE && (uint32_t)c < FIRST_LOCAL_OID && is_client_statement()) {
         char *name = SERVER(char *(*)(uint32_t), "get_func_name")(c);
         if (name && !strcmp(name, "pg_lock_status")) refuse_local_object("pg_locks");

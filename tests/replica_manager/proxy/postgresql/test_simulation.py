@@ -9,12 +9,14 @@ import random
 import selectors
 import sys
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.requests import IDLE
+from exec_wrapper.protocol.sql.rounds import split_round
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.postgresql import rounds
 from replica_manager.proxy.postgresql.database import Database
@@ -223,5 +225,45 @@ def test_a_write_fails_during_an_outage_and_a_reader_keeps_its_state(simulate):
             assert (await ask(writer, "UPDATE a one")).code == "57P03"
             cell.fault_rate = 0
             assert (await ask(writer, "UPDATE a one", "TABLE a"), await ask(reader, "TABLE a")) == (b"1", b"0")
+
+    simulate(scenario())
+
+
+def test_a_statement_shares_a_round_with_a_commit_only_if_it_was_quick_the_last_time(simulate, monkeypatch):
+    async def scenario():
+        with two_sessions() as (cell, holder, waiter):
+            run_round, loop, is_ordered = cell._run_round, asyncio.get_running_loop(), []
+
+            def observe(request):
+                if any(b"suspect" in step.data for step in split_round(request)[1]):
+                    is_ordered[-1] |= request.must_be_ordered
+                return run_round(request)
+
+            monkeypatch.setattr(cell, "_run_round", observe)
+            for delay_s in (TICK_S, TICK_S, 1, TICK_S):
+                monkeypatch.setattr(cell, "_later", partial(loop.call_later, delay_s))
+                is_ordered.append(False)
+                await ask(holder, "BEGIN", "UPDATE a one")
+                waiting = asyncio.create_task(ask(waiter, "BEGIN", "UPDATE a suspect", "COMMIT"))
+                await asyncio.sleep(5)
+                await ask(holder, "COMMIT")
+                await waiting
+            assert (is_ordered, cell.rows["a"]) == ([False, True, False, False], ("one", "suspect") * 4)
+
+    simulate(scenario())
+
+
+def test_a_statement_that_runs_again_is_no_longer_shown_as_waiting(simulate, monkeypatch):
+    async def scenario():
+        with two_sessions() as (cell, holder, waiter):
+            await ask(holder, "BEGIN", "UPDATE a one")
+            waiting = asyncio.create_task(ask(waiter, "BEGIN", "UPDATE a two"))
+            await asyncio.sleep(1)
+            assert waiter.transaction.awaited_lock == "transactionid"
+            monkeypatch.setattr(cell, "_later", partial(asyncio.get_running_loop().call_later, 1))
+            await ask(holder, "COMMIT")
+            await asyncio.sleep(1)
+            assert (waiting.done(), waiter.transaction.awaited_lock) == (False, "")
+            await waiting
 
     simulate(scenario())
