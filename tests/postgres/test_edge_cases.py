@@ -9,6 +9,7 @@ import pytest
 from exec_wrapper.protocol.sql import statements
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES
 from exec_wrapper.protocol.sql.wire import message, read_messages
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
@@ -70,9 +71,11 @@ def test_a_front_that_stops_answers_the_sync_after_a_commit(replicas):
 
 
 @long
-def test_a_lock_for_each_row_does_not_enlarge_the_reply(replicas, db):
+def test_a_lock_for_each_row_does_not_enlarge_the_reply(db, monkeypatch):
+    calls = []
+    monkeypatch.setattr(AdvisoryLocks, "record", lambda _locks, _process_id, new, _heads: calls.extend(new))
     db.execute("SELECT pg_advisory_xact_lock(1) FROM generate_series(1, 100)")
-    assert len(replicas.adapters[0]._engine._latest[1].facts["locks"]) == 1
+    assert calls == ["advisory_xact_lock 1x"]
 
 
 @long
