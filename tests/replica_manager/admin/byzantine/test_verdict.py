@@ -1,5 +1,7 @@
 """What one faulty server can and cannot make the operator believe."""
 
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -123,3 +125,25 @@ def test_maintenance_excuses_no_lie(config: Config) -> None:
     answers = {server: in_maintenance(report_of(server), 0) for server in range(4)}
     verdict = judge_answers(config, answers | {0: report_of(0, checkpoint=[30, "00"])}, ())[0]
     assert any("server 0 disagrees" in one.text for one in verdict.conditions)
+
+
+TWO_FIRST_ANSWERS = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from replica_manager.admin.byzantine.verdict import checked
+from replica_manager.byzantine.reports import Offer
+
+answer = {"domain": "s0.g1", "service": "kv", "point": 71, "digest": "ab", "manifest": "cd", "state_format": 1}
+with ThreadPoolExecutor(1) as other:
+    def switch(frame, event, _):
+        if event == "call" and frame.f_back.f_code is checked.__code__:
+            print(other.submit(checked, answer, Offer, 0).result().point)
+    sys.setprofile(switch)
+    checked(answer, Offer, 0)
+"""
+
+
+@pytest.mark.slow
+def test_two_threads_can_check_the_first_answers_at_once() -> None:
+    """The second thread runs whenever msgspec calls Python code to analyze the type, which a process does once."""
+    assert set(subprocess.check_output([sys.executable, "-c", TWO_FIRST_ANSWERS], timeout=120).split()) == {b"71"}
