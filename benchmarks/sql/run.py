@@ -224,7 +224,8 @@ def read_summary(text: str) -> dict[str, float]:
     Raises:
         LoadFailed: a transaction has failed, or none has ended.
     """
-    found = re.search(r"(?s)processed: (\d+).*failed transactions: 0 .*average = ([\d.]+) ms.*tps = ([\d.]+)", text)
+    total = text.partition("\nSQL script 1:")[0]
+    found = re.search(r"(?s)processed: (\d+).*failed transactions: 0 .*average = ([\d.]+) ms.*tps = ([\d.]+)", total)
     if found is None:
         raise LoadFailed(f"pgbench reports failed transactions, or none within --duration-s:\n{text}")
     return {"transactions": int(found[1]), "latency_ms": float(found[2]), "tps": float(found[3])}

@@ -18,6 +18,9 @@ number of failed transactions: {} (0.000%)
 latency average = 35.499 ms
 initial connection time = 270.323 ms
 tps = 225.25 (without initial connection time)
+SQL script 1: <builtin: select only>
+ - 861 transactions (90.0% of total, tps = 202.65)
+ - number of failed transactions: 0 (0.000%)
 """
 
 
