@@ -171,9 +171,10 @@ class SqlAdapter(GenericAdapter):
         """See `ConcurrentReader`."""
         self._engine.drop_outdated_connections()
         try:
-            if self._store.ahead is None and self._can_rebuild:
+            if self._store.ahead is None and (self._can_rebuild or not self._store.window.head.starts):
                 self._roles.refresh()
                 self._engine.prepare_lanes()
+                self._can_rebuild = True
         except (OSError, StoreError) as error:
             _logger.warning("%s", error)
             self._can_rebuild = not isinstance(error, RebuildFailed)  # Reads that need no rebuild can then go on.
