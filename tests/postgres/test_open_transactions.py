@@ -81,3 +81,13 @@ def test_a_rebuild_restores_a_sequence_that_a_step_has_read_through_a_view(repli
     replicas.do(lambda: [one.forget_transactions() for one in replicas.adapters])
     writer.execute("COMMIT")
     assert rows(other, "SELECT * FROM t, latest") == [(1, 50)]
+
+
+@pytest.mark.parametrize("source", ["last_value FROM s", "pg_sequence_last_value('s')"])
+def test_a_sequence_has_the_same_value_through_a_view_as_by_its_name(pair, source):
+    writer, reader = pair
+    run(writer, f"CREATE SEQUENCE s; CREATE VIEW latest AS SELECT {source}", "SELECT setval('s', 5)")
+    run(writer, "BEGIN", "SELECT nextval('s')")
+    assert [value(reader, query) for query in ("TABLE latest", f"SELECT {source}", "TABLE latest")] == [5, 5, 5]
+    writer.execute("COMMIT")
+    assert value(reader, "TABLE latest") == 6

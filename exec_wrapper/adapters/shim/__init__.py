@@ -57,7 +57,7 @@ class SqlFields(ctypes.Structure):
     """The part of a page that a database for SQL clients uses."""
 
     CHANGED_SESSION, COMMITTED, READ_CONTEXT, MARKED_TEMPORARY = 1, 2, 4, 8
-    DREW_VALUE, SET_VALUE, MET_NOWAIT = 16, 32, 64
+    DREW_VALUE, SET_VALUE, MET_NOWAIT, READ_SEQUENCE = 16, 32, 64, 128
     """The bits of `effects`."""
 
     _fields_ = (

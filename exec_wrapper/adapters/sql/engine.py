@@ -11,7 +11,7 @@ from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql import sequences
 from exec_wrapper.adapters.sql.backend import Backend
 from exec_wrapper.adapters.sql.pool import Pool
-from exec_wrapper.adapters.sql.readers import Detach, Readers
+from exec_wrapper.adapters.sql.readers import Detach, Readers, ReadsSequence
 from exec_wrapper.adapters.sql.rebuild import Rebuild
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.roles import Roles
@@ -213,14 +213,18 @@ class Engine:
         watch = self._watch(request.attempt, pass_locks)
         text = request.tail if request.pin == NO_PIN else request.tail[start_of_last_step(request) :]
         if request.action == PROBE or not store.outline.may_read_sequence(text):
-            return self._readers.run(request, watch, detach and try_detaching, is_alone)
+            try:
+                return self._readers.run(request, watch, detach and try_detaching, is_alone, request.action == PROBE)
+            except ReadsSequence:  # It has done so through a view or a function.
+                if has_detached:
+                    raise
         with self._writing():  # No snapshot covers a sequence.
             self._writers.draws.hide()
             if self._open is not None and self._open.may_have_drawn:
                 if not is_alone:
                     raise NotInLane
                 self.roll_back()
-            result = self._readers.run(request, watch, None, is_alone)
+            result = self._readers.run(request, watch, None, is_alone, allows_sequences=True)
         if result.status != IDLE:
             result.facts["is_volatile"] = True
         return result

@@ -4,6 +4,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable, Dict, Iterable, Optional, Set, Tuple
 
+from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend
 from exec_wrapper.adapters.sql.pool import Pool
 from exec_wrapper.adapters.sql.results import Repeat, Result
@@ -19,6 +20,10 @@ if TYPE_CHECKING:
 _KEPT_MAX = 32
 Detach = Optional[Callable[[], bool]]
 """Asks that other requests need not wait for this one. If that is granted, the caller may no longer use the store."""
+
+
+class ReadsSequence(NotInLane):
+    """Raised if a step has read a sequence that an open writer may have moved."""
 
 
 class _Reader:
@@ -44,7 +49,7 @@ class Readers:
         self._changed = threading.Condition()
         """Guards the last two."""
 
-    def run(self, request: Request, watch: Watch, detach: Detach, is_alone: bool) -> Result:
+    def run(self, request: Request, watch: Watch, detach: Detach, is_alone: bool, allows_sequences: bool) -> Result:
         """Execute the last step of a request."""
         whole = request._replace(page=0) if request.page else request
         if (first := self._kept.get(request.key)) and first in self._running and (is_alone or (detach and detach())):
@@ -71,14 +76,14 @@ class Readers:
 
         try:
             if reader.latest is None or reader.latest[0] != whole:
-                reader.latest = whole, self._execute(reader, request, check)
+                reader.latest = whole, self._execute(reader, request, check, allows_sequences)
             result = reader.latest[1]
             is_kept = result.status != IDLE or result.output.size > (request.page + 1) * PAGE_BYTES
             return result
         finally:
             self._finish(reader, is_kept)
 
-    def _execute(self, reader: _Reader, request: Request, watch: Watch) -> Result:
+    def _execute(self, reader: _Reader, request: Request, watch: Watch, allows_sequences: bool) -> Result:
         transaction, end = reader.transaction, request.staged_bytes + len(request.tail)
         if (
             not transaction
@@ -94,6 +99,8 @@ class Readers:
             pinned.impose(backend.lane.sql)
         transaction.skips_from = 0 if request.pin == LATEST else request.pinned_bytes if pinned else None
         result = transaction.run(request, _spooled(transaction.staged(request)) if request.staged_bytes else (), watch)
+        if transaction.step_effects & SqlFields.READ_SEQUENCE and not allows_sequences:
+            raise ReadsSequence
         if request.pin == NO_PIN:
             _check_single(request, result, backend)
         if result.status == IDLE:

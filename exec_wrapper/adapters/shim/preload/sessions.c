@@ -144,6 +144,7 @@ struct function_call { void *function, *context, *result; uint32_t collation; bo
 static long last_value_for_client(void *arguments) {
     struct function_call *call = arguments;
     long value = SERVER(long (*)(void *), "pg_sequence_last_value")(call);
+    if ((uint32_t)call->first >= FIRST_AGREED_OID) page->effects |= READ_SEQUENCE;
     return (uint32_t)call->first < FIRST_AGREED_OID && !is_superuser() ? (call->is_null = true, 0) : value;
 }
 

@@ -136,8 +136,9 @@ static void report_sequences(void) {
 
 /* That table lacks a sequence that a query only scans, perhaps through a view. */
 static void note_scan(const struct relation *relation) {
-    if (relation && page->sharing == IN_ROUND && SERVER(char (*)(uint32_t), "get_rel_relkind")(relation->oid) == 'S')
-        add_id(&page->sequences, relation->oid);
+    if (!relation || SERVER(char (*)(uint32_t), "get_rel_relkind")(relation->oid) != 'S') return;
+    page->effects |= READ_SEQUENCE;
+    if (page->sharing == IN_ROUND) add_id(&page->sequences, relation->oid);
 }
 
 /* ---- Hooks ---- */
