@@ -18,6 +18,7 @@ from replica_manager.proxy.postgresql.clients import Client
 from replica_manager.proxy.postgresql.listener import STOPPING
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
+from replica_manager.proxy.postgresql.route import NO_CLIENT
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
@@ -43,6 +44,8 @@ class Database:
         self._stopping = asyncio.Event()
         self._schemas: set[int] = set()
         """The temporary schemas to examine. One has no session if that has ended, or its proxy has crashed."""
+        self._dropping: set[int] = set()
+        """Each login reports these again, for as long as a reader delays their removal."""
 
     @property
     def is_busy(self) -> bool:
@@ -93,8 +96,9 @@ class Database:
             self._has_foreign_pins = False
             self._cell.in_background(self._pins.release_unused())
         schemas, self._schemas = self._schemas, set()
-        for schema in schemas:
+        for schema in schemas - self._dropping:
             if not self._is_in_use(schema):
+                self._dropping.add(schema)
                 self._cell.in_background(self._drop_schema(schema, database))
 
     def _is_in_use(self, schema: int) -> bool:
@@ -102,13 +106,16 @@ class Database:
 
     async def _drop_schema(self, schema: int, database: str) -> None:
         """If this fails, the next login repeats it."""
-        session = Session(self._shared, 0, {"user": "root", "database": database, "search_path": "pg_catalog"})
-        with closing(session):
+        session = Session(self._shared, NO_CLIENT, {"user": "root", "database": database, "search_path": "pg_catalog"})
+        try:
             await self._turn.take(session.transaction)  # By then, a session that was committing knows its schema.
             if not self._is_in_use(schema):
                 await session.run(
                     next(Steps().feed(ToServer.QUERY, b"CALL spare_capture.drop_temporary('%d')\0" % schema))
                 )
+        finally:
+            self._dropping.remove(schema)
+            session.close()
 
 
 class _Connection:

@@ -78,16 +78,16 @@ class Pins:
         """Return what an exclusive transaction would now have to wait for."""
         return {*self._queries, *self._readers.items()}
 
-    async def await_change(self) -> None:
-        """Wait until one of the `users` leaves, but at most `CHECK_S`."""
-        self._awaited_count += 1
+    async def await_change(self, *, is_urgent: bool) -> None:
+        """Wait until one of the `users` leaves, but at most `CHECK_S`. Idle readers give way if `is_urgent`."""
+        self._awaited_count += is_urgent
         self._start_checking()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_S):
                     await self._left.wait()
         finally:
-            self._awaited_count -= 1
+            self._awaited_count -= is_urgent
 
     async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
         """Like `Cell.execute`."""

@@ -26,6 +26,8 @@ from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, Wait
 
 GRACE_S = 1.0
 """The proxy leaves the replicas this long to report a statement timeout themselves."""
+NO_CLIENT = 0
+"""The process id of a session in which the proxy cleans up. Nobody waits for its result."""
 _MEMBER_BYTES_MAX, _RESERVATIONS_MAX = 1024 * 1024, 4096
 """A larger transaction leaves the rounds, where the proxy has its whole transcript in memory."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
@@ -415,7 +417,7 @@ class Route:
                 await self._probe_apart()
             if waited_s > CHECK_S and (error := self._wait.error(waited_s)):
                 raise error
-            await pins.await_change()
+            await pins.await_change(is_urgent=self._own.process_id != NO_CLIENT)
             if not (awaited := awaited & pins.users()):
                 self._own.renew_step(self._step.data)
         self._own.awaited_lock = ""
