@@ -182,7 +182,7 @@ class Cell:
 def _decoded(data: bytes, local_name: str) -> Reply:
     reply = requests.decode_reply(data)
     if reply is None and local_name:
-        text = "is not supported by an image of release 0.3.0; rebuild the image, and roll it out"
+        text = "is not supported by an image of release 0.3.0; rebuild the image, and run `spare service upgrade`"
         raise SqlError("0A000", f"{local_name} {text}")
     if reply is None:
         raise SqlError(

@@ -25,7 +25,7 @@ _BEFORE_VALUES = re.compile(
 _LOCAL_NAME = re.compile(
     rb"\b(pg_stat(?:io)?_\w+|pg_stats(?:_\w+)?|pg_locks|txid_(?:current\w*|status)|pg_current_(?:xact_id|snapshot|wal)\w*"
     rb"|pg_(?:postmaster_start_time|conf_load_time|export_snapshot|cancel_backend|terminate_backend|relation_file\w+)"
-    rb"|setseed)\b"
+    rb"|pg_blocking_pids|setseed)\b"
 )
 """What the shim refuses or replaces. Images of release 0.3.0 would execute it."""
 

@@ -44,6 +44,7 @@ def test_an_image_with_the_shared_secret_accepts_all_but_what_it_cannot_check() 
         ("EXPLAIN (COSTS OFF) SELECT listen", ""),
         ("EXPLAIN SELECT", "EXPLAIN with costs or ANALYZE"),
         ("TABLE pg_stat_activity", "pg_stat_activity"),
+        ("SELECT pg_blocking_pids(1)", "pg_blocking_pids"),
     ):
         payload = Signer(KEY).encode(request := query(text))
         assert (decode_request(payload.data, KEY), payload.local_name) == (None if name else request, name)
