@@ -116,3 +116,24 @@ def test_a_transaction_cannot_fill_the_memory_with_notifications(db):
     query = "SELECT count(pg_notify('a', repeat('1234567890', 790) || {})) FROM generate_series(1, 9000) n"
     assert sqlstate(db, query.format("n")) == "54000"
     assert value(db, query.format(1)) == 9000
+
+
+@pytest.mark.parametrize("dropped", ["a", "*"])
+def test_a_transaction_that_renews_its_channels_misses_nothing(connect, dropped):
+    listener, sender = connect(), connect()
+    listener.execute("LISTEN a")
+    for ending, expected in (("LISTEN a; COMMIT", ["sent"]), ("COMMIT; LISTEN a", [])):
+        listener.execute(f"BEGIN; UNLISTEN {dropped}")
+        sender.execute("NOTIFY a, 'sent'")
+        for statement in ending.split(";"):
+            listener.execute(statement)
+        assert heard(listener) == expected
+
+
+def test_the_trigger_of_the_extension_tcn_notifies(connect):
+    db = connect()
+    db.execute("""CREATE EXTENSION tcn; CREATE TABLE t (id int PRIMARY KEY); LISTEN tcn;
+        CREATE TRIGGER tell AFTER INSERT OR DELETE ON t
+        FOR EACH ROW EXECUTE FUNCTION triggered_change_notification()""")
+    db.execute("BEGIN; INSERT INTO t VALUES (2); ROLLBACK; INSERT INTO t VALUES (1); DELETE FROM t")
+    assert heard(db) == ['"t",I,"id"=\'1\'', '"t",D,"id"=\'1\'']

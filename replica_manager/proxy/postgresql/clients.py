@@ -59,7 +59,7 @@ class Client:
         """The session has ended."""
         del self._clients[self._process_id]
         self._closed.set()
-        self._inbox.unlisten(b"")
+        self._inbox.clear()
         if self._delivery is not None:
             self._delivery.cancel()
 
@@ -112,7 +112,7 @@ class Client:
     def _end(self, error: SqlError) -> None:
         """A session that is committing, or that ends itself, ends when it has answered."""
         self._fatal = self._fatal or error
-        self._inbox.unlisten(b"")
+        self._inbox.clear()
         if asyncio.current_task() is not self._serving:
             self._session.end(error)
 
@@ -136,6 +136,8 @@ class Client:
                     self._fatal = error
             else:
                 rest.write(message(kind, body))
+        if not self._inbox.channels:
+            self._inbox.clear()
         for listener in self._clients.values():
             if not listener._inbox.channels.keys().isdisjoint(channels):
                 try:

@@ -35,10 +35,14 @@ class Inbox:
             raise SqlError("54000", f"a session may listen on {CHANNELS_MAX} channels; use the payload instead")
 
     def unlisten(self, channel: bytes) -> None:
-        """An empty channel stands for all."""
+        """An empty channel stands for all. What is queued stays, because the same transaction may listen again."""
         self.channels.pop(channel, None)
-        if not channel or not self.channels:
-            self.channels, self._commits, self._size = {}, deque(), 0
+        if not channel:
+            self.channels.clear()
+
+    def clear(self) -> None:
+        """Drop all channels, and what is queued."""
+        self.channels, self._commits, self._size = {}, deque(), 0
 
     def add(self, sender: int, notifications: Spool) -> None:
         """Queue the notifications of a commit."""

@@ -100,7 +100,7 @@ static void prepare_library(void *library) {
 void *dlopen(const char *path, int flags) {
     if (!page || !path || path[0] != '/') return REAL(dlopen)(path, flags & ~RTLD_DEEPBIND);
     void *library = REAL(dlopen)(path, flags & ~RTLD_DEEPBIND);
-    if (library) prepare_library(library);
+    if (library) prepare_library(library), redirect_notifications(library);
     return library;
 }
 

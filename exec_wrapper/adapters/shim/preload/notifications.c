@@ -100,6 +100,23 @@ static void drop_later_pending(int event, uint32_t subtransaction) {
     }
 }
 
+/* The extension tcn calls the server's function itself, and no preloaded library precedes a program's own symbols. So its
+ * table of addresses is changed, which Debian's linker options make complete and read-only at this point. */
+static void redirect_notifications(void *library) {
+    struct link_map *map;
+    if (!utility_without_channels || dlinfo(library, RTLD_DI_LINKMAP, &map)) return;
+    const ElfW(Rela) *calls = NULL;
+    size_t count = 0;
+    for (const ElfW(Dyn) *entry = map->l_ld; entry->d_tag != DT_NULL; entry++) {
+        if (entry->d_tag == DT_JMPREL) calls = (void *)entry->d_un.d_ptr;
+        if (entry->d_tag == DT_PLTRELSZ) count = entry->d_un.d_val / sizeof *calls;
+    }
+    for (size_t at = 0; at < count; at++) {
+        void **address = (void **)(map->l_addr + calls[at].r_offset);
+        if (*address == SERVER(void *, "Async_Notify")) replace_constant(address, notify);
+    }
+}
+
 static void observe_channels(void) {
     utility_without_channels = chain_hook(EXPORTED("ProcessUtility_hook"), on_channel_utility, NULL);
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(report_pending, NULL);
