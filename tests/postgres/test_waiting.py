@@ -196,6 +196,17 @@ def test_the_timeouts_of_a_role_end_its_sessions(replicas, db):
 
 
 @long
+def test_the_timeouts_of_the_database_spare_the_connections_of_the_store(replicas, db):
+    timeouts = "SELECT name FROM pg_settings WHERE name ~ '(statement|session|transaction)_timeout'"
+    for (name,) in db.execute(timeouts).fetchall():
+        db.execute(f"ALTER DATABASE app SET {name} = '1h'")
+    replicas.do(replicas.reload)
+    store = replicas.adapters[1]._store
+    for query in (store._session.query, store.snapshots._query):
+        assert replicas.do(query, timeouts + " AND setting <> '0'") == []
+
+
+@long
 def test_a_session_ends_with_its_role(replicas, db):
     create = "CREATE ROLE kim LOGIN PASSWORD 'k' IN ROLE team"
     db.execute(f"CREATE ROLE team; {create}")

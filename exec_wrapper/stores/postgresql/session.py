@@ -59,8 +59,9 @@ _SETTINGS = (
     " SET jit = off; SET track_activities = off;"  # Other roles could see the rows in a statement.
 ) + ";".join(_TEXT_SETTINGS)
 _PIN_SETTINGS = """
-    INSERT INTO pg_db_role_setting SELECT 0, 'root'::regrole, array_agg(name || '=' || reset_val) || 'role=none'::text
-    FROM pg_settings WHERE context = 'user' AND name !~ '^transaction_'
+    INSERT INTO pg_db_role_setting SELECT 0, 'root'::regrole,
+        array_agg(name || '=' || CASE name WHEN 'transaction_timeout' THEN '0' ELSE reset_val END) || 'role=none'::text
+    FROM pg_settings WHERE context = 'user' AND name !~ '^transaction_(?!timeout)'
     HAVING NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = 'root'::regrole AND setdatabase = 0)
 """
 # An idle connection also starts a short transaction when it catches up with the schema changes of others.
