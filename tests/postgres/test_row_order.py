@@ -23,6 +23,10 @@ CREATE VIEW plain AS TABLE scores;
 CREATE MATERIALIZED VIEW stored AS TABLE best;
 CREATE MATERIALIZED VIEW heap AS TABLE plain;
 """
+DESCENT = """
+    WITH RECURSIVE first AS (SELECT name, points FROM scores WHERE points = 9),
+    steps AS (TABLE first {} SELECT s.name, s.points FROM scores s JOIN steps ON s.points = steps.points - 2)
+"""
 RANKED = [
     "SELECT ranking(id) FROM games",
     "SELECT r FROM games, ranking(id) r",
@@ -42,6 +46,8 @@ RANKED = [
     'SELECT name, game AS ":resjunk" FROM scores ORDER BY 2, points DESC',
     "SELECT name, points FROM scores ORDER BY points USING >",
     "SELECT 'zoe' FROM games UNION ALL SELECT 'max' UNION ALL SELECT 'ann'",
+    DESCENT.format("UNION") + "TABLE steps",
+    DESCENT.format("UNION ALL") + "SELECT name FROM steps, games",
 ]
 OPEN = [
     "TABLE scores",
@@ -52,6 +58,8 @@ OPEN = [
     "SELECT name FROM scores, lower(name)",
     "WITH a AS (TABLE scores) TABLE a",
     "UPDATE scores SET game = 1 RETURNING name",
+    DESCENT.format("UNION") + "SELECT name FROM steps JOIN scores USING (name)",
+    "TABLE best UNION TABLE best",
 ]
 
 

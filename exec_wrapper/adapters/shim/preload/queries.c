@@ -130,6 +130,15 @@ static int sources_of_entry(const char *entry, int depth) {
 
 static bool finds_rows(int command) { return command == CMD_SELECT || command == CMD_UPDATE || command == CMD_DELETE; }
 
+static bool is_set(const char *query) { return tree_has(query, "setOperations") && !tree_has(tree_field(query, "setOperations"), "all"); }
+
+/* Applications rely on a recursion's order of steps. If it only collects a set of keys for a join, the plan decides. */
+static int sources_of_cte(const char *cte, bool is_joined, int depth) {
+    const char *query = tree_field(cte, "ctequery");
+    if (!tree_has(cte, "cterecursive")) return sources_of_query(query, depth + 1);
+    return is_joined && is_set(query) ? 0 : FROM_SEQUENCE;
+}
+
 /* Subqueries in expressions yield no rows of the result. The caller handles the ORDER BY of the statement itself. */
 static int sources_of_query(const char *query, int depth) {
     if (depth > EXAMINED_DEPTH_MAX || (depth && tree_has(query, "sortClause"))) return FROM_SORT;
@@ -138,16 +147,17 @@ static int sources_of_query(const char *query, int depth) {
     if (tree_has(query, "hasWindowFuncs"))
         FOR_EACH_NODE(window, query, "windowClause") found |= tree_has(window, "orderClause") ? FROM_SORT : 0;
     FOR_EACH_NODE(entry, query, "rtable") found |= sources_of_entry(entry, depth);
-    if (found & FROM_CTE)
-        FOR_EACH_NODE(cte, query, "cteList")
-            found |= tree_has(cte, "cterecursive") ? FROM_SEQUENCE : sources_of_query(tree_field(cte, "ctequery"), depth + 1);
+    bool reads_table = found & FROM_TABLE;
+    if (found & FROM_CTE) FOR_EACH_NODE(cte, query, "cteList") found |= sources_of_cte(cte, reads_table, depth);
     return found;
 }
 
 /* Appends the columns of ORDER BY to a report. Returns false if the rows must keep the server's order. */
 static bool describe_open_order(const char *query, char *report) {
     bool is_sorted = tree_has(query, "sortClause");
-    if ((sources_of_query(query, 0) & ~FROM_CTE & ~(is_sorted ? FROM_UNION_ALL : 0)) != FROM_TABLE) return false;
+    int sources = sources_of_query(query, 0);
+    if (sources & FROM_SORT && is_set(query)) sources = FROM_TABLE; /* Removing duplicates keeps no order. */
+    if ((sources & ~FROM_CTE & ~(is_sorted ? FROM_UNION_ALL : 0)) != FROM_TABLE) return false;
     if (is_sorted) FOR_EACH_NODE(key, query, "sortClause") {
         long column = 0, wanted = tree_number(key, "tleSortGroupRef");
         FOR_EACH_NODE(target, query, "targetList")
@@ -179,7 +189,7 @@ static long plan_with_order(EIGHT_WORDS) {
     strcpy(report, c & CURSOR_OPT_FAST_PLAN ? "cursor" : "open");
     if (is_clients && finds_rows(((struct query_head *)a)->command) && b &&
         strnlen((const char *)b, EXAMINED_BYTES_MAX) < EXAMINED_BYTES_MAX &&
-        (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "returning"))) {
+        (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "return"))) { /* In Turkish, I is not the capital of i. */
         char *query = tree_text((void *)a); /* The planner changes the tree. */
         is_open = tree_has(query, "canSetTag") && describe_open_order(query, report);
         SERVER(void (*)(void *), "pfree")(query);
