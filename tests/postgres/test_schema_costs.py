@@ -4,6 +4,7 @@ import pytest
 
 from exec_wrapper.adapters.sql.postgresql_session import SqlSession
 from exec_wrapper.adapters.sql.postgresql_store import SCHEMA_CHANGE_BYTES
+from tests.postgres.catalog_check import assert_up_to_date
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
@@ -36,6 +37,37 @@ def test_no_replica_reads_or_writes_anything_about_other_tables(replicas, db, mo
         db.execute(change)
     assert seen
     assert [text for text in seen if "unrelated" in text or oid in text or sequence in text] == []
+
+
+@pytest.mark.long
+def test_a_passive_replica_applies_consecutive_additions_together(replicas, db, monkeypatch):
+    runs = [
+        [CHANGES[0], "CREATE INDEX ON t (a)", "CREATE TYPE e AS ENUM ('x')", "ALTER TYPE e ADD VALUE 'y'"],
+        ["ALTER TABLE t RENAME TO u"],
+        [
+            "INSERT INTO u (a) VALUES ('a')",
+            "CREATE FUNCTION f(text) RETURNS text IMMUTABLE RETURN upper($1)",
+            "CREATE UNIQUE INDEX ON u (f(a))",
+            "CREATE TABLE t (id serial PRIMARY KEY, e e DEFAULT 'y')",
+            "TRUNCATE t; SELECT setval('t_id_seq1', 7); CREATE INDEX ON t (e)",
+            "INSERT INTO t DEFAULT VALUES",
+        ],
+    ]
+    passive, updates = replicas.adapters[2], []
+    version = passive._store.schema.version
+    with monkeypatch.context() as suspended:
+        suspended.setattr(passive, "apply_updates", lambda batch, _up_to: updates.extend(batch))
+        suspended.setattr(passive, "cursor", replicas.adapters[0].cursor)
+        for run in runs:
+            for change in run:
+                db.execute(change)
+    replicas.do(passive.apply_updates, updates, replicas.adapters[0].cursor() - 1)
+    assert passive._store.schema.version - version <= 2 * len(runs)  # One for the rows, and one for the files.
+    replicas.do(assert_up_to_date, passive._store)
+    replicas.do(replicas.rotate)
+    assert sqlstate(db, "INSERT INTO u (a) VALUES ('A')") == "23505"
+    db.execute("SET enable_seqscan = off")
+    assert rows(db, "SELECT id FROM t WHERE e = 'y'") == [(8,)]
 
 
 def test_a_look_up_uses_an_index_even_on_a_small_catalog(replicas):

@@ -71,6 +71,10 @@ class CatalogMirror:
         """Return the rows that were removed or added since `take`."""
         return [row for row, count in self._rows.items() if count]
 
+    def pending_additions(self) -> Rows:
+        """Return the rows that were added since `take`, or none if any other row was written, even with equal text."""
+        return +self._rows if all(count > 0 for count in self._rows.values()) else Counter()
+
     def take(self) -> Difference:
         """Return the net change since the previous call."""
         rows, details, self._rows, self._details = self._rows, self._details, Counter(), Counter()

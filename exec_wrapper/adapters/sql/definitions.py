@@ -9,6 +9,7 @@ replica's files. Such rows fit only one major version of PostgreSQL.
 
 import json
 from collections import Counter
+from functools import lru_cache
 from itertools import groupby
 from typing import Any, Dict, FrozenSet, Iterable, List, Mapping, NamedTuple, Optional, Protocol, Set, Tuple
 
@@ -37,6 +38,7 @@ LOCAL_COLUMNS = {
     "pg_database": {"datfrozenxid": "", "datminmxid": "", "datname": "", "datcollversion": ""},
 }
 """With the value for a new row."""
+_CACHED_ROW_SIZE_MAX = 2000
 # Clients can also change the database and the schema `public`.
 _OF_CLIENTS = "({0} >= %d OR {0} IN (5, 2200))" % FIRST_OID
 _FILTERS = {
@@ -224,9 +226,19 @@ class Catalogs:
                 raise StoreError("the system catalog %s differs from what was written to it" % name)
 
 
+def values_of(row: str) -> Tuple[str, ...]:
+    """Parse a row. Each row of a change is examined several times, so the latest short ones are kept."""
+    return _cached_values(row) if len(row) <= _CACHED_ROW_SIZE_MAX else tuple(json.loads(row))
+
+
+@lru_cache(256)
+def _cached_values(row: str) -> Tuple[str, ...]:
+    return tuple(json.loads(row))
+
+
 def may_be_requirement(row: Tuple[str, str]) -> bool:
     """Return whether a row bears on `Catalogs.read_requirements`."""
-    return row[0] == "pg_database" or (row[0] == "pg_depend" and 12000 <= int(json.loads(row[1])[4]) < FIRST_OID)
+    return row[0] == "pg_database" or (row[0] == "pg_depend" and 12000 <= int(values_of(row[1])[4]) < FIRST_OID)
 
 
 def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
@@ -236,12 +248,12 @@ def difference(first: Rows, second: Rows) -> Set[Tuple[str, str]]:
 
 def reshaped(rows: Iterable[Tuple[str, str]]) -> Set[int]:
     """Return the relations whose columns or indexes these rows describe."""
-    return {int(json.loads(row)[name == "pg_index"]) for name, row in rows if name in ("pg_attribute", "pg_index")}
+    return {int(values_of(row)[name == "pg_index"]) for name, row in rows if name in ("pg_attribute", "pg_index")}
 
 
 def narrowed(old: Rows, new: Rows) -> Set[int]:
     """Return the relations that have lost a column, whose type is then 0."""
-    columns = (json.loads(row) for name, row in new - old if name == "pg_attribute")
+    columns = (values_of(row) for name, row in new - old if name == "pg_attribute")
     return {int(column[0]) for column in columns if column[2] == "0"}
 
 
@@ -255,7 +267,7 @@ def require(found: Rows, wanted: Rows) -> None:
 
 
 def _relations(rows: Rows) -> Set[int]:
-    return {int(json.loads(row)[0]) for name, row in rows if name == "pg_class"}
+    return {int(values_of(row)[0]) for name, row in rows if name == "pg_class"}
 
 
 def _locale(rows: Rows) -> str:

@@ -4,11 +4,10 @@ A change affects the objects that its rows describe, and those that contain one 
 and the types of its columns, and a row type contains its table. A catalog that is not listed here affects everything.
 """
 
-import json
 from collections import Counter
 from typing import Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
-from exec_wrapper.adapters.sql.definitions import FIRST_OID, REQUIRED, Rows
+from exec_wrapper.adapters.sql.definitions import FIRST_OID, REQUIRED, Rows, values_of
 
 _DESCRIBED = {
     "pg_attrdef": ("adrelid",),
@@ -77,12 +76,15 @@ class Dependents:
 
     def outdated(self, gone: Rows, new: Rows) -> Optional[Set[int]]:
         """Like `affected`. The store need not know of a new B-tree on columns that enforces nothing."""
-        if not gone and all(name in _OF_INDEXES for name, _ in new):
-            rows = list(self._parsed(new, _OF_INDEXES))
-            trees = {row["oid"] for _, row in rows if row.get("relam") == _BTREE}
-            if all(row[_DESCRIBED[name][0]] in trees and not _is_special_index(row) for name, row in rows):
-                return set()
-        return self.affected(gone, new)
+        return set() if not gone and self.are_plain_indexes(new) else self.affected(gone, new)
+
+    def are_plain_indexes(self, new: Rows) -> bool:
+        """Return whether rows only define valid B-trees on columns, which enforce nothing."""
+        if not all(name in _OF_INDEXES for name, _ in new):
+            return False
+        rows = list(self._parsed(new, _OF_INDEXES))
+        trees = {row["oid"] for _, row in rows if row.get("relam") == _BTREE}
+        return all(row[_DESCRIBED[name][0]] in trees and not _is_special_index(row) for name, row in rows)
 
     def record(self, gone: Rows, new: Rows) -> None:
         """Follow a change."""
@@ -115,8 +117,10 @@ class Dependents:
     def _parsed(self, rows: Iterable[Tuple[str, str]], names: Iterable[str]) -> Iterator[Tuple[str, Dict[str, str]]]:
         for name, row in rows:
             if name in names:
-                yield name, dict(zip(self._columns[name], json.loads(row)))  # noqa: B905 - needs 3.10
+                yield name, dict(zip(self._columns[name], values_of(row)))  # noqa: B905 - needs 3.10
 
 
 def _is_special_index(row: Dict[str, str]) -> bool:
-    return bool(row.get("indexprs") or row.get("indpred")) or "true" in map(row.get, ("indisunique", "indisexclusion"))
+    if row.get("indexprs") or row.get("indpred") or row.get("indisvalid") == "false":
+        return True
+    return "true" in map(row.get, ("indisunique", "indisexclusion"))

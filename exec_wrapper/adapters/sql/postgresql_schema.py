@@ -93,10 +93,13 @@ class Schema:
         """After a client's change, normalize and read the definitions. Also return tables with an incomplete log."""
         session = self._session
         session.mirror.refresh()
-        described = list(session.dependents.described(session.mirror.pending_rows()))
-        unwatched = session.unwatched_tables(described)
-        if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0]:
-            session.mirror.refresh()
+        unwatched: Set[int] = set()
+        added = session.mirror.pending_additions()
+        if not (added and session.dependents.are_plain_indexes(added)):  # They change no trigger and no hint.
+            described = list(session.dependents.described(session.mirror.pending_rows()))
+            unwatched = session.unwatched_tables(described)
+            if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0]:
+                session.mirror.refresh()
         self.save_next_oid()
         return self._follow(session.mirror.take()), unwatched
 
@@ -261,6 +264,17 @@ def definition_records(old: Rows, new: Rows, emptied: Iterable[int]) -> Iterator
         for name, group in groupby(sorted(rows.elements()), lambda row: row[0]):
             yield from row_records(kind, name, (row.encode() for _, row in group))
     yield pack_fields([b"empty", b"files", *(b"%d" % oid for oid in sorted(emptied))])
+
+
+def merge_additions(records: List[List[bytes]]) -> bytes:
+    """Return the update of one transaction in place of several that remove no definition and have no rows.
+
+    Every name keeps its meaning throughout them, and a table that one of them empties stays empty.
+    """
+    emptied = {int(oid) for kind, _, *oids in records if kind == b"empty" for oid in oids}
+    sequences = {record[1]: pack_fields(record) for record in records if record[0] == b"sequence"}
+    defined = (pack_fields(record) for record in records if record[0] == b"define")
+    return pack_fields([*defined, *emptying_records(emptied), *sequences.values()])
 
 
 def emptying_records(emptied: Iterable[int]) -> Iterator[bytes]:

@@ -38,7 +38,7 @@ from exec_wrapper.adapters.sql.definitions import FIRST_OID
 from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
 from exec_wrapper.adapters.sql.postgresql_outline import Outline
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
-from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records
+from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records, merge_additions
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshots
 from exec_wrapper.adapters.sql.postgresql_staging import Staging
@@ -58,6 +58,7 @@ from exec_wrapper.stores.store import Change, UndoneChange, UnsupportedChange
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
 _REDEFINING = tuple(pack_fields([kind]) for kind in (b"undefine", b"define", b"empty"))
 """An update that changes definitions or files has one of these after the size of its first record."""
+_ROW_KINDS, _ADDING_KINDS = {b"delete", b"rows", b"sequence"}, {b"define", b"empty", b"sequence"}
 SCHEMA_CHANGE_BYTES = 32 << 10
 """A small schema change takes about as long to apply as so many bytes of rows."""
 
@@ -88,7 +89,7 @@ class SqlStore(BaseStore[SqlSession]):
         """What the last `prepare` has found and the sequences before it, unless unlogged content was destroyed."""
         self._prepared: Optional[Change] = None
         self._deferred: List[List[bytes]] = []
-        self._deferred_bytes = 0
+        self._deferred_bytes, self._merge = 0, merge_updates
 
     # ── Store ──
 
@@ -130,19 +131,27 @@ class SqlStore(BaseStore[SqlSession]):
         return change
 
     def defer(self, update: bytes) -> None:
-        """See `Store`. A row that many transactions change is written once, and each table takes two statements."""
+        """See `Store`. Consecutive updates are merged if all only change rows, or all only add definitions.
+
+        A row that many transactions change is then written once, and each table or catalog takes a few statements.
+        """
         records = [unpack_fields(record) for record in unpack_fields(update)]
+        kinds = {record[0] for record in records}
+        merge = merge_updates if kinds <= _ROW_KINDS else merge_additions if kinds == _ADDING_KINDS else None
+        if merge is not self._merge:
+            self.apply(b"")
         self._deferred_bytes += len(update)
-        if self._deferred_bytes > PART_BYTES or records[0][0] not in (b"delete", b"rows", b"sequence"):
+        if self._deferred_bytes > PART_BYTES or merge is None:
             self.apply(update)
         else:
             self._deferred += records
+            self._merge = merge
 
     def apply(self, update: bytes) -> None:
         """See `Store`."""
         deferred, self._deferred, self._deferred_bytes = self._deferred, [], 0
         if deferred:
-            self.apply(merge_updates(deferred))
+            self.apply(self._merge(deferred))
         if not update:
             return
         with self._connection.errors():
