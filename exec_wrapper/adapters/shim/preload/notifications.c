@@ -102,19 +102,24 @@ static void drop_later_pending(int event, uint32_t subtransaction) {
 
 /* The extension tcn calls the server's function itself, and no preloaded library precedes a program's own symbols. So its
  * table of addresses is changed, which Debian's linker options make complete and read-only at this point. */
-static void redirect_notifications(void *library) {
-    struct link_map *map;
-    if (!utility_without_channels || dlinfo(library, RTLD_DI_LINKMAP, &map)) return;
+static void redirect_calls(const struct link_map *map, int table_tag, int size_tag) {
     const ElfW(Rela) *calls = NULL;
     size_t count = 0;
     for (const ElfW(Dyn) *entry = map->l_ld; entry->d_tag != DT_NULL; entry++) {
-        if (entry->d_tag == DT_JMPREL) calls = (void *)entry->d_un.d_ptr;
-        if (entry->d_tag == DT_PLTRELSZ) count = entry->d_un.d_val / sizeof *calls;
+        if (entry->d_tag == table_tag) calls = (void *)entry->d_un.d_ptr;
+        if (entry->d_tag == size_tag) count = entry->d_un.d_val / sizeof *calls;
     }
     for (size_t at = 0; at < count; at++) {
         void **address = (void **)(map->l_addr + calls[at].r_offset);
-        if (*address == SERVER(void *, "Async_Notify")) replace_constant(address, notify);
+        if (ELF64_R_SYM(calls[at].r_info) && *address == SERVER(void *, "Async_Notify")) replace_constant(address, notify);
     }
+}
+
+static void redirect_notifications(void *library) {
+    struct link_map *map;
+    if (!utility_without_channels || dlinfo(library, RTLD_DI_LINKMAP, &map)) return;
+    redirect_calls(map, DT_JMPREL, DT_PLTRELSZ);
+    redirect_calls(map, DT_RELA, DT_RELASZ); /* for a library that was compiled with -fno-plt */
 }
 
 static void observe_channels(void) {
