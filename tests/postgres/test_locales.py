@@ -1,7 +1,9 @@
 """A database has the locale of its description, and loads no state with another one."""
 
 import itertools
+import subprocess
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import psycopg
@@ -21,6 +23,7 @@ from replica_manager.services.description_check import load_description
 from tests.exec_wrapper.conftest import compiled_shim
 from tests.exec_wrapper.database_servers import NEEDS
 from tests.needs import need
+from tests.postgres import replicas
 from tests.scratch import scratch_directory
 
 
@@ -71,6 +74,24 @@ def test_a_state_loads_only_under_its_own_locale(is_served):
             with psycopg.connect(host=stores[own].socket_directory, dbname="app", user="root") as connection:
                 found = connection.execute("SELECT upper('é'), getdatabaseencoding()").fetchone()
             assert found == ("é" if own == "C" else "É", "UTF8")
+
+
+@pytest.mark.long
+def test_returned_rows_are_sorted_in_a_locale_where_i_has_another_capital(monkeypatch):
+    need(*NEEDS["postgresql"])
+
+    def turkish_server(*arguments, **places):
+        server, store = sql_server(*arguments, **places, locale="tr_TR.UTF-8")
+        return replace(server, environment={**server.environment, "LOCPATH": str(locales)}), store
+
+    monkeypatch.setattr(replicas, "sql_server", turkish_server)
+    with scratch_directory() as locales:
+        subprocess.run(["localedef", "--inputfile=tr_TR", "--charmap=UTF-8", locales / "tr_TR.UTF-8"], check=True)
+        with replicas.running_replicas() as running, closing(running.connect()) as db:
+            assert db.execute("SELECT lower('I') = 'i'").fetchone() == (False,)
+            db.execute("CREATE TABLE t (n int); INSERT INTO t VALUES (2), (1)")
+            assert db.execute("UPDATE t SET n = n RETURNING n").fetchall() == [(1,), (2,)]
+            running.assert_equal()
 
 
 def _open_store(stack: ExitStack, locale: str, is_served: bool):
