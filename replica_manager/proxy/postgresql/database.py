@@ -156,10 +156,14 @@ class _Connection:
         step.undo, step.inspected = [], []
         # Like PostgreSQL, ignore a Flush or a Sync among the data. Neither has a body.
         while (received := await self._read())[0] in (ToServer.COPY_DATA, ToServer.FLUSH, ToServer.SYNC):
+            if self._session.is_copy_canceled and received[0] == ToServer.COPY_DATA:
+                break
             data += received[1]
             if len(data) > _BUFFER_BYTES or not self._unread:
                 await self._session.copy(message(ToServer.COPY_DATA, bytes(data)))
                 data.clear()
+        if self._session.is_copy_canceled and received[0] in (ToServer.COPY_DATA, ToServer.COPY_DONE):
+            received = ToServer.COPY_FAIL, b"canceling statement due to user request\0"
         if received[0] not in (ToServer.COPY_DONE, ToServer.COPY_FAIL):
             raise SqlError("08P01", f"unexpected message type {received[0][0]} during COPY from stdin")
         await self._session.copy(message(ToServer.COPY_DATA, bytes(data)) + message(*received))

@@ -85,6 +85,10 @@ class Route:
         self._wait.interruption = error
         return not (entry and entry.is_decided)
 
+    def forbid_retry(self, error: SqlError) -> None:
+        """Fail the step if the request that may commit it turns out to be blocked or refused."""
+        self._wait.interruption = error
+
     async def run(self) -> Result:
         """Return the step's reply. Raises `SqlError` if it has none."""
         own = self._own
@@ -314,6 +318,7 @@ class Route:
         own = self._own
         if self._known.is_exclusive:
             await self._await_readers(math.inf)
+        own.awaited_lock = "transactionid"
         if not own.may_be_member or (await self._submit(self._new_entry())).status == requests.STALE:
             await self._lose_place()
             return _AGAIN

@@ -46,6 +46,8 @@ class Session:
         self._state = SessionState(self._locks, process_id, parameters, role)
         self._cursors, self.timers = local_replies.HeldCursors(), Timers(self._end)
         self.transaction = Transaction(shared, self._state, process_id, self.cancel, self._end)
+        self.is_copy_canceled = False
+        """Whether a cancellation has come while the client was sending the data of COPY."""
         self._route: Route | None = None
         self._serving: asyncio.Task[object] | None = None
         self._interruptible: asyncio.Task[object] | None = None
@@ -95,14 +97,20 @@ class Session:
 
     def cancel(self, error: SqlError | None = None) -> None:
         """Cancel the running step, unless it may commit."""
-        if self._interruptible is not None and self._interruption is None and not self._is_committing:
+        if self._route is not None and self._is_committing:
+            self._route.forbid_retry(error or CANCELED())
+        elif self._interruptible is None:
+            self.is_copy_canceled = self.status == requests.COPYING
+        elif self._interruption is None:
             self._interruption = error or CANCELED()
             if self._route is None or self._route.interrupt(self._interruption):
                 self._interruptible.cancel()
 
     def _end(self, error: SqlError) -> None:
         """A step that may commit must get its answer, so the replicas limit its time."""
-        if self._serving is not None and self._fatal is None and not self._is_committing:
+        if self._is_committing:
+            self.cancel(error)
+        elif self._serving is not None and self._fatal is None:
             self._fatal = error
             if self._interruptible is None:
                 self._serving.cancel()
@@ -137,7 +145,7 @@ class Session:
             if timer is not None:
                 timer.cancel()
         self.transaction.idle_since_s, self._interruptible, self._interruption = time.monotonic(), None, None
-        self._route = None
+        self._route, self.is_copy_canceled = None, False
         if self._fatal:
             raise self._fatal
         self.timers.limit_transaction(

@@ -17,6 +17,8 @@ struct two_arguments { struct function_call call; long is_first_null, second; };
 struct integer_array { int size, dimensions, offset, type, count, first_index, values[]; };
 
 static long (*unshared_utility)(EIGHT_WORDS), (*unshared_start)(EIGHT_WORDS), (*unshared_run)(EIGHT_WORDS);
+static long (*unshared_end)(EIGHT_WORDS);
+static long nowait_query; /* the one that has set MET_NOWAIT */
 
 /* ---- Stopping a step (C3, C6) ---- */
 
@@ -185,7 +187,8 @@ static long on_shared_query(EIGHT_WORDS) {
         if (!mark) continue;
         mark->step = page->generation;
         if (!must_be_repeatable()) continue;
-        if (mark->wait_policy == LOCK_WAIT_ERROR) page->effects |= MET_NOWAIT;
+        if (mark->wait_policy == LOCK_WAIT_ERROR && !(page->effects & MET_NOWAIT))
+            page->effects |= MET_NOWAIT, nowait_query = a;
         mark->wait_policy = 0;
     }
     return 0;
@@ -205,6 +208,12 @@ static long on_shared_run(EIGHT_WORDS) {
     return unshared_run(a, b, c, d, e, f, g, h);
 }
 
+/* NOWAIT does not apply to the later statements of its step. */
+static long on_shared_end(EIGHT_WORDS) {
+    if (a == nowait_query && must_be_repeatable() && !page->stop) page->effects &= ~MET_NOWAIT, nowait_query = 0;
+    return unshared_end(a, b, c, d, e, f, g, h);
+}
+
 static void share_database(void) {
     replace_builtin(NOTE_ROW_OID, note_row);
     replace_builtin(NOTE_LOCK_OID, note_advisory_lock);
@@ -212,5 +221,6 @@ static void share_database(void) {
     unshared_utility = chain_hook(EXPORTED("ProcessUtility_hook"), on_shared_utility, NULL);
     unshared_start = chain_hook(EXPORTED("ExecutorStart_hook"), on_shared_query, NULL);
     unshared_run = chain_hook(EXPORTED("ExecutorRun_hook"), on_shared_run, EXPORTED("standard_ExecutorRun"));
+    unshared_end = chain_hook(EXPORTED("ExecutorEnd_hook"), on_shared_end, EXPORTED("standard_ExecutorEnd"));
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(check_commit, NULL);
 }
