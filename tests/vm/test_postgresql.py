@@ -9,19 +9,20 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import cycle
 
 import pytest
 
 from benchmarks.sql.cell import SERVICE, cell_document, running_front, tamper, writers_setting
 from benchmarks.sql.client import Endpoint
-from replica_manager.admin.operations import recover_and_wait
+from replica_manager.admin.operations import recover_and_wait, take_checkpoint
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.cleanup import find_domains
 from replica_manager.services.site import Site, open_site
 from tests.postgres.list_append import Appenders
 from tests.power_loss.cell import PowerCell
 from tests.tiers import release
-from tests.vm.bank import CLIENTS, Bank, connect, open_dump
+from tests.vm.bank import CLIENTS, WRONG_BALANCES, Bank, connect, open_dump
 from tests.vm.vm_cell import cell_name, new_cell_file, require_equal_states, write_cell
 from tests.waiting import BOOT_TIMEOUT_S, until
 
@@ -74,16 +75,47 @@ def phase(cell: PowerCell, name: str, forbidden: tuple[str, ...] = DIFFERENCES +
     assert not [event for event in alarms if event["kind"] in forbidden + DEFECTS], name
 
 
+def load_bank(cell: PowerCell, front: Endpoint, scale: int) -> Bank:
+    """Return when all four domains have the rows. A checkpoint of `pbft` or `rebft` omits one that is still loading."""
+
+    def have_all_loaded() -> bool:
+        digests = take_checkpoint(cell.config, BOOT_TIMEOUT_S).digests
+        assert len(set(digests.values())) == 1, digests
+        return len(digests) == 4
+
+    with phase(cell, "loading"):
+        bank = Bank(cell.file.parent, front, scale)
+        until(have_all_loaded, "all domains have the rows", BOOT_TIMEOUT_S)
+    return bank
+
+
 def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
     """The domain is outvoted and replaced, and no other is accused.
 
     If the other server's passive replica breaks the tie, that server lacks one for a moment, and renews it too.
     """
-    victim, before = max(name for name, row in cell.rows().items() if row["role"] == "active"), in_use(cell)
-    with phase(cell, "a falsified row", forbidden=()) as alarms:
+    active = cycle(sorted((name for name, row in cell.rows().items() if row["role"] == "active"), reverse=True))
+    before, known_count = in_use(cell), len(cell.events(*DIFFERENCES))
+
+    def falsify() -> str:
         change = "UPDATE pgbench_branches SET bbalance = bbalance + 1000000 WHERE bid = 1 RETURNING bid"
-        assert tamper(cell, victim, change) == "1"
+        domain = next(active)
+        assert tamper(cell, domain, change) == "1"
+        return domain
+
+    def has_lied() -> bool:
+        return len(cell.events(*DIFFERENCES)) > known_count
+
+    with phase(cell, "a falsified row", forbidden=()) as alarms:
+        victim = falsify()
         work()
+        for _ in range(20):  # A domain that lags or rebuilds writes agreed rows, which may replace the false one.
+            count_wrong = partial(tamper, cell, victim, WRONG_BALANCES.format("branches"))
+            until(lambda count=count_wrong: has_lied() or count() == "0", f"{victim} lies, or has the right row")
+            if has_lied():
+                break
+            print(f"{victim} has the right row again, and has not lied")
+            victim = falsify()
         until(lambda: cell.is_whole() and victim not in in_use(cell), f"{victim} is replaced", BOOT_TIMEOUT_S)
         work()
     assert any(event["kind"] in DIFFERENCES for event in alarms)
@@ -161,9 +193,7 @@ def test_notifications_sessions_plans_and_sizes_raise_no_alarm(cell, site):
 def test_pgbench_through_every_fault(cell, site, scale):
     """No client gets an error before the first power cut. The proxy outlives that one, and repeats its requests."""
     with running_front(cell, site) as front:
-        with phase(cell, "loading"):
-            bank = Bank(cell.file.parent, front, scale)
-            require_equal_states(cell)  # A quorum has the rows now, but the victim needs them too.
+        bank = load_bank(cell, front, scale)
         work = partial(bank.wait_for_commits, front)
         with bank.under_load(front):
             with phase(cell, "no fault"):
@@ -193,9 +223,7 @@ def test_a_dump_keeps_its_snapshot_beside_writers_through_a_lie_and_a_recovery(c
         dump.read_accounts(15_000 * scale)
 
     with writers_setting(cell, is_concurrent=is_concurrent), running_front(cell, site) as front:
-        with phase(cell, "loading"):
-            bank = Bank(cell.file.parent, front, scale)
-            require_equal_states(cell)
+        bank = load_bank(cell, front, scale)
         with bank.under_load(front), ExitStack() as stack:
             with phase(cell, "the start of the dump"):
                 bank.wait_for_commits(front)
