@@ -91,3 +91,11 @@ def test_a_sequence_has_the_same_value_through_a_view_as_by_its_name(pair, sourc
     assert [value(reader, query) for query in ("TABLE latest", f"SELECT {source}", "TABLE latest")] == [5, 5, 5]
     writer.execute("COMMIT")
     assert value(reader, "TABLE latest") == 6
+
+
+def test_a_client_learns_of_a_setting_that_an_error_has_undone(pair):
+    writer, _ = pair
+    run(writer, "CREATE TABLE t (n int)", "SET application_name = 'kept'", "BEGIN", "INSERT INTO t VALUES (1)")
+    writer.execute("SET application_name = 'undone'")
+    assert sqlstate(writer, "SELECT 1 / 0") == "22012"
+    assert writer.info.parameter_status("application_name") == "kept"

@@ -79,11 +79,9 @@ class Result:
             self.reports = reports.Reports()
         return found.plans
 
-    def notices(self) -> bytes:
+    def messages_of(self, kind: bytes) -> bytes:
         """Return only these messages of the output."""
-        return b"".join(
-            wire.message(*one) for one in wire.read_messages(self.output.pages()) if one[0] == ToClient.NOTICE
-        )
+        return b"".join(wire.message(*one) for one in wire.read_messages(self.output.pages()) if one[0] == kind)
 
     def prepend(self, data: bytes) -> None:
         """Insert messages before the output."""

@@ -10,10 +10,10 @@ from exec_wrapper.adapters.sql.results import Repeat, Result, failure
 from exec_wrapper.adapters.sql.sequences import Draws
 from exec_wrapper.adapters.sql.transaction import Transaction, Watch
 from exec_wrapper.protocol.sql import requests, rounds
-from exec_wrapper.protocol.sql.kinds import ToServer
-from exec_wrapper.protocol.sql.requests import IDLE, IN_BLOCK, PAGE_BYTES, Reply, Request
+from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, PAGE_BYTES, Reply, Request
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
-from exec_wrapper.protocol.sql.wire import SqlError, message
+from exec_wrapper.protocol.sql.wire import CANCELED, SqlError, message
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 _COMMITTED_BYTES_MAX = 256 * 1024
 """Once the commits of a round have changed this much, further ones are postponed."""
 _SAVE, _RELEASE, _UNDO = (b'%s "spare step";' % one for one in (b"SAVEPOINT", b"RELEASE", b"ROLLBACK TO"))
+_FAIL_OUTSIDE = [(ToServer.QUERY, _UNDO + _RELEASE + CANCELED().statement() + b"\0")]
+"""An error must release all locks since the client's last savepoint, and not only those since the hidden one."""
 
 
 class _Writer:
@@ -161,6 +163,9 @@ class Writers:
                 raise
             fields.logged_bytes = logged_bytes
             return self._undo(writer, step, failure(repeat), bool(had_cursors))
+        if result.status == ABORTED and writer.has_savepoint:
+            failed = backend.run(_FAIL_OUTSIDE, Result(frozenset(), frozenset(), True))
+            result.output.write(failed.messages_of(ToClient.PARAMETER_STATUS))
         writer.status = result.status
         writer.has_savepoint &= result.status == IN_BLOCK
         self.draws.note(backend, step.data, result)
@@ -202,7 +207,7 @@ class Writers:
         result = transaction.run(request._replace(tail=tail), (), watch, is_timed=False)
         has_written, backend.lane.sql.logged_bytes = backend.lane.sql.logged_bytes != logged_bytes, logged_bytes
         if result.status == IN_BLOCK and not has_written and result.facts.keys().isdisjoint(("locks", "extras")):
-            return result.notices()
+            return result.messages_of(ToClient.NOTICE)
         self._roll_back_step(writer)
         return b""
 

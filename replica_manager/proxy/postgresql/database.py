@@ -149,6 +149,13 @@ class _Connection:
                     reply, output = await self._client.run(step, self._steps.query)
                 self._steps.finish(step, reply)
                 await self._write(output, is_ready=step.is_final and reply.status != requests.UNSYNCED)
+                await self._pass_on_abort()
+
+    async def _pass_on_abort(self) -> None:
+        """The replicas learn of a timeout or a deadlock with the next step. Others may be waiting for its locks."""
+        own = self._session.transaction
+        if own.status == requests.ABORTED and own.may_be_member and own.transcript.for_round():
+            await self._session.run(next(Steps().feed(ToServer.QUERY, b"\0")))
 
     async def _copy(self, step: Step) -> None:
         """Read the data of COPY FROM STDIN. In the extended protocol, the Sync after it is a step of its own."""

@@ -40,6 +40,8 @@ _READERS = {
         A conflicts: SELECT bump(2)""",
     "phantom": """A isolates | B isolates | A: TABLE children | B: TABLE scraps | B: {scrap} | B: COMMIT
         A: TABLE scraps | A conflicts: {scrap}""",
+    "advisory_lock_on_snapshot": """A: BEGIN ISOLATION LEVEL SERIALIZABLE | A: {rows} | B: SELECT bump(1)
+        A: SELECT pg_advisory_xact_lock(100) | A: {rows} | A conflicts: SELECT bump(1)""",
     "unchanged_results": "A isolates | A: {rows} | B: {scrap} | A: SELECT bump(1) | A: COMMIT",
     "second_front": "A: BEGIN | A: SELECT bump(1) | X: SELECT bump(2) | A: SELECT bump(3) | A: COMMIT",
 }
@@ -63,6 +65,12 @@ _WRITERS = {
         replace | B: COMMIT""",
     "nowait": """A: BEGIN | A: SELECT bump(1) | B: BEGIN | B: SELECT bump(2) | B: SAVEPOINT s
         B: {rows} FOR UPDATE NOWAIT | A: {end} | replace | B: ROLLBACK TO s | B: {rows} | B: COMMIT""",
+    "error_releases_locks": """A: BEGIN | A: SELECT bump(1) | A: SAVEPOINT s | A: SELECT bump(2)
+        B waits: SELECT bump(2) | A: SELECT 1 / 0 | B resumes | replace | B waits: SELECT bump(1) | A: ROLLBACK TO s
+        A: RELEASE s | A: {child} | A: SELECT 1 / 0 | B resumes | B: {child} | replace | A: COMMIT""",
+    "timeout_releases_locks": """C: BEGIN | C: SELECT bump(3) | A: BEGIN | A: SELECT bump(1) | A: SAVEPOINT s
+        A: SELECT bump(2) | A: SET LOCAL lock_timeout = 100 | A: SELECT bump(3) | B: SELECT bump(2) | replace
+        A: ROLLBACK TO s | A: {rows} | A: COMMIT | C: {end}""",
     "sequences": """A: BEGIN | B: BEGIN | A: {child} | B: SAVEPOINT s; {child}; ROLLBACK TO s | C: {child}
         A: {ticket} | B: {ticket} | C: {ticket} | replace | A: {ticket} | B: {ticket} | A: {child} | B: {end}
         C: {ticket} | replace | B: SELECT currval('children_id_seq') | A: SELECT lastval() | A: {ticket} | A: COMMIT""",
@@ -116,7 +124,7 @@ _WRITERS |= {
     for name, text in _NEED_THE_TURN.items()
 }
 _SERIAL = {
-    "stale_advisory_lock": """A isolates | A: {rows} | B: SELECT bump(1)
+    "stale_advisory_lock": """A: BEGIN | A: {rows} | B: SELECT bump(1)
         A conflicts: SELECT pg_advisory_xact_lock(100) | B: SELECT pg_try_advisory_xact_lock(100)""",
     "one_writer": "A: BEGIN | A: SELECT bump(1) | B queues: SELECT bump(2) | A: {rows} | A: {end} | B resumes",
 }
