@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import psycopg
 import pytest
 
-from tests.postgres.conftest import sqlstate, value
+from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_waiting import run
 from tests.waiting import until
 
@@ -74,3 +74,45 @@ def test_a_copy_can_be_canceled_between_its_rows(connect):
         load(f"SELECT pg_cancel_backend({db.info.backend_pid})")
     load("SELECT")
     assert value(db, "SELECT sum(n) FROM t") == 3
+
+
+@pytest.mark.parametrize("beginning", ["SELECT", "BEGIN", "BEGIN ISOLATION LEVEL REPEATABLE READ"])
+def test_an_open_schema_change_can_be_found_and_ended(connect, beginning):
+    db, target = connect(options="-c lock_timeout=5s"), connect()
+    db.execute("CREATE TABLE t (n int)")
+    run(target, "BEGIN", "ALTER TABLE t ADD added int")
+    db.execute(beginning)
+    found = value(db, "SELECT pid FROM pg_stat_activity WHERE query LIKE 'ALTER TABLE t %'")
+    assert value(db, "SELECT pg_terminate_backend(%s, 60000)", found)
+    run(db, "INSERT INTO t VALUES (1)", "COMMIT")
+    assert (sqlstate(target, "COMMIT"), rows(db, "TABLE t")) == ("57P01", [(1,)])
+
+
+def test_a_block_that_has_seen_an_open_schema_change_does_not_delay_it(connect):
+    db, target = (connect(options="-c lock_timeout=5s") for _ in range(2))
+    run(target, "BEGIN", "CREATE TABLE t (n int)")
+    run(db, "BEGIN", "SELECT count(*) FROM pg_stat_activity")
+    run(target, "COMMIT", "ALTER TABLE t ADD added int", "INSERT INTO t VALUES (1, 2)")
+    assert rows(db, "TABLE t") == [(1, 2)]
+
+
+@pytest.mark.parametrize("first", ["SELECT", "INSERT INTO t VALUES (3, 0)"])
+@pytest.mark.parametrize("text", ["ALTER TABLE t ADD added int", "LOCK t"])
+def test_a_transaction_goes_on_beside_other_writers_after_it_has_waited_for_them_in_vain(writers, first, text):
+    holder, waiter, other, later = writers
+    run(waiter, "BEGIN", first, "SAVEPOINT s", "SET lock_timeout = 200")
+    assert sqlstate(waiter, text) == "55P03"
+    later(run, waiter, "ROLLBACK TO s", "UPDATE t SET n = 10 WHERE id = 2", "COMMIT").result(30)
+    holder.execute("COMMIT")
+    assert rows(other, "SELECT sum(n), count(*) FROM t") == [(11, 2 if first == "SELECT" else 3)]
+
+
+@pytest.mark.parametrize("first", [BUMP, f"SELECT FROM t FOR UPDATE; {BUMP}"])
+def test_a_transaction_goes_on_beside_a_reader_after_it_has_waited_for_it_in_vain(connect, first):
+    db, reader = connect(options="-c lock_timeout=5s"), connect()
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 0)")
+    run(reader, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "TABLE t")
+    run(db, "BEGIN", first, "SAVEPOINT s", "SET lock_timeout = 600")
+    assert sqlstate(db, "TRUNCATE t") == "55P03"
+    run(db, "ROLLBACK TO s", BUMP, "COMMIT")
+    assert [value(one, "SELECT n FROM t") for one in (db, reader)] == [2, 0]

@@ -16,6 +16,7 @@ _SIGNS_OF_WRITING = frozenset(
     [b"insert", b"update", b"delete", b"nextval", b"stdin", b"transaction_read_only", b"'transaction_read_only'"]
 )
 _SIGNALS = (b"pg_cancel_backend", b"pg_terminate_backend")
+_ABOUT_SESSIONS = frozenset([b"pg_stat_activity", b"pg_stat_ssl", *_SIGNALS])
 _TABLE = rb"(?:only )?(?:\S+ \. )*\S+ (?:\* )?"
 _EXCLUDES_READERS = re.compile(
     rb"(?:(?:alter|drop|refresh) (?:table|(?:materialized )?view)|(?:truncate|lock)(?: table)?|cluster) (?:if exists )?"
@@ -83,6 +84,8 @@ class Traits(NamedTuple):
     """For a valid BEGIN: its text."""
     work: int = 0
     """Like `form`, for any statement but a transaction command, whose savepoint may have a new name each time."""
+    sees_sessions: bool = False
+    """It lists or signals sessions, so it should not wait for one of them."""
 
 
 NO_STATEMENT = Traits([b""], is_query=True)
@@ -106,6 +109,7 @@ def traits_of(tokens: list[bytes]) -> Traits:
         or (outline.startswith(b"set transaction ") and b"write" in tokens),
         form=form if is_query else 0,
         work=0 if controls_transaction else form,
+        sees_sessions=not _ABOUT_SESSIONS.isdisjoint(tokens) if is_query else _sends_signals(tokens),
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,

@@ -68,7 +68,7 @@ class Route:
         self._writes = transaction.transcript.writes or any(one.may_write for one in statements)
         self._needs_pin = self._needs_turn = self._reorders = self._is_committing = False
         self._takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
-        if self._turn.locked and not self._writes:
+        if self._turn.locked and not (self._writes or self._sees_sessions):
             self._needs_turn = not self._turn.locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
         self._entry: Entry | None = None
 
@@ -76,6 +76,11 @@ class Route:
     def is_committing(self) -> bool:
         """Whether the cell has a request that may commit."""
         return self._is_committing or bool(self._entry and self._entry.may_commit and self._entry.is_decided)
+
+    @property
+    def _sees_sessions(self) -> bool:
+        """Whether all its queries are about sessions. It then passes the transaction that it may be meant to end."""
+        return {one.sees_sessions for one in self._step.executed if one.head[0] not in _WITHOUT_SNAPSHOT} == {True}
 
     def interrupt(self, error: SqlError) -> bool:
         """Have the replicas cancel the step. Return False if a round has it, and the caller must await the outcome."""
@@ -91,6 +96,16 @@ class Route:
 
     async def run(self) -> Result:
         """Return the step's reply. Raises `SqlError` if it has none."""
+        own, known, avoided_rounds = self._own, self._known, self._known.avoids_rounds
+        try:
+            return await self._run()
+        except (SqlError, asyncio.CancelledError):  # After ROLLBACK TO, nothing needs what this step has waited for.
+            known.is_exclusive &= own.transcript.sharing == requests.EXCLUSIVE
+            if own.may_be_member or not own.transcript.writes:
+                known.avoids_rounds = avoided_rounds
+            raise
+
+    async def _run(self) -> Result:
         own = self._own
         if not self._writes and own.status != IDLE:
             self._maybe_drop_queries()
@@ -207,8 +222,10 @@ class Route:
         if self._takes_locks and not known.is_strict and not own.has_turn:
             own.note_write()
             own.leave_pin()  # What follows the lock must see what its last holder has written.
-        if (self._takes_locks or own.pin is None) and (reply := await self._take_pin(is_passing=is_passing)):
-            return reply, None
+        if self._takes_locks or own.pin is None:
+            if reply := await self._take_pin(is_passing=is_passing):
+                return reply, None
+            is_passing |= self._turn.is_exclusive and not own.has_turn
         assert own.pin is not None
         if own.pin.is_stored:
             own.pinned_bytes = min(own.pinned_bytes, own.transcript.step_offset)
@@ -227,17 +244,18 @@ class Route:
         may_write = not (is_passing or self._may_end or self._reads_latest or (known.is_read_only and known.is_strict))
         if may_write and not known.form:
             known.form = next((one.form for one in self._step.executed if one.form), 1)
-        insists = self._takes_locks or self._needs_turn or (may_write and own.is_patient)
+        passes_all = is_passing or self._sees_sessions
+        insists = self._takes_locks or self._needs_turn or (may_write and own.is_patient and not passes_all)
 
         def may_pass() -> bool:
-            return not insists and (is_passing or not turn.is_exclusive) and (turn.is_slow or not may_write)
+            return not insists and (passes_all or not turn.is_exclusive) and (turn.is_slow or not may_write)
 
         own.keeps_turn, had_turn = self._takes_locks, own.has_turn
         while True:
             if (may_write or not may_pass()) and (reply := await self._await(turn.take(own), may_pass)):
                 return reply
             own.pin = own.pin or await self._shared.pins.enter(own)
-            if own.has_turn or is_passing or not turn.is_exclusive:
+            if own.has_turn or passes_all or not turn.is_exclusive:
                 break
             own.unpin()
         if not (may_write or self._takes_locks or had_turn):
