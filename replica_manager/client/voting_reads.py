@@ -307,26 +307,30 @@ class VotingReads:
         has_majority = count > max(self._owner.membership.f, len(read.votes) // 2)
         # Another attempt can help if it avoids a liar, or if a write has come between the servers' positions.
         may_retry = vote is not None and (has_majority or len(set(batch.positions.values())) > 1)
+        if has_majority and self._judge(batch, read, vote, now_ms):
+            may_retry = bool(self._quorum)  # In `rebft`, the next quorum would have the liar again.
         self._end(read, read.reply if self._is_agreed(batch, read) else None, may_retry=may_retry)
-        if has_majority:
-            self._judge(batch, read, vote, now_ms)
         if vote is None or not has_majority:
             self._credit -= WASTE_COST
             if self._credit < 0:
                 self._credit, self._resume_ms = CREDIT_MAX, now_ms + WASTE_SURVEYS * self._limits.survey_ms
 
-    def _judge(self, batch: _Batch, read: _Read, majority: bytes | None, now_ms: float) -> None:
-        """Prefer other servers to those that differ. A write can explain that, unless the position is the same (F5)."""
+    def _judge(self, batch: _Batch, read: _Read, majority: bytes | None, now_ms: float) -> bool:
+        """Prefer other servers to those that differ. Return whether one has lied: no write can explain it (F5)."""
+        has_liar = False
         positions = [batch.positions[server] for server, vote in read.votes.items() if vote == majority]
         for server, vote in read.votes.items():
             if vote == majority:
                 continue
             batch.dissenters.add(server)
             is_comparable = positions.count(batch.positions[server]) > self._owner.membership.f
-            if is_comparable and vote is not None and majority is not None and server in self._offers:
+            is_liar = is_comparable and vote is not None and majority is not None
+            has_liar |= is_liar
+            if is_liar and server in self._offers:
                 self._owner.note("outvoted", server, "its reply to a read differs from that of f + 1 servers")
                 self._owner.post(server, ReadOutvoted())
                 self._rest(server, now_ms)
+        return has_liar
 
     def _on_finished(self, server: int, key: bytes, now_ms: float) -> None:
         batch = self._batches[key]

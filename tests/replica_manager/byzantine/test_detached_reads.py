@@ -114,6 +114,19 @@ def test_differing_replies_are_tried_again_only_if_detached_and_from_different_p
     assert client.reads.ordered_count == 1
 
 
+@pytest.mark.parametrize(("mode", "ordered_count"), [("pbft", 0), ("rebft", 2)])
+def test_after_a_lie_a_detached_read_is_tried_again_only_without_the_liar(mode: str, ordered_count: int) -> None:
+    client = ReadingCell(mode).client
+    for token in range(2):
+        client.submit(token, SLOW, 0)
+    for server, reads in client.take_output(0):
+        vote = b"lie" if server == reads.replier else b"old"
+        for index in range(2):
+            client.receive(server, ReadContinues(reads.random, index), 0)
+        client.receive(server, ReadResults(reads.random, 1, 1, ((0, vote), (1, vote))), 0)
+    assert client.reads.ordered_count == ordered_count
+
+
 def test_a_detached_read_is_ordered_if_no_quorum_offers_again() -> None:
     client = SlowCell().client
     client.receive(1, ReadsRefused(next(iter(client.reads._batches))), 0)
