@@ -107,6 +107,7 @@ def test_a_transaction_goes_on_beside_other_writers_after_it_has_waited_for_them
     assert rows(other, "SELECT sum(n), count(*) FROM t") == [(11, 2 if first == "SELECT" else 3)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", [BUMP, f"SELECT FROM t FOR UPDATE; {BUMP}"])
 def test_a_transaction_goes_on_beside_a_reader_after_it_has_waited_for_it_in_vain(connect, first):
     db, reader = connect(options="-c lock_timeout=5s"), connect()
