@@ -29,6 +29,7 @@ from replica_manager.proxy.postgresql.transaction import Transaction
 
 _FATAL_CODES = ("08004", "08007", "57P01", "25P04", "22", "28", "3D", "42")
 """Outside a step's output, the last four classes mean that a replica could not restore the session (T6)."""
+_ENDED_WAITS = ("55P03", "57014", "40P01")
 Answer = tuple[Reply, Iterable[bytes]]
 """A reply, and the messages for the client."""
 _SYNC = message(ToServer.SYNC)
@@ -181,6 +182,7 @@ class Session:
             if not (self.transaction.known.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
                 self.transaction.known.is_read_only |= any(one.is_read_only for one in step.executed)
             self.transaction.known.is_strict |= any(one.is_strict for one in step.executed)
+            self._maybe_fix_modes(step)
             self.transaction.begin_step(step.data)
             if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):
                 return self._fail(step, conflict)
@@ -200,6 +202,14 @@ class Session:
                 return reply._replace(status=self.status), [reply.output]
         self._route = Route(self.transaction, step, self.find_input, only_ends=bool(self._ending(step)))
         return self._record(step, *await self._route.run())
+
+    def _maybe_fix_modes(self, step: Step) -> None:
+        """PostgreSQL refuses most changes of a transaction's modes after a query, so keep one in every replay."""
+        own = self.transaction
+        if own.known.has_plain_query and self.status == IN_BLOCK and step.sets_modes:
+            own.begin_step(message(ToServer.QUERY, b"SELECT\0"))
+            own.transcript.end_step()
+            own.known.has_plain_query = False
 
     def _join_batch(self, step: Step) -> asyncio.Future[bytes | None] | None:
         if self.status != IDLE or len(step.executed) != 1 or step.last_kind == ToServer.FLUSH or step.inspected:
@@ -286,6 +296,7 @@ class Session:
         else:
             is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)
             digest = b"" if "is_volatile" in facts and known.is_read_only else reply.digest
+            known.has_plain_query = known.has_plain_query or (not transcript.writes and step.has_query)
             transcript.end_step(digest, is_essential=is_essential, beginning=beginning)
             if beginning and self.transaction.is_concurrent and self.transaction.pin is None:
                 self.transaction.drop_queries()
@@ -315,7 +326,10 @@ class Session:
         ):
             self._end_transaction()
             return Reply(), local_replies.answer(step, tag)
-        if (statements and statements[-1].ends) or not (known.is_in_block or any(one.begins for one in statements)):
+        # PostgreSQL skips a COMMIT after the failed statement, so later statements must not commit by themselves.
+        skips_end = known.is_in_block and len(statements) > 1 and error.code in _ENDED_WAITS
+        ends = statements and statements[-1].ends and not skips_end
+        if ends or not (known.is_in_block or any(one.begins for one in statements)):
             self._end_transaction()
         else:
             # Without this step, the name of a savepoint could refer to another one than the client means.

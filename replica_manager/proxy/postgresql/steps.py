@@ -51,6 +51,8 @@ class Step:
     """A later step may use a portal of this one."""
     uses_old_portal: bool = False
     """It continues with a portal of an earlier step."""
+    needs_unnamed_portal: bool | None = None
+    """The unnamed portal of an earlier step must stay open. None until a message of this step decides that."""
     has_bound: bool = False
     parse_count: int = 0
     done_count: int = 0
@@ -66,7 +68,18 @@ class Step:
     @property
     def is_bare(self) -> bool:
         """Whether a savepoint around it would change what it does."""
-        return self.uses_old_portal or any(one.controls_transaction for one in self.executed)
+        needs_portal = self.uses_old_portal or self.needs_unnamed_portal
+        return needs_portal or any(one.controls_transaction for one in self.executed)
+
+    @property
+    def sets_modes(self) -> bool:
+        """Whether it may set the isolation level or the access mode of its transaction."""
+        return any(one.begins or (one.controls_transaction and one.head[0] == b"set") for one in self.executed)
+
+    @property
+    def has_query(self) -> bool:
+        """Whether it has a query that takes a snapshot."""
+        return any((one.form and one.head[0] != b"show") or one.head[0] in _RUNS_QUERY for one in self.executed)
 
     def is_plain(self, reply: Reply, first: int = 0) -> bool:
         """Return whether its statements, from the `first` on, have proved to be queries without an effect."""
@@ -102,6 +115,8 @@ class Steps:
         self._prepared: dict[bytes, _Prepared] = {}
         self._prepared_bytes = 0
         self._portals: dict[bytes, Traits] = {}
+        self._is_unnamed_portal_open = False
+        """Whether it may have more rows."""
         self._loaded: _Prepared | None = None
         """What the server's unnamed statement is at this point of the step."""
 
@@ -139,9 +154,17 @@ class Steps:
                 if done_count >= failed_at:
                     self._set(name, former)
         if reply.status == requests.IDLE:
-            self._portals = {}
+            self._portals, self._is_unnamed_portal_open = {}, False
+
+    def _note_unnamed_portal(self, *, is_kept: bool, is_open: bool) -> None:
+        """The hidden savepoint of a round would close this portal (C3)."""
+        if self._step.needs_unnamed_portal is None:
+            self._step.needs_unnamed_portal = is_kept and self._is_unnamed_portal_open
+        self._is_unnamed_portal_open = is_open
 
     def _cut(self, kind: bytes, *, is_final: bool = True, body: bytes = b"") -> Step:
+        if self._is_unnamed_portal_open:
+            self._note_unnamed_portal(is_kept=kind != ToServer.QUERY, is_open=kind != ToServer.QUERY)
         step, self._step, self._loaded = self._step, Step(), None
         step.data += message(kind, body)
         step.last_kind, step.is_final = kind, is_final
@@ -181,6 +204,8 @@ class Steps:
             portal, row_limit = _strings(body, 1)
             traits = self._portals.get(portal, NO_STATEMENT)
             step.keeps_portals |= row_limit != bytes(4)
+            if not portal:
+                self._note_unnamed_portal(is_kept=True, is_open=row_limit != bytes(4))
             if traits.refusal:
                 self._raise(traits.refusal)
             self._execute(traits)
@@ -197,6 +222,8 @@ class Steps:
                 raise SqlError("54000", "the transaction has too many portals, or one with too long a name")
             self._portals[portal] = self._loaded.traits if self._loaded else NO_STATEMENT
             step.keeps_portals |= bool(portal)
+            if not portal:
+                self._note_unnamed_portal(is_kept=False, is_open=True)
         elif body.startswith(Target.STATEMENT) and kind == ToServer.DESCRIBE:
             body = Target.STATEMENT + b"%s\0" % self._load(_strings(body[1:], 1)[0])
         elif body.startswith(Target.STATEMENT):

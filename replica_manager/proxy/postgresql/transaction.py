@@ -46,6 +46,8 @@ class Known:
     has_locks: bool = False
     has_cursors: bool = False
     has_read: bool = False
+    has_plain_query: bool = False
+    """A replay may lack a query that has taken a snapshot."""
     has_changed_session: bool = False
     keeps_queries: bool = False
     """An image of release 0.3.0 reports only the first call of a function that changes the session."""

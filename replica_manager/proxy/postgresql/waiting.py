@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from exec_wrapper.protocol.sql.requests import Reply, Timeouts
+from exec_wrapper.protocol.sql.requests import BLOCKED, LOCKED, Reply, Timeouts
 from exec_wrapper.protocol.sql.statements import name_of
 from exec_wrapper.protocol.sql.wire import STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
 
@@ -64,8 +64,8 @@ class Wait:
     """The limits on the waiting of one step; see docs/internals/rules/postgresql.md, T7."""
 
     def __init__(self, timeouts: Timeouts, *, is_limited: bool) -> None:
-        """COMMIT and ROLLBACK TO have no limits, because they would not wait in PostgreSQL."""
-        self._is_limited = is_limited
+        """COMMIT and ROLLBACK TO wait for the turn without a limit, because they would not wait in PostgreSQL."""
+        self._is_limited, self._has_met_lock = is_limited, False
         self.interruption: SqlError | None = None
         self.started_s, self._timeouts, self._is_nowait = time.monotonic(), timeouts, False
 
@@ -75,10 +75,13 @@ class Wait:
         pairs = zip(found, self._timeouts, strict=True)
         self._timeouts = Timeouts(*(new if is_complete else old or new for new, old in pairs))
         self._is_nowait = reply.facts.get("is_nowait", False)
+        self._has_met_lock = reply.status in (BLOCKED, LOCKED)
+        if not self._is_limited:  # A deferred trigger is subject to the other limits.
+            self._timeouts = self._timeouts._replace(statement_ms=0)
 
     def error(self, held_s: float) -> SqlError | None:
         """Return the error of a limit that has passed. The awaited lock has had its holder for `held_s`."""
-        if self.interruption or not self._is_limited:
+        if self.interruption or not (self._is_limited or self._has_met_lock):
             return self.interruption
         waited_ms, statement_ms, lock_ms = 1000 * (time.monotonic() - self.started_s), *self._timeouts[:2]
         if 0 < self._timeouts.transaction_ms <= waited_ms:
