@@ -67,6 +67,7 @@
 #include "preload/queries.c"
 #include "preload/sessions.c"
 #include "preload/notifications.c"
+#include "preload/cursors.c"
 #include "preload/activity.c"
 #include "preload/sharing.c"
 #include "preload/confinement.c"

@@ -100,9 +100,9 @@ static void drop_later_pending(int event, uint32_t subtransaction) {
     }
 }
 
-/* The extension tcn calls the server's function itself, and no preloaded library precedes a program's own symbols. So its
+/* No preloaded library precedes a program's own symbols. To catch an extension's calls of the server's functions, its
  * table of addresses is changed, which Debian's linker options make complete and read-only at this point. */
-static void redirect_calls(const struct link_map *map, int table_tag, int size_tag) {
+static void redirect_table(const struct link_map *map, int table_tag, int size_tag, void *former, void *own) {
     const ElfW(Rela) *calls = NULL;
     size_t count = 0;
     for (const ElfW(Dyn) *entry = map->l_ld; entry->d_tag != DT_NULL; entry++) {
@@ -111,15 +111,20 @@ static void redirect_calls(const struct link_map *map, int table_tag, int size_t
     }
     for (size_t at = 0; at < count; at++) {
         void **address = (void **)(map->l_addr + calls[at].r_offset);
-        if (ELF64_R_SYM(calls[at].r_info) && *address == SERVER(void *, "Async_Notify")) replace_constant(address, notify);
+        if (ELF64_R_SYM(calls[at].r_info) && *address == former) replace_constant(address, own);
     }
 }
 
+static void redirect_calls(const struct link_map *map, void *former, void *own) {
+    redirect_table(map, DT_JMPREL, DT_PLTRELSZ, former, own);
+    redirect_table(map, DT_RELA, DT_RELASZ, former, own); /* for a library that was compiled with -fno-plt */
+}
+
+/* The extension tcn calls the server's function itself. */
 static void redirect_notifications(void *library) {
     struct link_map *map;
     if (!utility_without_channels || dlinfo(library, RTLD_DI_LINKMAP, &map)) return;
-    redirect_calls(map, DT_JMPREL, DT_PLTRELSZ);
-    redirect_calls(map, DT_RELA, DT_RELASZ); /* for a library that was compiled with -fno-plt */
+    redirect_calls(map, SERVER(void *, "Async_Notify"), notify);
 }
 
 static void observe_channels(void) {

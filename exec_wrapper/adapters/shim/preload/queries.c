@@ -211,7 +211,7 @@ static long run_with_order(EIGHT_WORDS) {
     return 0;
 }
 
-static void observe_channels(void), show_sessions_of_proxy(void);
+static void observe_channels(void), name_cursors(void), show_sessions_of_proxy(void);
 
 /* Follows `observe_sql_session`. Only the connections of clients have a lane. */
 static void observe_sql_queries(void) {
@@ -222,5 +222,6 @@ static void observe_sql_queries(void) {
     inner_relation_info = chain_hook(EXPORTED("get_relation_info_hook"), check_relation, NULL);
     *SERVER(int *, "compute_query_id") = COMPUTE_QUERY_ID_REGRESS; /* EXPLAIN must not show `query_id`. */
     observe_channels();
+    name_cursors();
     show_sessions_of_proxy();
 }
