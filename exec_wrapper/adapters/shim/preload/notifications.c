@@ -61,6 +61,7 @@ static void add_pending(char kind, const char *channel, const char *payload) {
 }
 
 static void notify(const char *channel, const char *payload) {
+    channel = channel ?: "", payload = payload ?: ""; /* An extension may pass NULL. */
     if (*channel && strlen(channel) < CHANNEL_BYTES && strlen(payload) < PAYLOAD_BYTES) add_pending('A', channel, payload);
     else SERVER(void (*)(const char *, const char *), "Async_Notify")(channel, payload); /* raises the error */
 }
@@ -76,7 +77,7 @@ static long on_channel_utility(EIGHT_WORDS) {
     const struct channel_statement *statement = utility_of(a)->statement;
     bool listens = !strcmp(tag, "LISTEN");
     if (!strcmp(tag, "NOTIFY"))
-        notify(statement->channel, statement->payload ?: "");
+        notify(statement->channel, statement->payload);
     else if ((listens || !strcmp(tag, "UNLISTEN")) && !SERVER(bool (*)(void), "InSecurityRestrictedOperation")())
         add_pending(listens ? '+' : '-', statement->channel ?: "", "");
     else
