@@ -42,6 +42,7 @@ class Engine:
         self._store, self._timeout_s = store, description.request_timeout_ms / 1000
         self._pool: Pool = Pool(description, store, roles, lambda: self._readers.evict())
         self._readers = Readers(store, self._pool)
+        store.end_readers = self._end_readers
         self._writers = Writers(store, self._pool, self._readers, self._watch)
         self._writing_lock = threading.Lock()
         """Guards the writers, and the transaction with the turn. Only one of the two has connections."""
@@ -155,6 +156,10 @@ class Engine:
         """See `Pool.drop_outdated`."""
         self._pool.drop_outdated()
 
+    def _end_readers(self) -> None:
+        self._readers.drop_all()
+        self._readers.interrupt()
+
     def _rebuild(self, is_alone: bool) -> None:
         if not is_alone:
             raise NotInLane
@@ -212,10 +217,12 @@ class Engine:
 
         watch = self._watch(request.attempt, pass_locks)
         text = request.tail if request.pin == NO_PIN else request.tail[start_of_last_step(request) :]
-        if request.action == PROBE or not store.outline.may_read_sequence(text):
+        if request.action == PROBE or not (
+            store.outline.may_read_sequence(text) or self._readers.has_sequence_cursor(request.key)
+        ):
             try:
                 return self._readers.run(request, watch, detach and try_detaching, is_alone, request.action == PROBE)
-            except ReadsSequence:  # It has done so through a view or a function.
+            except ReadsSequence:  # It has done so through a view or a function, or in a replay.
                 if has_detached:
                     raise
         with self._writing():  # No snapshot covers a sequence.
@@ -224,10 +231,7 @@ class Engine:
                 if not is_alone:
                     raise NotInLane
                 self.roll_back()
-            result = self._readers.run(request, watch, None, is_alone, allows_sequences=True)
-        if result.status != IDLE:
-            result.facts["is_volatile"] = True
-        return result
+            return self._readers.run(request, watch, None, is_alone, allows_sequences=True)
 
     # ── the transaction with the turn ──
 

@@ -5,7 +5,7 @@
 import hashlib
 from collections import Counter
 from contextlib import contextmanager, suppress
-from typing import Any, Collection, Container, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set, Tuple
+from typing import Any, Callable, Collection, Container, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set, Tuple
 
 import psycopg2
 
@@ -158,9 +158,10 @@ class SqlSession(Session):
         "adapters/sql/normalize", "adapters/sql/temporary", "adapters/sql/inputs", "adapters/sql/install"
     )
 
-    def __init__(self, socket_directory: str, database: str, password: str) -> None:
+    def __init__(self, socket_directory: str, database: str, password: str, end_readers: Callable[[], None]) -> None:
         """`password` is for the owner of a new database."""
         super().__init__(socket_directory, database)
+        self._end_readers = end_readers
         if self.install():
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
         self.query("SET plan_cache_mode = force_generic_plan;" + _ADD_WRITER)
@@ -403,6 +404,11 @@ class SqlSession(Session):
             return False
         with self._suspending(plain):
             return super()._attempt_insertion(name, rows, afterwards)
+
+    def reindex(self, name: str, index: int) -> bool:
+        """See `Session`. An idle reader locks each index of its tables, and only a later request could end it."""
+        self._end_readers()
+        return super().reindex(name, index)
 
     def build_indexes(self, unbuilt: Unbuilt, emptied: Container[int]) -> Dict[str, List[int]]:
         """Build indexes of tables that are `suspended`. Return those that fail for stored rows, by their tables."""

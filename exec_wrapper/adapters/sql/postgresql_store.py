@@ -82,6 +82,8 @@ class SqlStore(BaseStore[SqlSession]):
         self._large_changes = LargeChanges(self._connection, self._rows, self.schema)
         self.window, self.snapshots = self.staging.window, Snapshots(self.socket_directory, self.database)
         self.unvoted, self._outline = Unvoted(self._measure), Outline(self._connection, -1)
+        self.end_readers: Callable[[], None] = lambda: None
+        """Is called before the store takes a lock that conflicts with those of queries."""
         self._included: Dict[str, str] = {}
         self.ahead: Optional[Spool] = None
         """The update that is being staged, on a replica that has executed it."""
@@ -420,7 +422,7 @@ class SqlStore(BaseStore[SqlSession]):
         """
         self._connection.close()
         password = read_secret(self._options, "password").decode()
-        self._connection.open(SqlSession(self.socket_directory, self.database, password))
+        self._connection.open(SqlSession(self.socket_directory, self.database, password, lambda: self.end_readers()))
         self.schema.reset()
 
     def _start_capture(self) -> None:

@@ -12,6 +12,7 @@ from exec_wrapper.adapters.sql.transaction import NotInLane, Transaction, Watch
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.requests import IDLE, LATEST, NO_PIN, PAGE_BYTES, Request
 from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshot
@@ -83,6 +84,11 @@ class Readers:
         finally:
             self._finish(reader, is_kept)
 
+    def has_sequence_cursor(self, key: bytes) -> bool:
+        """Return whether the next step of a kept transaction would raise `ReadsSequence`."""
+        transaction = reader.transaction if (reader := self._kept.get(key)) else None
+        return transaction is not None and transaction.has_sequence_cursor
+
     def _execute(self, reader: _Reader, request: Request, watch: Watch, allows_sequences: bool) -> Result:
         transaction, end = reader.transaction, request.staged_bytes + len(request.tail)
         if (
@@ -98,9 +104,7 @@ class Readers:
             reader.snapshot = self._snapshots.share(pinned)
             pinned.impose(backend.lane.sql)
         transaction.skips_from = 0 if request.pin == LATEST else request.pinned_bytes if pinned else None
-        result = transaction.run(request, _spooled(transaction.staged(request)) if request.staged_bytes else (), watch)
-        if transaction.step_effects & SqlFields.READ_SEQUENCE and not allows_sequences:
-            raise ReadsSequence
+        result = _run(transaction, request, watch, allows_sequences)
         if request.pin == NO_PIN:
             _check_single(request, result, backend)
         if result.status == IDLE:
@@ -209,6 +213,18 @@ class Readers:
             idle = [one for key in keys if (one := self._kept.pop(key, None)) and one not in self._running]
         for reader in idle:
             self._clear(reader)
+
+
+def _run(transaction: Transaction, request: Request, watch: Watch, allows_sequences: bool) -> Result:
+    try:
+        result = transaction.run(request, _spooled(transaction.staged(request)) if request.staged_bytes else (), watch)
+    except SqlError as error:
+        if error.code == CONFLICT().code and transaction.may_have_read_sequence and not allows_sequences:
+            raise ReadsSequence from None
+        raise
+    if transaction.may_have_read_sequence and not allows_sequences:
+        raise ReadsSequence
+    return result
 
 
 def _spooled(parts: Iterable[bytes]) -> Iterable[bytes]:

@@ -34,6 +34,10 @@ class Transaction:
         self.offset = self.step_effects = 0
         self.skips_from: Optional[int] = None
         """From this offset on, the results of plain queries cannot have changed, so they are not replayed."""
+        self.has_sequence_cursor = False
+        """Whether a cursor may be open on a sequence, which it reads only when it is fetched."""
+        self.may_have_read_sequence = False
+        """In the latest step."""
         self._store = store
         self._result: Optional[Result] = None
         self._timed_since_s = 0.0
@@ -77,7 +81,7 @@ class Transaction:
         else:
             self._result = None
         while (offset := self.offset) < end:
-            if (last := self._result) and (last.status == IDLE or digests[0] not in (b"", last.output.hash.digest())):
+            if (last := self._result) and (last.status == IDLE or self._has_changed(last, digests[0])):
                 raise CONFLICT()
             if (first := next(rest := step(), None)) is None:
                 break
@@ -91,6 +95,13 @@ class Transaction:
         backend.on_wait = lambda: watch(backend)
         lane.sql.is_probe, lane.sql.reads_latest, lane.sql.forbids_commit = False, False, request.action != COMMIT
         return self._result
+
+    def _has_changed(self, last: Result, digest: bytes) -> bool:
+        """A pin covers no sequence, and a replica that has kept the transaction would not notice that one has moved."""
+        effects = self.step_effects & (SqlFields.READ_SEQUENCE | SqlFields.CHANGED_SESSION)
+        if self.skips_from is not None and effects == SqlFields.READ_SEQUENCE:
+            return False
+        return digest not in (b"", last.output.hash.digest())
 
     def _run_step(self, request: Request, offset: int, step: _Messages) -> Result:
         backend, store, options = self.backend, self._store, options_of(request.session)
@@ -117,6 +128,8 @@ class Transaction:
             fields.effects |= earlier_effects
             if backend.is_ready:
                 fields.stop = fields.is_probe = 0
+        self.may_have_read_sequence = self.has_sequence_cursor or bool(self.step_effects & SqlFields.READ_SEQUENCE)
+        self.has_sequence_cursor = self.may_have_read_sequence and bool(fields.cursor_count)
         if options.role:
             store.unvoted.keep(result.add_extras())
         if self.step_effects & SqlFields.CHANGED_SESSION:

@@ -42,6 +42,8 @@ class Pins:
         self._readers: dict[Reader, Pin] = {}
         self._queries: set[Hashable] = set()
         self._stored: set[Pin] = set()
+        self._in_window: set[Pin] = set()
+        """Unlike `_stored`, it keeps a pin until the cell has confirmed its release."""
         self._left = asyncio.Event()
         self._awaited_count = 0
         self._is_checking = self._has_failed_release = False
@@ -91,6 +93,10 @@ class Pins:
 
     async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
         """Like `Cell.execute`."""
+        is_exclusive = request.action == requests.TRY and request.sharing == requests.EXCLUSIVE
+        if is_exclusive and self._in_window.difference(self._readers.values()):
+            # A new index would have to include the deleted rows that such a pin keeps, and could fail for them.
+            await asyncio.shield(self.release_unused())
         if request.action not in (requests.COMMIT, requests.ORDERED_ROUND):
             return await self._cell.execute(request)
         async with self._committing:
@@ -120,9 +126,10 @@ class Pins:
             self._has_failed_release = True
 
     async def _store(self, new: bytes) -> Reply:
-        self._stored = {pin for pin in self._readers.values() if pin.is_passed}
-        names = b"".join(pin.name for pin in self._stored)
+        kept = {pin for pin in self._readers.values() if pin.is_passed}
+        self._stored, names = set(kept), b"".join(pin.name for pin in kept)
         reply, _ = await self._cell.execute(Request(requests.PIN, tail=names, sharing=requests.BESIDE_READERS, pin=new))
+        self._in_window = kept
         return reply
 
     @property

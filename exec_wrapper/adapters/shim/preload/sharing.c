@@ -200,6 +200,8 @@ static long on_shared_run(EIGHT_WORDS) {
     const struct running_query *query = (void *)a;
     for (unsigned at = 0; at < query->executor->table_count; at++)
         if (lock_on(query->executor, at) && lock_on(query->executor, at)->step != page->generation) stop_step(NEEDS_TURN);
+    if (page->sharing == IN_ROUND && page->cursor_count) /* A cursor reads a sequence only when it is fetched. */
+        for (unsigned at = 0; at < query->executor->table_count; at++) note_scan(query->executor->tables[at]);
     if (page->sharing == IN_ROUND && page->cursor_count && strcasestr(query->text, "current")) {
         char *plan = tree_text(query->planned);
         if (strstr(plan, "{CURRENTOFEXPR")) stop_step(NEEDS_TURN);
