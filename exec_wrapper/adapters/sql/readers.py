@@ -4,7 +4,6 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable, Dict, Iterable, Optional, Set, Tuple
 
-from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql.backend import WAIT_S, Backend
 from exec_wrapper.adapters.sql.pool import Pool
 from exec_wrapper.adapters.sql.results import Repeat, Result
