@@ -295,9 +295,8 @@ class Session:
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
         else:
             is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)
-            digest = b"" if "is_volatile" in facts and known.is_read_only else reply.digest
             known.has_plain_query = known.has_plain_query or (not transcript.writes and step.has_query)
-            transcript.end_step(digest, is_essential=is_essential, beginning=beginning)
+            transcript.end_step(reply.digest, is_essential=is_essential, beginning=beginning)
             if beginning and self.transaction.is_concurrent and self.transaction.pin is None:
                 self.transaction.drop_queries()
         if reply.status == requests.COPYING:
