@@ -133,3 +133,7 @@ def test_the_row_limit_can_be_raised_and_spares_stored_rows(replicas, db):
 def test_the_row_limit_is_a_number_of_mebibytes(limit):
     with pytest.raises(UsageError, match="from 1 to 1024"):
         sql_server("app", "secrets", {"spare.row_mib_max": limit})
+
+
+def test_no_setting_limits_the_age_of_a_snapshot():
+    assert sql_server("app", "secrets", {"old_snapshot_threshold": "1"}) == sql_server("app", "secrets")

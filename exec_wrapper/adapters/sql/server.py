@@ -52,6 +52,7 @@ def sql_server(
     if limit is not None and limit not in map(str, range(1, 1025)):  # No value of PostgreSQL exceeds 1 GiB.
         raise UsageError("the database setting spare.row_mib_max is %r; give a number of MiB from 1 to 1024" % limit)
     merged = {**_DEFAULTS, **(settings or {}), **_REQUIRED}
+    merged.pop("old_snapshot_threshold", None)  # A vacuum could then remove rows of a pin, and cause no error.
     process, store = postgresql_server(database, database, merged, authentication="trust", **places)
     options = {**store.options, "secrets_directory": secrets_directory, "run_directory": run_directory}
     return replace(process, environment={"SPARE_SHIM_SQL": "1"}), StoreSpec("sql", store.name, options)
