@@ -221,6 +221,7 @@ class Route:
         )
         if self._takes_locks and not known.is_strict and not own.has_turn:
             own.note_write()
+            await own.save_session()
             own.leave_pin()  # What follows the lock must see what its last holder has written.
         if self._takes_locks or own.pin is None:
             if reply := await self._take_pin(is_passing=is_passing):
@@ -271,6 +272,7 @@ class Route:
         elif own.transcript.has_begun and not own.transcript.writes:
             known.avoids_rounds = True
         own.note_write()
+        await own.save_session()
         own.leave_pin()
         known.is_exclusive |= self._reorders or any(one.is_exclusive for one in self._step.executed)
         if self._fits_round():

@@ -243,6 +243,12 @@ class Transaction:
             self.shared.pins.leave(self)
             self.pin, self.pinned_bytes = None, requests.NEVER
 
+    async def save_session(self) -> None:
+        """Call this before `leave_pin`. PREPARE must outlast a conflict, after which no replay could reach it."""
+        if self.pin and self.known.has_changed_session and (self.pin.is_passed or not self.has_turn):
+            self.release()
+            await self.await_rollback()
+
     def leave_pin(self) -> None:
         """A reader's table locks end with its pin. The replay takes them again, and checks all results."""
         self.unpin()

@@ -42,6 +42,9 @@ _READERS = {
         A: TABLE scraps | A conflicts: {scrap}""",
     "advisory_lock_on_snapshot": """A: BEGIN ISOLATION LEVEL SERIALIZABLE | A: {rows} | B: SELECT bump(1)
         A: SELECT pg_advisory_xact_lock(100) | A: {rows} | A conflicts: SELECT bump(1)""",
+    "prepare_survives_conflict": """A: PREPARE p AS SELECT 1 | A isolates | A: {rows} | B: SELECT bump(1)
+        A: DEALLOCATE p | A: PREPARE q AS SELECT 2 | A conflicts: SELECT bump(1) | A: EXECUTE q
+        A: PREPARE p AS SELECT 3""",
     "unchanged_results": "A isolates | A: {rows} | B: {scrap} | A: SELECT bump(1) | A: COMMIT",
     "second_front": "A: BEGIN | A: SELECT bump(1) | X: SELECT bump(2) | A: SELECT bump(3) | A: COMMIT",
 }
