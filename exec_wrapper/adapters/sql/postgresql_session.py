@@ -158,7 +158,9 @@ class SqlSession(Session):
         "adapters/sql/normalize", "adapters/sql/temporary", "adapters/sql/inputs", "adapters/sql/install"
     )
 
-    def __init__(self, socket_directory: str, database: str, password: str, end_readers: Callable[[], None]) -> None:
+    def __init__(
+        self, socket_directory: str, database: str, password: str, end_readers: Callable[[], None] = lambda: None
+    ) -> None:
         """`password` is for the owner of a new database."""
         super().__init__(socket_directory, database)
         self._end_readers = end_readers
