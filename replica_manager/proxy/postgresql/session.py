@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from itertools import chain
 
 from exec_wrapper.protocol.sql import requests
-from exec_wrapper.protocol.sql.kinds import ToServer
+from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import (
     ABORTED,
     IDLE,
@@ -18,7 +18,14 @@ from exec_wrapper.protocol.sql.requests import (
     Timeouts,
 )
 from exec_wrapper.protocol.sql.spool import Spool
-from exec_wrapper.protocol.sql.wire import CANCELED, SESSION_TOO_LARGE, STATEMENT_TIMEOUT, SqlError, message
+from exec_wrapper.protocol.sql.wire import (
+    CANCELED,
+    SESSION_TOO_LARGE,
+    STATEMENT_TIMEOUT,
+    SqlError,
+    message,
+    read_messages,
+)
 from replica_manager.proxy.postgresql import local_replies
 from replica_manager.proxy.postgresql.route import GRACE_S, FindInput, Route, run_apart
 from replica_manager.proxy.postgresql.session_state import SessionState
@@ -247,11 +254,15 @@ class Session:
         has_error, reply = "failed_at" in reply.facts, _without_failure_of_cursor(reply, spool)
         facts = reply.facts
         savepoints = step.savepoints
+        if savepoints and self.status != requests.COPYING and spool is None and _has_failed_at_once(reply):
+            savepoints = []
         self.transaction.known.has_savepoints |= bool(savepoints)
         if savepoints and ("failed_at" in facts or requests.COPYING in (self.status, reply.status)):
             savepoints = []  # It is unknown which of them have run.
             self._locks.forget_savepoints(self._process_id)
         self._locks.record(self._process_id, facts.get("locks", ()), savepoints)
+        if reply.status == ABORTED:
+            self._locks.note_error(self._process_id)
         if "failed_at" not in facts:
             self._discard([one.head for one in step.executed if not one.is_query])
         if reply.status == IDLE:
@@ -344,10 +355,15 @@ class Session:
         self.transaction.begin_step(message(ToServer.QUERY, b"BEGIN; %s\0" % error.statement()))
         self.transaction.transcript.end_step()
         self.transaction.status, self.transaction.known.is_in_block = ABORTED, True
+        self._locks.note_error(self._process_id)
 
     def _end_transaction(self) -> None:
         self.transaction.end()
         self.timers.limit_transaction(0)
+
+
+def _has_failed_at_once(reply: Reply) -> bool:
+    return "failed_at" in reply.facts and ToClient.COMMAND_COMPLETE not in dict(read_messages([reply.output]))
 
 
 def _without_failure_of_cursor(reply: Reply, spool: Spool | None) -> Reply:

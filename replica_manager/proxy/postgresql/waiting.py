@@ -179,6 +179,8 @@ class AdvisoryLocks:
         """By process id, and by whether the locks end with the transaction."""
         self._savepoints: dict[int, list[tuple[bytes, Counter[str]]]] = {}
         """By process id: the latest savepoints, each with the locks of the transaction that may precede it."""
+        self._incomplete: set[int] = set()
+        """The sessions whose transactions may have further savepoints before those."""
         self._changed = asyncio.Event()
 
     def view(self, process_id: int) -> dict[str, object]:
@@ -199,6 +201,8 @@ class AdvisoryLocks:
             if command == b"savepoint" and name:
                 savepoints.append((name, added))
                 continue
+            if all(name != known for known, _ in savepoints):
+                self._incomplete.add(process_id)
             while savepoints and savepoints[-1][0] != name:
                 savepoints.pop()
             if command == b"release":
@@ -220,10 +224,19 @@ class AdvisoryLocks:
     def forget_savepoints(self, process_id: int) -> None:
         """Keep the locks that a transaction has until it ends."""
         self._savepoints.pop(process_id, None)
+        self._incomplete.add(process_id)
+
+    def note_error(self, process_id: int) -> None:
+        """Release the locks that a transaction has taken since its last savepoint, if that is known."""
+        savepoints = self._savepoints.get(process_id)
+        if (process_id, True) in self._held and (savepoints or process_id not in self._incomplete):
+            self._held[process_id, True] &= savepoints[-1][1] if savepoints else Counter()
+            self._notify()
 
     def release(self, process_id: int, *, of_transaction: bool) -> None:
         """Release the locks of a transaction, or the other locks of its session."""
-        self.forget_savepoints(process_id)
+        self._savepoints.pop(process_id, None)
+        self._incomplete.discard(process_id)
         if self._held.pop((process_id, of_transaction), None):
             self._notify()
 

@@ -45,6 +45,11 @@ _READERS = {
     "prepare_survives_conflict": """A: PREPARE p AS SELECT 1 | A isolates | A: {rows} | B: SELECT bump(1)
         A: DEALLOCATE p | A: PREPARE q AS SELECT 2 | A conflicts: SELECT bump(1) | A: EXECUTE q
         A: PREPARE p AS SELECT 3""",
+    "error_releases_advisory_locks": """A: BEGIN | A: SELECT pg_advisory_xact_lock(101) | A: SAVEPOINT s
+        A: SELECT pg_advisory_xact_lock(102) | A: RELEASE missing
+        B: SELECT pg_try_advisory_xact_lock(101), pg_try_advisory_xact_lock(102) | A: ROLLBACK TO s | A: RELEASE s
+        B: SELECT pg_try_advisory_xact_lock(101) | A: SELECT 1 / 0 | B: SELECT pg_try_advisory_xact_lock(101)
+        A: ROLLBACK""",
     "unchanged_results": "A isolates | A: {rows} | B: {scrap} | A: SELECT bump(1) | A: COMMIT",
     "second_front": "A: BEGIN | A: SELECT bump(1) | X: SELECT bump(2) | A: SELECT bump(3) | A: COMMIT",
 }
