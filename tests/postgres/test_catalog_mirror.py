@@ -124,8 +124,9 @@ def test_an_update_is_refused_if_the_row_that_it_replaces_is_missing(replicas, d
     store, updates = replicas.adapters[2]._store, []
     monkeypatch.setattr(store, "apply", lambda update, apply=store.apply: (updates.append(update), apply(update)))
     db.execute("ALTER TABLE t RENAME TO u")
+    (renaming,) = filter(None, updates)  # An empty update only applies the deferred ones.
     with pytest.raises(StoreError, match="lacks a row"):
-        replicas.do(store.apply, updates[0])
+        replicas.do(store.apply, renaming)
 
 
 def test_a_client_cannot_ask_for_the_changed_rows(db):
