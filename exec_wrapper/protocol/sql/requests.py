@@ -199,7 +199,6 @@ class Reply(NamedTuple):
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
     has_cursors a cursor was open before or after the step, in a transaction that only reads
     has_read    the step has used a table, in a transaction that only reads
-    is_volatile the step may have read a sequence, which no snapshot covers
     timeouts    the `Timeouts` after the step, or where it would wait
     is_nowait   the statement that would wait has NOWAIT
     awaited     with `LOCKED`, in a round: the advisory lock

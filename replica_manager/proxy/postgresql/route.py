@@ -27,7 +27,7 @@ from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, Wait
 GRACE_S = 1.0
 """The proxy leaves the replicas this long to report a statement timeout themselves."""
 NO_CLIENT = 0
-"""The process id of a session in which the proxy cleans up. Nobody waits for its result."""
+"""The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
 _MEMBER_BYTES_MAX, _RESERVATIONS_MAX = 1024 * 1024, 4096
 """A larger transaction leaves the rounds, where the proxy has its whole transcript in memory."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
