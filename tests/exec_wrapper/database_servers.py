@@ -8,9 +8,10 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from exec_wrapper.adapters.http.processes import STOP_TIMEOUT_S
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process, StoreSpec
 from exec_wrapper.stores.sql_servers import POSTGRESQL_PROGRAMS, mariadb_server, postgresql_server
 from tests.needs import need
@@ -46,6 +47,9 @@ def database_server(
             yield store
         finally:
             server.send_signal(signal.Signals[process.stop_signal])
+            with suppress(subprocess.TimeoutExpired):
+                server.wait(STOP_TIMEOUT_S)
+            server.kill()
             if server.wait():  # The log of a crashed server explains why its clients have failed.
                 print((root / "log").read_text(errors="replace")[-8000:], file=sys.stderr)
 
@@ -84,4 +88,5 @@ def _is_ready(process: Process) -> bool:
     if process.ready_command:
         return subprocess.run(process.ready_command, user=process.user, cwd="/").returncode == 0
     with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(process.ready_address.removeprefix("unix:")) == 0
+        # MariaDB listens before its start is complete, and hangs if it gets SIGTERM then. It greets only afterwards.
+        return probe.connect_ex(process.ready_address.removeprefix("unix:")) == 0 and bool(probe.recv(1))
