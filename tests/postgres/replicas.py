@@ -5,6 +5,7 @@ SPARE_TEST_CONCURRENT_WRITERS=1 and SPARE_TEST_REBUILDS=1 change the defaults of
 """
 
 import asyncio
+import gc
 import os
 import threading
 import time
@@ -196,7 +197,8 @@ class Replicas:
         self.adapters[0]._service.kill_databases()
         self.adapters[0].close()
         former, self.adapters[0] = self.adapters[0], self._open(self.descriptions[0])
-        del self._lanes[former]
+        del self._lanes[former], former
+        gc.collect()  # An adapter's shared pages keep dozens of descriptors, and `select` takes none above 1,023.
 
     def configure(self, settings: dict[str, str]) -> None:
         """Restart all replicas on their disks, with other settings of the server."""
