@@ -322,3 +322,26 @@ def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
     assert not replicas.log[-1][1], "a real cell also uses a lane for a read that it has ordered"
     session.execute("COMMIT")
     assert value(session, ALL) == before
+
+
+@pytest.mark.long
+def test_a_round_that_only_one_replica_has_canceled_is_ordered_and_takes_effect_once(replicas, sessions, monkeypatch):
+    monkeypatch.setattr(engine, "_CANCEL_GRACE_S", 600)
+    [session], late = sessions(1, concurrent_writers=True), replicas.adapters[1]._engine
+    run(session, "BEGIN", BUMP(1), BUMP(1))
+    expected = value(session, ALL)
+    run(session, "ROLLBACK", "BEGIN", BUMP(1))
+
+    def start_and_cancel(attempt):
+        watch = late._watch(attempt)
+        if attempt:
+            late.cancel(attempt)
+            monkeypatch.setattr(late._writers, "_watch", late._watch)
+        return watch
+
+    monkeypatch.setattr(late._writers, "_watch", start_and_cancel)
+    session.execute(f"{BUMP(1)}; SELECT pg_sleep(1)")
+    [(_, replies, kind)], replicas.differences = replicas.differences, []
+    assert (kind, [b"C57014".hex().encode() in reply for reply in replies]) == ("unordered", [False, True])
+    session.execute("COMMIT")
+    assert value(session, ALL) == expected

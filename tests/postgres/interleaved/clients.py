@@ -9,6 +9,7 @@ import psycopg
 from psycopg import pq
 
 from tests.postgres.plain import Environment
+from tests.waiting import until
 
 PATIENCE_S = 90
 _OPTIONS = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGDATABASE": "dbname", "PGPASSWORD": "password"}
@@ -156,8 +157,13 @@ class Twin:
         assert not answer.error, f"the history itself is wrong: {text} gives {answer.error}"
         return answer
 
-    def cancel(self, text: str, protocol: str = "simple") -> None:
-        answers = [one.send(text, protocol) or one.cancel() for one in (self.cell, self.alone)]
+    def cancel(self, text: str, protocol: str = "simple", observer: "Twin | None" = None) -> None:
+        """Send a statement and cancel it. With an `observer`, wait until that session sees it waiting for a lock."""
+        self.cell.send(text, protocol)
+        if observer:
+            query = f"SELECT wait_event_type FROM pg_stat_activity WHERE pid = {self.cell.connection.info.backend_pid}"
+            until(lambda: self.cell.has_answer() or observer.cell.ask(query).results == [[[b"Lock"]]], f"{text} waits")
+        answers = [self.cell.cancel(), self.alone.send(text, protocol) or self.alone.cancel()]
         self.compare(f"{text} ({protocol}, canceled)", *answers)
 
     def check_waiting(self) -> None:

@@ -222,7 +222,7 @@ class History:
             with self._limited(self._choose(["lock_timeout", "statement_timeout"])) as (session, prefix):
                 session.run(prefix + take)
             waiter.must("BEGIN; SELECT draw(); SAVEPOINT s")
-            waiter.cancel(take)
+            waiter.cancel(take, observer=holder)
             waiter.must("ROLLBACK TO s")
             waiter.cell.send(take)
             holder.must("SELECT draw()")

@@ -147,7 +147,7 @@ class Writers:
         way = self._random.choice(["cancel", "lock_timeout", "statement_timeout"])
         with self._keeping_sequences():
             if way == "cancel" or session.alone.status == "IDLE" or text == "COMMIT":
-                session.cancel(text, protocol)
+                session.cancel(text, protocol, self._stage.witness)
             else:
                 session.must(f"SET LOCAL {way} = 500")
                 session.run(text, protocol)
