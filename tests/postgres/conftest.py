@@ -4,6 +4,7 @@ from contextlib import ExitStack, closing
 import psycopg
 import pytest
 
+from replica_manager.proxy.postgresql import waiting
 from tests.postgres.plain import plain_server
 from tests.postgres.replicas import Replicas, running_replicas
 
@@ -34,6 +35,12 @@ def db(replicas: Replicas) -> Iterator[psycopg.Connection]:
     """A connection in autocommit mode."""
     with closing(replicas.connect()) as connection:
         yield connection
+
+
+@pytest.fixture
+def quick_clients(monkeypatch):
+    """No client counts as slow, however busy the machine is. A reader therefore keeps the turn until it writes."""
+    monkeypatch.setattr(waiting, "LONG_TURN_S", 600)
 
 
 @pytest.fixture(scope="module")

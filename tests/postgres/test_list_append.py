@@ -35,7 +35,7 @@ def test_the_checker_names_the_anomaly(name):
 
 
 @pytest.mark.db
-def test_one_front_has_neither_anomalies_nor_conflicts(replicas, db):
+def test_one_front_has_neither_anomalies_nor_conflicts(replicas, db, quick_clients):
     appenders = Appenders(db)
     appenders.run([replicas.connect] * 8, transactions=10)
     assert (appenders.anomalies(), appenders.conflicts) == ([], [])

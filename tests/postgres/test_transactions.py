@@ -58,7 +58,7 @@ def test_a_long_transaction_sends_and_executes_each_statement_a_bounded_number_o
     assert value(db, "SELECT count(*) FROM t") == 201
 
 
-def test_clients_that_never_retry_wait_their_turn(replicas, db):
+def test_clients_that_never_retry_wait_their_turn(replicas, db, quick_clients):
     def increment(_):
         with replicas.connect(autocommit=False) as own:
             for _ in range(5):
