@@ -215,12 +215,12 @@ class HostedDomains:
         self._known.add(domain)
         self._busy_until_us[domain] = self._frozen[domain] = 0
         self._handed[domain] = deque()
-        server.later(server.world.random.randrange(*boot_us), lambda: self._link(domain))
+        server.later(server.world.random.randrange(*boot_us), lambda: self._link(domain, replica))
 
-    def _link(self, domain: DomainId) -> None:
-        server, replica = self._server, self.running.get(domain)
-        if replica is None:
-            return
+    def _link(self, domain: DomainId, replica: FakeDomain) -> None:
+        server = self._server
+        if self.running.get(domain) is not replica:
+            return  # It has ended, and its disk may have been booted again under the same name.
         hello = self._behaviour(domain).hello(replica.hello())
         if hello is not None and hello.cursor > BELIEVABLE_MAX and believes_any_cursor(server.core):
             hello = replica.hello()  # programs of version 1 believe every number at a restart: decision 0016

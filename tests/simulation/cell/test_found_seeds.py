@@ -14,6 +14,7 @@ from replica_manager.core.recovery.repair import Booting
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.roles import Role
 from replica_manager.server.storage.stored_state import LogCompactor
+from tests.simulation.cell.hosted import HostedDomains
 from tests.simulation.cell.images import check_images
 from tests.simulation.cell.options import Options, draw_options, draw_pinned_options, draw_without_reads
 from tests.simulation.cell.pinned import with_empty_batches
@@ -108,6 +109,15 @@ def test_l12_a_server_that_has_rejoined_reports_again(monkeypatch: pytest.Monkey
     run.world.run_until(5_000_000, lambda: False)
     evicted = [data["lagging"] for _, kind, data in run.history.core_events if kind == "server_lags"]
     assert evicted == ([0] if reports_again else [0, 0])
+
+
+def test_a_domain_that_is_destroyed_while_it_boots_sends_no_hello_for_its_successor() -> None:
+    """In this seed s0.g2 boots from its disk again before its first boot would have ended."""
+    run = Run(4893402303, draw_options(4893402303))
+    situation = Mark(HostedDomains._link, "return  # It has ended", "domain in self.running")
+    with reaching(situation):
+        run.go()
+    assert all(client.is_done for client in run.clients)
 
 
 INTERLEAVINGS = {
