@@ -197,7 +197,7 @@ def test_jdbc_with_batches_a_fetch_size_and_metadata(front):
 
 @pytest.mark.long
 @pytest.mark.needs("node")
-def test_node_postgres_with_a_pool_and_a_cursor(front):
+def test_node_postgres_with_a_pool_and_a_cursor(front, quick_clients):
     environment = {**front, "NODE_PATH": unpacked("usr/share/nodejs")}
     assert run_client(environment, "node", PROGRAMS / "node_postgres.js").endswith("done\n")
 
