@@ -75,6 +75,7 @@ class HostedDomains:
         self._known: set[DomainId] = set()
         """Domains of this process whose destruction was not asked for."""
         self._ending: set[DomainId] = set()
+        self._boots: Counter[DomainId] = Counter()
         self._busy_until_us: dict[DomainId, int] = {}
         self._frozen: Counter[DomainId] = Counter()
         """Answers that would have been given while their domain was suspended."""
@@ -215,11 +216,12 @@ class HostedDomains:
         self._known.add(domain)
         self._busy_until_us[domain] = self._frozen[domain] = 0
         self._handed[domain] = deque()
-        server.later(server.world.random.randrange(*boot_us), lambda: self._link(domain, replica))
+        boot = self._boots[domain] = self._boots[domain] + 1
+        server.later(server.world.random.randrange(*boot_us), lambda: self._link(domain, boot))
 
-    def _link(self, domain: DomainId, replica: FakeDomain) -> None:
-        server = self._server
-        if self.running.get(domain) is not replica:
+    def _link(self, domain: DomainId, boot: int) -> None:
+        server, replica = self._server, self.running.get(domain)
+        if replica is None or boot != self._boots[domain]:
             return  # It has ended, and its disk may have been booted again under the same name.
         hello = self._behaviour(domain).hello(replica.hello())
         if hello is not None and hello.cursor > BELIEVABLE_MAX and believes_any_cursor(server.core):
