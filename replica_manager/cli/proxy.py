@@ -246,6 +246,7 @@ class _PostgresOptions(NamedTuple):
     key: bytes
     idle_s: float
     concurrent_writers: bool
+    readers_keep_turn: bool
 
 
 class _Options(NamedTuple):
@@ -290,7 +291,9 @@ def _postgres_options(
     except OSError as error:
         message = f"{file} cannot be read: {error.strerror}; name the {FRONT_KEY} with which the cell's image was built"
         raise click.BadParameter(message, param_hint="--postgres-key") from error
-    return _PostgresOptions(key.encode(), idle_s or POSTGRES_IDLE_S, config.service.concurrent_writers)
+    return _PostgresOptions(
+        key.encode(), idle_s or POSTGRES_IDLE_S, config.service.concurrent_writers, config.service.readers_keep_turn
+    )
 
 
 def _addresses(

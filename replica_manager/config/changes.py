@@ -25,7 +25,8 @@ MEMBERSHIP_KEYS = frozenset(("cell.mode", "cell.f", "cell.servers", "byzantine.w
 """With `pbft` and `rebft`, the signed membership holds these, and a reconfiguration changes them."""
 WHOLE_CELL = ("cell.network", "cell.state_disk_mib")
 """`spare cell up` prepares the machine according to these, so they cannot change while a one-machine cell runs."""
-_UNREAD = ("service.image", "service.concurrent_writers", "image", "second_image", "host", "ssh", "rack")
+_PROXY_ONLY = ("service.concurrent_writers", "service.readers_keep_turn")
+_UNREAD = ("service.image", *_PROXY_ONLY, "image", "second_image", "host", "ssh", "rack")
 _UNREAD_SECTIONS = ("resources.", "backup.", "gateway.", "front.")
 _ARCHIVE = ("backup.repository", "backup.archive_interval_s", "backup.archive_bytes_max")
 """Servers decide at their start whether they keep updates for the archive."""

@@ -138,12 +138,12 @@ class Replicas:
         self._thread.join()
         self._loop.close()
 
-    def add_front(self, idle_s: float = 10, concurrent_writers: bool = CONCURRENT_WRITERS) -> int:
+    def add_front(self, idle_s: float = 10, concurrent_writers: bool = CONCURRENT_WRITERS, **settings) -> int:
         """Return the port of a new proxy."""
 
         async def listen():
             listener = PostgresListener(
-                Database(self, KEY, idle_s, concurrent_writers=concurrent_writers), KEY, None, 100, print
+                Database(self, KEY, idle_s, concurrent_writers, **settings), KEY, None, 100, print
             )
             self._fronts.append((listener, await self._loop.create_server(listener.connection, "127.0.0.1", 0)))
             return self._fronts[-1][1].sockets[0].getsockname()[1]

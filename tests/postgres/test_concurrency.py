@@ -38,8 +38,8 @@ def sessions(replicas, db):
         CREATE TABLE notes (note text); CREATE SEQUENCE s""")
     with ExitStack() as stack:
 
-        def connect(count, idle_s=600, concurrent_writers=True):
-            options = {"port": replicas.add_front(idle_s, concurrent_writers), "prepare_threshold": None}
+        def connect(count, idle_s=600, concurrent_writers=True, **settings):
+            options = {"port": replicas.add_front(idle_s, concurrent_writers, **settings), "prepare_threshold": None}
             return [stack.enter_context(closing(replicas.connect(**options))) for _ in range(count)]
 
         yield connect
@@ -289,6 +289,29 @@ def test_a_retry_keeps_the_turn(sessions, text):
     run(slow, "ROLLBACK", "BEGIN", ALL)
     assert sqlstate(other, BUMP(1)) == "55P03"
     run(slow, text, "COMMIT")
+
+
+def test_with_readers_keep_turn_a_slow_reader_needs_no_retry(sessions, threads):
+    slow, other, observer = sessions(3, concurrent_writers=False, readers_keep_turn=True)
+    run(slow, "BEGIN", ALL)
+    second = threads.submit(run, other, "BEGIN", ALL, BUMP(1), "COMMIT")
+    await_lock_wait(observer)
+    observer.execute("SET lock_timeout = 700")
+    assert sqlstate(observer, BUMP(1)) == "55P03"
+    run(slow, BUMP(1), "COMMIT")
+    second.result()
+    run(slow, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ALL)
+    other.execute(BUMP(1))
+    assert value(other, "SELECT n FROM t WHERE id = 1") == 3
+
+
+@long
+def test_with_readers_keep_turn_an_idle_reader_still_gives_way(sessions):
+    idle, other = sessions(2, idle_s=1, concurrent_writers=False, readers_keep_turn=True)
+    run(idle, "BEGIN", ALL)
+    other.execute(BUMP(1))
+    run(idle, BUMP(1), "COMMIT")
+    assert value(other, "SELECT n FROM t WHERE id = 1") == 2
 
 
 @long

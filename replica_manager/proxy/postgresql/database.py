@@ -31,12 +31,21 @@ _role = ContextVar("role", default=0)
 class Database:
     """See `listener.Backend`."""
 
-    def __init__(self, port: IntakePort, key: bytes, idle_s: float, concurrent_writers: bool = False) -> None:
+    def __init__(
+        self,
+        port: IntakePort,
+        key: bytes,
+        idle_s: float,
+        concurrent_writers: bool = False,
+        readers_keep_turn: bool = False,
+    ) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
         cell = self._cell = Cell(port, key)
         self._turn, self._pins, locks = Turn(cell.is_answering), Pins(cell), AdvisoryLocks()
         rounds = Rounds(cell, self._pins, self._turn, locks, idle_s)
-        self._shared = Shared(cell, Batches(cell), self._turn, locks, idle_s, self._pins, rounds, concurrent_writers)
+        self._shared = Shared(
+            cell, Batches(cell), self._turn, locks, idle_s, self._pins, rounds, concurrent_writers, readers_keep_turn
+        )
         self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}
         self._clients: dict[int, Client] = {}

@@ -15,6 +15,7 @@ class PostgresSettings:
     """The secret `front_key`, with which the proxy signs its requests."""
     idle_s: float
     concurrent_writers: bool = False
+    readers_keep_turn: bool = False
 
 
 class PostgresPart(Part):
@@ -25,7 +26,9 @@ class PostgresPart(Part):
         from replica_manager.proxy.postgresql.listener import PostgresListener
 
         self._port = context.port
-        self._database = Database(context.port, settings.key, settings.idle_s, settings.concurrent_writers)
+        self._database = Database(
+            context.port, settings.key, settings.idle_s, settings.concurrent_writers, settings.readers_keep_turn
+        )
         self._listener = PostgresListener(
             self._database, settings.key, context.door.certificate, context.connections_max, context.on_rejected
         )

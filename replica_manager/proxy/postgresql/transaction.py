@@ -34,6 +34,7 @@ class Shared(NamedTuple):
     pins: Pins
     rounds: Rounds
     has_concurrent_writers: bool
+    readers_keep_turn: bool
 
 
 @dataclass(slots=True)
@@ -181,8 +182,8 @@ class Transaction:
     @property
     def is_patient(self) -> bool:
         """Whether it waits for the turn and keeps it like a writer, although it has only read (C9)."""
-        gives_way_first = self.shared.idle_s <= LONG_TURN_S and not self.is_concurrent
-        return gives_way_first or self.known.form in self._writing_forms
+        keeps_until_idle = self.shared.readers_keep_turn or self.shared.idle_s <= LONG_TURN_S
+        return (keeps_until_idle and not self.is_concurrent) or self.known.form in self._writing_forms
 
     def note_write(self) -> None:
         """Expect the session's next transaction with the same first query to write too, such as a retry."""

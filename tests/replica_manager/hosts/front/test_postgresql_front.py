@@ -48,11 +48,12 @@ def test_concurrent_writers_concern_the_proxy_and_no_member(tmp_path: Path, mode
     hosts = ("a,b,c",) if mode == "spare" else ("a,b,c,d", "--front-hosts", "x,y")
     file = init(tmp_path, "--concurrent-writers", "--mode", mode, "--hosts", *hosts, *FRONT, service="postgresql")
     concurrent, report = examine(file)
-    file.write_text(file.read_text().replace("concurrent_writers = true", ""))
+    file.write_text(file.read_text().replace("concurrent_writers = true", "readers_keep_turn = true"))
     serial = load(file)
     assert report.findings == changed_keys(serial, concurrent, MemberId.server(0)) == []
     options = [_postgres_options(config, "127.0.0.1:6432", None, None) for config in (serial, concurrent)]
     assert [one and one.concurrent_writers for one in options] == [False, True]
+    assert [one and one.readers_keep_turn for one in options] == [True, False]
 
 
 @pytest.mark.parametrize(
