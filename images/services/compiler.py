@@ -185,7 +185,9 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         warm_up=[_request(service, path) for path in service.warm_up],
         periodic=[_periodic(service, periodic) for periodic in service.periodic],
         commands=[
-            guest.Command(one.name, one.command, one.user, {}, one.directory or "/", one.timeout_s * 1000)
+            guest.Command(
+                one.name, one.command, one.user or SERVICE_USER, {}, one.directory or "/", one.timeout_s * 1000
+            )
             for one in service.command
         ],
         steps_before_start=[own_state, *steps_before, own_state],
@@ -338,13 +340,13 @@ def _recipe_files(file: File, directory: Path) -> Iterator[RecipeFile]:
 
 def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
     for process in service.process:
-        has_unix_socket = process.ready.startswith("/")
+        has_unix_socket, user = process.ready.startswith("/"), process.user or SERVICE_USER
         yield guest.Process(
             name=process.name,
             command=process.command,
-            user=process.user,
+            user=user,
             working_directory=process.directory or "/",
-            directories=[guest.Directory(os.path.dirname(process.ready), process.user)] if has_unix_socket else [],
+            directories=[guest.Directory(os.path.dirname(process.ready), user)] if has_unix_socket else [],
             prepare_command=["rm", "-f", process.ready] if has_unix_socket else [],
             ready_address=socket_address(process.ready),
             restart_on_rewind=process.restart_on_rewind,
@@ -354,11 +356,11 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
 
 
 def _step(service: ServiceDescription, step: Step) -> guest.Step:
-    names = service.secrets if step.user in ("root", SERVICE_USER) else []
+    names = service.secrets if step.user in (None, "root", SERVICE_USER) else []
     names = [name for name in names if name != FRONT_KEY or not service.served_database]
     # Put the exports on the script's first line, so that the shell reports the script's own line numbers.
     exports = "".join(f'export {name.upper()}="$(cat {SECRETS_DIRECTORY}/{name})"; ' for name in names)
-    return guest.Step(step.name, exports + step.run, step.user)
+    return guest.Step(step.name, exports + step.run, step.user or "root")
 
 
 def _file_store(path: str) -> guest.StoreSpec:

@@ -16,6 +16,8 @@ SERVICE_USER: Final = "www-data"
 """Runs the service's code and owns its state directories."""
 SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 """In the guest: one file for each secret, without a newline, readable by root and `SERVICE_USER`."""
+CONTAINER_ROOT: Final = "/srv/container"
+"""In the guest: the files of the image of `[container]`."""
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
@@ -65,6 +67,12 @@ SecretName = Annotated[
     str, _text(r"[a-z][a-z0-9_]{0,31}", "the form api_key: not the secret itself, but its file in secrets/gateway/")
 ]
 PerMinute = Annotated[int, Meta(ge=1, le=1_000_000)]
+Port = Annotated[int, Meta(ge=1, le=65535)]
+HostName = Annotated[str, _text(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}", "the form of a host name")]
+SqlName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", "at most 32 letters, digits, _ and -")]
+_ACCOUNT: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,31}"
+Account = Annotated[str, _text(rf"{_ACCOUNT}(?::{_ACCOUNT})?", "the form of a user name, UID or UID:GID")]
+Argument = Annotated[str, _text(r"[^\0]*", "any characters but NUL")]
 
 
 class Php(Struct, frozen=True):
@@ -138,6 +146,34 @@ class Apache(Struct, frozen=True):
     restart_on_rewind: bool = False
 
 
+class Container(Struct, frozen=True):
+    """The application comes from a container image. A key that is None takes its value from the image."""
+
+    image: Line | None = None
+    """Any source that skopeo reads. A name without a transport means what it means to Docker."""
+    build: Line | None = None
+    """Instead of `image`: the context directory of a Dockerfile, relative to the description."""
+    dockerfile: Line | None = None
+    """Relative to `build`. If None, it is `Dockerfile` or `Containerfile`."""
+    target: Line | None = None
+    build_args: dict[VariableName, Argument] = {}
+    tls_verify: bool = True
+    entrypoint: list[Argument] | None = None
+    """If set, the image's command is ignored too, as in Docker."""
+    command: list[Argument] | None = None
+    user: Account | None = None
+    directory: GuestDirectory | None = None
+    port: Port | None = None
+    barrier: Target | None = None
+    """As in `Http`."""
+    restart_on_rewind: bool = False
+    """As in `Gunicorn`."""
+    hosts: list[HostName] = []
+    """Further names for 127.0.0.1."""
+    migrate: list[list[Argument]] = []
+    """Commands that are passed to the entry point before the application starts, in a build and in an upgrade."""
+
+
 class Replies(Struct, frozen=True):
     """How to make replies equal that differ between replicas only in their form."""
 
@@ -149,13 +185,21 @@ class Replies(Struct, frozen=True):
 class Database(Struct, frozen=True):
     """Preset: a database server on its default Unix socket. `SERVICE_USER` logs in without a password."""
 
-    database: Identifier
+    database: SqlName
     settings: dict[SettingName, Setting] = {}
     """Additional server settings."""
     serve: bool = False
     """PostgreSQL only: the database itself is the service, for the clients of `spare proxy --postgres-listen`."""
     locale: str = "C.UTF-8"
     """PostgreSQL only: the database's LC_COLLATE and LC_CTYPE. A state loads only under the locale that it has."""
+    user: SqlName | None = None
+    """The owner of the database, who logs in with any password. If None, it is `SERVICE_USER`."""
+    host: HostName | None = None
+    """A name under which the application reaches the server."""
+    port: Port | None = None
+    """The port at `host`. If None, it is the server's usual one."""
+    init: list[Line] = []
+    """Scripts (.sql, .sql.gz or .sh), relative to the description, that run before the application first starts."""
 
 
 class Redis(Struct, frozen=True):
@@ -163,6 +207,8 @@ class Redis(Struct, frozen=True):
 
     expire_every_s: Annotated[int, Meta(ge=1, le=86400)] = 60
     """How often expired keys are deleted. The service never sees them, so this only frees their memory."""
+    host: HostName | None = None
+    """As in `Database`."""
 
 
 class Http(Struct, frozen=True):
@@ -180,7 +226,8 @@ class Process(Struct, frozen=True):
     command: list[Line]
     ready: Socket
     """The process is ready when this socket accepts connections."""
-    user: UserName = SERVICE_USER
+    user: Account | None = None
+    """If None, it is `SERVICE_USER`, or the user of `[container]`."""
     directory: GuestDirectory | None = None
     restart_on_rewind: bool = False
     """As in `Gunicorn`."""
@@ -206,7 +253,8 @@ class Step(Struct, frozen=True):
 
     name: Line
     run: Script
-    user: UserName = "root"
+    user: Account | None = None
+    """If None, it is root, or the user of `[container]`."""
     before_start: bool = False
     """Run before any process has started. Other steps run while the databases and the web server are up."""
 
@@ -216,7 +264,8 @@ class Command(Struct, frozen=True):
 
     name: ImageName
     command: list[Line]
-    user: UserName = SERVICE_USER
+    user: Account | None = None
+    """If None, it is `SERVICE_USER`, or the user of `[container]`."""
     directory: GuestDirectory | None = None
     timeout_s: Annotated[int, Meta(ge=1, le=86400)] = 60
 
@@ -244,7 +293,8 @@ class Worker(Struct, frozen=True):
     """The most urgent is first. With `command`, these are the keys of Redis lists."""
     take_from: Literal["left", "right"] = "left"
     """The end of a list from which `command` takes a job."""
-    user: UserName = SERVICE_USER
+    user: Account | None = None
+    """If None, it is `SERVICE_USER`, or the user of `[container]`."""
     directory: GuestDirectory | None = None
     attempts_max: Annotated[int, Meta(ge=1, le=100)] = 3
     retry_s: Annotated[int, Meta(ge=1, le=3600)] = 10
@@ -347,6 +397,9 @@ class ServiceDescription(Struct, frozen=True):
     outside: list[Outside] = []
     redis: Redis | None = None
     worker: list[Worker] = []
+    container: Container | None = None
+    secret_environment: dict[VariableName, Identifier] = {}
+    """Environment variables whose values are secrets, each with the name of its file in `secrets/`."""
 
     @property
     def served_database(self) -> str | None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.protocol import description as guest
-from images.services.schema import ServiceDescription
+from images.services.schema import SERVICE_USER, ServiceDescription
 
 RUNNERS: Final = Path(__file__).with_name("job_runners")
 _GUEST_DIRECTORY: Final = "/etc/spare"
@@ -37,5 +37,7 @@ def guest_workers(service: ServiceDescription) -> Iterator[guest.Worker]:
     for one in service.worker:
         line = runner_command(one.preset, one.app) if one.preset else one.command
         directory = one.directory or (web.directory if web else "/")
-        command = guest.Command(one.name, line, one.user, {}, directory, service.request_timeout_s * 1000)
+        command = guest.Command(
+            one.name, line, one.user or SERVICE_USER, {}, directory, service.request_timeout_s * 1000
+        )
         yield guest.Worker(command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s)

@@ -62,6 +62,8 @@ def describe_type(wanted: Any) -> str:
     base, meta = _strip_meta(wanted)
     if typing.get_origin(base) is typing.Literal:
         return "one of " + ", ".join(f"`{choice}`" for choice in typing.get_args(base))
+    if typing.get_origin(base) is list and typing.get_origin(typing.get_args(base)[0]) is list:
+        return "a list of lists of strings"
     if typing.get_origin(base) is list:
         return "a list of integers" if _strip_meta(typing.get_args(base)[0])[0] is int else "a list of strings"
     if typing.get_origin(base) is dict:
