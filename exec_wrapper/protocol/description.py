@@ -4,6 +4,8 @@ The host compiles `service.toml` into a `Description`, with presets expanded, an
 The JSON keys are the field names; a field with a default may be left out.
 
 An *address* is `unix:PATH` or `tcp:HOST:PORT`. A *command* is a list of arguments; no shell is involved.
+A *root* is empty for the guest, or else `Container.root`. There, a command and its directories are those of the
+container, and a user is `USER` or `USER:GROUP`, by name or number. Addresses and stores always have the guest's paths.
 """
 
 import json
@@ -14,6 +16,7 @@ from typing import Any, Dict, List, Optional, Union, get_args, get_origin, get_t
 from exec_wrapper.errors import UsageError
 
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
+CONTAINER_ROOT = "/srv/container"
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
@@ -67,6 +70,7 @@ class Process:
     """It only passes requests on, so it keeps running when the other processes are replaced after an outside call."""
     caches_only_files: bool = False
     """With `replace_workers`: its workers keep no rows between requests, so a lane's survive a write to a database."""
+    root: str = ""
 
 
 @dataclass(frozen=True)
@@ -123,6 +127,7 @@ class Command:
     environment: Dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
     timeout_ms: int = 60_000
+    root: str = ""
 
 
 @dataclass(frozen=True)
@@ -160,6 +165,22 @@ class Step:
     user: str = "root"
     environment: Dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
+    root: str = ""
+
+
+@dataclass(frozen=True)
+class Container:
+    """An unpacked container image. The file stores below its root are its volumes."""
+
+    root: str = CONTAINER_ROOT
+    user: str = "root"
+    """Owns the volumes that the image lacks."""
+    environment: Dict[str, str] = field(default_factory=dict)
+    """Variables for all that runs in the container. They override those of the description."""
+    hosts: List[str] = field(default_factory=list)
+    """Further names for 127.0.0.1."""
+    migrations: List[Command] = field(default_factory=list)
+    """Run while only the databases are running: during the setup, and in an upgrade."""
 
 
 @dataclass(frozen=True)
@@ -230,6 +251,10 @@ class Description:
     outside_certificate: str = ""
     """A PEM file with the certificate for those hosts and its key. Empty if no rule uses HTTPS."""
     workers: List[Worker] = field(default_factory=list)
+    container: Optional[Container] = None
+    secret_environment: Dict[str, str] = field(default_factory=dict)
+    """Variables for all but the databases. Each has the name of the file in `secrets_directory` with its value."""
+    secrets_directory: str = "/etc/spare/secrets"
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""
