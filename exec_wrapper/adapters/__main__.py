@@ -14,6 +14,7 @@ from exec_wrapper.host_link import HostLink, report_failed_start
 from exec_wrapper.links import open_link
 from exec_wrapper.main import USAGE_EXIT_CODE
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
+from exec_wrapper.stores.files.selection import with_single_files
 
 
 def main(arguments: Optional[Sequence[str]] = None) -> int:
@@ -39,6 +40,12 @@ def _serve(description: Description, options: argparse.Namespace) -> int:
         return HostLink(adapter, open_link(options.link), options.image, adapter.prepare_next_request).serve()
 
 
+def _set_up(description: Description, options: argparse.Namespace) -> None:
+    description = with_single_files(description)
+    options.description.write_text(description.to_json(), encoding="utf-8")
+    offline.set_up(description)
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="exec_wrapper.adapters", description="Run an unmodified HTTP service.")
     parser.add_argument(
@@ -52,7 +59,7 @@ def _parser() -> argparse.ArgumentParser:
     action.set_defaults(action=_serve)
 
     action = actions.add_parser("setup", help="run the setup steps and save the initial state")
-    action.set_defaults(action=lambda description, _: offline.set_up(description))
+    action.set_defaults(action=_set_up)
 
     action = actions.add_parser("set-state", help="replace the state with the snapshot in a file")
     action.add_argument("file", type=Path)

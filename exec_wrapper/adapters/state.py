@@ -33,7 +33,7 @@ def make_store(kind: str, name: str, options: Mapping[str, Any], scratch: Path) 
     Args:
         kind: one of `STORE_KINDS`.
         name: unique within the service.
-        options: for "files", `path` and optionally `exclude`; for a database, see `make_store` in its module.
+        options: for "files", those of a `Selection`; for a database, see `make_store` in its module.
         scratch: a directory outside all stores for shadow copies; it may be that of the `ServiceState`.
     """
     if kind == "files":

@@ -22,9 +22,10 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, Mapping, Set
+from typing import Iterator, Mapping, Optional, Set
 from urllib.parse import quote
 
+from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.files.tree import closing_descriptor
 from exec_wrapper.stores.journal import JournalError, remove_file, replace_file, sync_directory, write_all
 
@@ -70,7 +71,7 @@ class LiveCopies:
         """Whether emptying the store now could destroy the last copy of a change."""
         return self.cursor > 0 and name not in self._kept and name in self.directories
 
-    def keep(self, name: str) -> None:
+    def keep(self, name: str, exclusions: Optional[Exclusions] = None) -> None:
         """Keep a store's directory, unless an earlier copy is still kept. No process may be writing to it."""
         if not self.is_exposed(name):
             return
@@ -79,7 +80,7 @@ class LiveCopies:
             shutil.rmtree(unfinished, ignore_errors=True)
             unfinished.mkdir(0o700)
             if self.directories[name].is_dir():
-                _link_tree(self.directories[name], unfinished)
+                _link_tree(self.directories[name], unfinished, exclusions)
             target.parent.mkdir(0o700, exist_ok=True)
             unfinished.rename(target)
             sync_directory(target.parent)
@@ -149,11 +150,13 @@ class LiveCopies:
             raise JournalError("cannot keep a copy of the stores: %s: %s" % (place, error.strerror)) from error
 
 
-def _link_tree(source: Path, target: Path) -> None:
+def _link_tree(source: Path, target: Path, exclusions: Optional[Exclusions]) -> None:
     """Give every file below `source` a second name below `target`. Sockets, pipes and devices are left out."""
     pairs = [(source, target)]
     for old_directory, new_directory in pairs:
         for old in old_directory.iterdir():
+            if exclusions and exclusions.matches(os.fsencode(old.relative_to(source))):
+                continue
             new, mode = new_directory / old.name, old.lstat().st_mode
             if stat.S_ISDIR(mode):
                 new.mkdir()

@@ -682,7 +682,7 @@ class ServiceState:
         for name in sorted(self._unknown):
             if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
                 raise RestartNeeded("the database of the store %s must be rebuilt" % name)
-            self._copies.keep(name)
+            self._copies.keep(name, getattr(self.stores[name], "exclusions", None))
         for name, records in split_state(journal.snapshot(spans), self._names, self._optional):
             if name in self._unknown:
                 self._load(name, records)

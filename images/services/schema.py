@@ -34,6 +34,13 @@ Identifier = Annotated[str, _text(r"[a-z][a-z0-9_]{0,31}", "at most 32 lower-cas
 UserName = Annotated[str, _text(r"[a-z_][a-z0-9_-]{0,31}", "the form of a user name")]
 PackageName = Annotated[str, _text(r"[a-z0-9][a-z0-9+.-]+", "the form of a Debian package name")]
 GuestPath = Annotated[str, _text(rf"(?:/{_SEGMENT})+", "the form /var/lib/site, without blanks or a final slash")]
+PathPattern = Annotated[
+    str,
+    _text(
+        r"(?!.*\*\*)(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9_.@+~*-]+)+",
+        "the form /data/log or /data/*.log, without blanks, ** or a final slash",
+    ),
+]
 GuestDirectory = Annotated[str, _text(rf"/|(?:/{_SEGMENT})+", "the form /srv/site, without blanks or a final slash")]
 ProcessName = Annotated[str, _text(r"[a-z][a-z0-9_-]{0,31}", "at most 32 lower-case letters, digits, _ and -")]
 HeaderName = Annotated[str, _text(r"[A-Za-z][A-Za-z0-9_-]*", "the form of a header name")]
@@ -362,7 +369,7 @@ class ServiceDescription(Struct, frozen=True):
     memory_mib: Annotated[int, Meta(ge=128, le=65536)] = 512
     disk_mib: Annotated[int, Meta(ge=512, le=1048576)] = 2048
     state: list[GuestPath] = []
-    """Directories that the service writes to, SQLite files and caches included. Each is a store."""
+    """Directories and single files that the service writes to. Each is a store."""
     secrets: list[Identifier] = []
     """Generated once for each site. Steps see `admin_password` as `$ADMIN_PASSWORD`; see `SECRETS_DIRECTORY`."""
     refuse: list[Line] = []
@@ -400,6 +407,10 @@ class ServiceDescription(Struct, frozen=True):
     container: Container | None = None
     secret_environment: dict[VariableName, Identifier] = {}
     """Environment variables whose values are secrets, each with the name of its file in `secrets/`."""
+    state_exclude: list[PathPattern] = []
+    """Paths in state directories that are not replicated. `*` stands for any part of one name."""
+    restart_after_warm_up: bool = True
+    """If False, processes that cache state keep running when the writes of the warm-up are undone."""
 
     @property
     def served_database(self) -> str | None:

@@ -9,6 +9,7 @@ from typing import Iterable, Iterator, Tuple
 
 from exec_wrapper.adapters.errors import DiskFull
 from exec_wrapper.protocol.description import Description, live_directories
+from exec_wrapper.stores.files.selection import selections
 
 RESERVE_BYTES = 64 << 20
 """A request must leave this much free, or an eighth of a small file system."""
@@ -16,6 +17,7 @@ _SMALL_BYTES = 1 << 20
 """A request that takes less is never stopped."""
 _COPIES = 3
 """What a request adds to a store is also written to the shadow, the pending changes and the journal."""
+_Files = Iterator[Tuple[str, os.stat_result]]
 
 
 class DiskGuard:
@@ -42,23 +44,34 @@ class DiskGuard:
             if not is_tight and taken_bytes < limit_bytes:
                 continue
             # A container shares the file system of its host, so find out what this request has written.
-            stored_bytes = min(self._size(map(str, live_directories(description).values())), taken_bytes)
-            written_bytes = min(stored_bytes + self._size(description.scratch_directories), taken_bytes)
+            stored_bytes = min(_size(self._stored_files()), taken_bytes)
+            written_bytes = min(stored_bytes + _size(self._scratch_files()), taken_bytes)
             if written_bytes >= limit_bytes or (is_tight and free_bytes < reserve_bytes + _COPIES * stored_bytes):
                 raise DiskFull("it has written %d MiB; raise disk_mib if that is intended" % (written_bytes >> 20))
 
     def delete_scratch_files(self) -> None:
-        """Delete the application's files in the scratch directories that have changed since the request began."""
+        """Delete the application's scratch files and excluded files that have changed since the request began."""
         kept = {pwd.getpwnam(process.user).pw_uid for process in self._description.processes if process.is_database}
-        for path, status in self._changed_files(self._description.scratch_directories):
+        for path, status in self._scratch_files():
             if status.st_uid not in kept:
                 with suppress(FileNotFoundError):
                     os.unlink(path)
 
-    def _size(self, directories: Iterable[str]) -> int:
-        return sum(512 * status.st_blocks for _, status in self._changed_files(directories))
+    def _stored_files(self) -> _Files:
+        files = {spec.name for spec in self._description.stores if spec.kind == "files"}
+        live = live_directories(self._description)
+        yield from self._changed_files(str(path) for name, path in live.items() if name not in files)
+        for store in selections(self._description):
+            yield from (found for found in self._changed_files([store.directory]) if store.holds(found[0]))
 
-    def _changed_files(self, directories: Iterable[str]) -> Iterator[Tuple[str, os.stat_result]]:
+    def _scratch_files(self) -> _Files:
+        stores = selections(self._description)
+        scratch = self._changed_files(self._description.scratch_directories)
+        yield from (found for found in scratch if not any(store.holds(found[0]) for store in stores))
+        for store in (store for store in stores if store.patterns):
+            yield from (found for found in self._changed_files([store.directory]) if store.excludes(found[0]))
+
+    def _changed_files(self, directories: Iterable[str]) -> _Files:
         stores = {str(path) for path in live_directories(self._description).values()}
         for top in directories:
             for directory, children, names in os.walk(top):
@@ -68,6 +81,10 @@ class DiskGuard:
                         status = os.lstat(path)
                         if stat.S_ISREG(status.st_mode) and status.st_ctime >= self._start_s:
                             yield path, status
+
+
+def _size(files: _Files) -> int:
+    return sum(512 * status.st_blocks for _, status in files)
 
 
 def _free_bytes(places: Iterable[str]) -> Iterator[Tuple[str, Tuple[int, int]]]:

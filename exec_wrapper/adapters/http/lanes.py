@@ -25,8 +25,9 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
-from typing import Iterable, Iterator, List, Optional
+from typing import Dict, Iterable, Iterator, List, Optional
 
 from exec_wrapper.adapters.errors import RequestFailed, StartFailed
 from exec_wrapper.adapters.http import mounts
@@ -35,6 +36,7 @@ from exec_wrapper.adapters.shim import NO_DATABASE, READ_ONLY, READ_WRITE
 from exec_wrapper.protocol.description import OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.files.selection import selections
 from exec_wrapper.stores.service_encoding import split_update
 from exec_wrapper.stores.store import DatabaseStore, Store, StoreError
 
@@ -42,6 +44,8 @@ _logger = logging.getLogger(__name__)
 
 MEMORY_MIB_MIN = 160
 """No lane is added with less memory available. A copy of Django takes about 50 MiB, and requests need the rest."""
+_WRITABLE_MAX = 32
+"""Each excluded path that stays writable costs a mount whenever reads begin."""
 _UNMOUNT_ATTEMPTS = 100
 """One per millisecond. A web server may close a file shortly after it has sent it."""
 
@@ -55,6 +59,8 @@ class _Lane:
         """Of an additional lane: the thread that is in its mount namespace, and that its processes end with."""
         self.is_stale = False
         self.is_mounted = False
+        self.writable: Dict[str, int] = {}
+        """The excluded paths that an additional lane can write to, with their inode numbers."""
 
     def read(self, request: HttpRequest, context: RequestContext, body_bytes_max: int) -> Optional[HttpReply]:
         """Return None if something was refused. Raises `RequestFailed` or `StartFailed`."""
@@ -82,7 +88,8 @@ class Lanes:
         self._service = service
         self._count = count
         self._databases = [store for store in stores if isinstance(store, DatabaseStore)]
-        self._paths = [os.path.realpath(spec.options["path"]) for spec in description.stores if spec.kind == "files"]
+        self._stores = selections(description)
+        self._paths = sorted({store.directory for store in self._stores})
         caches_rows = any(one.replace_workers and not one.caches_only_files for one in description.processes)
         self._store_names = [OUTSIDE_STORE, *(spec.name for spec in description.stores)]
         self._cached_stores = {spec.name for spec in description.stores if caches_rows or spec.kind == "files"}
@@ -117,6 +124,9 @@ class Lanes:
     def close(self) -> None:
         """Stop the additional lanes and remove all mounts."""
         self.allow_writes()
+        self._remove_additional()
+
+    def _remove_additional(self) -> None:
         self.stop_additional()
         for lane in self._lanes[1:]:
             assert lane.thread is not None
@@ -141,9 +151,14 @@ class Lanes:
         """Make the stores read-only. If that is impossible, `read` declines every request."""
         if self._paths and any(self._is_in_store(path) for path in self._service.open_paths()):
             return
+        if any(_inode(path) != inode for lane in self._lanes for path, inode in lane.writable.items()):
+            self._remove_additional()  # A mount follows a rename, and the new name may be state.
         try:
             for path in self._paths:
                 mounts.mount_read_only(path)
+                self._mounted.append(path)
+            for path in self._find_excluded():
+                mounts.mount_writable(path)
                 self._mounted.append(path)
         except OSError as error:
             _logger.warning("executing reads like writes, because a store cannot be mounted read-only: %s", error)
@@ -194,7 +209,13 @@ class Lanes:
         self._service.kill_application()
 
     def _is_in_store(self, path: str) -> bool:
-        return any(path == store or path.startswith(store + "/") for store in self._paths)
+        """Whether an open file, or a path relative to an open directory, could bypass a read-only mount."""
+        if not any(path == store or path.startswith(store + "/") for store in self._paths):
+            return False
+        return any(store.holds(path) for store in self._stores) or os.path.isdir(path)
+
+    def _find_excluded(self) -> List[str]:
+        return sorted(set(islice((path for store in self._stores for path in store.find_excluded()), _WRITABLE_MAX)))
 
     def _unmount(self) -> bool:
         """Return False if a process has kept a file open, which would stay read-only for it."""
@@ -299,6 +320,9 @@ class Lanes:
             mounts.mount_empty(path)
         for path in self._paths:
             mounts.mount_read_only(path)
+        lane.writable = {path: _inode(path) for path in self._find_excluded()}
+        for path in lane.writable:
+            mounts.mount_writable(path)
         lane.is_mounted = True
 
     def _warm_up(self, lane: _Lane) -> None:
@@ -316,6 +340,12 @@ class Lanes:
                 self._busy.append(lane)
             with self._occupied(lane):
                 lane.read(request, context, 0)
+
+
+def _inode(path: str) -> int:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return os.lstat(path).st_ino
+    return 0
 
 
 def _require_memory() -> None:

@@ -29,9 +29,18 @@ def mount_empty(path: str) -> None:
 
 def mount_read_only(path: str) -> None:
     """Cover a directory with a read-only view of itself. Files that are already open stay writable."""
+    _mount_view(path, _MS_RDONLY)
+
+
+def mount_writable(path: str) -> None:
+    """Cover a file or a directory in a read-only view with a writable view of itself."""
+    _mount_view(path, 0)
+
+
+def _mount_view(path: str, flags: int) -> None:
     _mount(path, path, _MS_BIND)
     try:
-        _mount(path, path, _MS_REMOUNT | _MS_BIND | _MS_RDONLY | os.statvfs(path).f_flag & _LOCKED_FLAGS)
+        _mount(path, path, _MS_REMOUNT | _MS_BIND | flags | os.statvfs(path).f_flag & _LOCKED_FLAGS)
     except OSError:
         unmount(path, even_if_busy=True)
         raise

@@ -4,6 +4,7 @@ inotify reports which paths may have changed. Comparing them with a shadow copy 
 write through a memory mapping is seen only when the file is closed, and a changed file is compared as a whole.
 """
 
+import logging
 import os
 import shutil
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
 from urllib.parse import quote
 
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.scrub.steps import Check, until_replaced
 from exec_wrapper.stores.files.check import check_files
 from exec_wrapper.stores.files.diff import Range, Version, changed_ranges, edits_between
@@ -30,6 +32,7 @@ from exec_wrapper.stores.files.edits import (
     encode_update,
     parent_of,
 )
+from exec_wrapper.stores.files.selection import Exclusions, Selection
 from exec_wrapper.stores.files.shadow import Shadow
 from exec_wrapper.stores.files.sqlite_logs import (
     HEADER_BYTES,
@@ -39,7 +42,7 @@ from exec_wrapper.stores.files.sqlite_logs import (
     is_set_back,
     merge_log,
 )
-from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, Exclusions, FileTree, content_edits
+from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, content_edits
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
 from exec_wrapper.stores.journal import sync_directory
 from exec_wrapper.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
@@ -47,13 +50,16 @@ from exec_wrapper.stores.store import Change, StoreError, UndoneChange, Unsuppor
 CHANGE_BYTES_MAX = 256 << 20
 """Limit on the content that one request may write, because it is held in memory. Above any limit on updates."""
 _NO_CHANGE = Change(b"", b"")
+_NAMED_PATHS_MAX = 10
+_notes = logging.getLogger(NOTES_LOGGER)
 
 
 def make_store(name: str, options: Mapping[str, Any], scratch: Path) -> "FileStore":
-    """Return the store for the options `path` and `exclude`."""
+    """Return the store for the options of a `Selection`."""
     if "path" not in options:
         raise StoreError("store %r needs the option `path`" % name)
-    return FileStore(name, Path(options["path"]), scratch / ("shadow-" + quote(name, "")), options.get("exclude", ()))
+    selection, shadow = Selection(options), scratch / ("shadow-" + quote(name, ""))
+    return FileStore(name, Path(selection.directory), shadow, selection.patterns, only=selection.only)
 
 
 class _Difference(NamedTuple):
@@ -75,11 +81,15 @@ class FileStore:
         exclude: Sequence[str] = (),
         change_bytes_max: int = CHANGE_BYTES_MAX,
         file_watches_max: Optional[int] = None,
+        only: str = "",
     ) -> None:
-        """`shadow_directory` is outside `path`, and is deleted by `open` and `close`. See also `FileWatch`."""
+        """`shadow_directory` is outside `path`, and is deleted by `open` and `close`. See `FileWatch`, `Exclusions`."""
         self._file_watches_max = file_watches_max
         self.name = name
-        self._tree = FileTree(path, Exclusions(exclude))
+        self.exclusions = Exclusions(exclude, only)
+        self.drops_excluded = False
+        """Whether a snapshot's excluded paths are left out with a note to the operator, instead of being refused."""
+        self._tree = FileTree(path, self.exclusions)
         self._shadow_directory = shadow_directory
         self._change_bytes_max = change_bytes_max
         self._opened: Optional[Tuple[FileWatch, Shadow]] = None
@@ -138,7 +148,7 @@ class FileStore:
 
     def apply(self, update: bytes) -> None:
         """Apply an update or undo data. Existing files keep their inodes, for processes that have them open."""
-        edits = [edit for edit in decode_update(update) if not self._tree.exclusions.covers(edit.path)]
+        edits = list(self._selected(decode_update(update)))
         sources = [edit.source for edit in edits if edit.source]
         if len(set(sources)) < len(sources) or any(self._shadow.entry(path).kind != FILE for path in sources):
             raise StoreError("store %r: an update renames a file that does not exist" % self.name)
@@ -189,7 +199,7 @@ class FileStore:
     def take_state(self, records: Iterator[bytes]) -> None:
         """Replace the content. Excluded paths stay."""
         with self._replacing():
-            self._tree.replace(map(decode_edit, records))
+            self._tree.replace(self._selected(map(decode_edit, records)))
 
     def describe_update(self, update: bytes) -> List[Tuple[str, bytes]]:
         """Return the written bytes and the metadata of each changed path."""
@@ -219,6 +229,7 @@ class FileStore:
             for name, entry in source.walk():  # Refuse before anything is replaced.
                 if entry.kind == UNSUPPORTED:
                     raise UndoneChange(source.describe_unsupported(name, entry))
+            self._note_left_out([] if self.exclusions.only else source.find_excluded())
         with self._replacing():
             self._tree.replace(self._with_local_owners(source.read_edits()))
             for name, entry in source.walk():
@@ -357,6 +368,34 @@ class FileStore:
             self._tree.write(edit, is_fresh=index == 0)
 
     # ── importing ──
+
+    def _selected(self, edits: Iterable[Edit]) -> Iterator[Edit]:
+        """Guard the data that an image with other settings has stored."""
+        left_out = set()
+        for edit in edits:
+            if not self.exclusions.covers(edit.path):
+                yield edit
+            elif self.exclusions.only:
+                raise StoreError(
+                    "the state has %s in the directory %s, which is a single file in this image; "
+                    "add a [[file]] below that path to make it a directory"
+                    % (display(edit.path), display(self._tree.absolute(self.exclusions.only)))
+                )
+            elif not self.drops_excluded:
+                raise StoreError(
+                    "the state has %s, which this image's state_exclude leaves out; to drop it, run "
+                    "`spare service upgrade`, or `spare service migrate` for a state file"
+                    % display(self._tree.absolute(edit.path))
+                )
+            elif not self.exclusions.covers(parent_of(edit.path)):
+                left_out.add(edit.path)
+        self._note_left_out(sorted(left_out))
+
+    def _note_left_out(self, paths: Sequence[bytes]) -> None:
+        for path in paths[:_NAMED_PATHS_MAX]:
+            _notes.warning("left out because of state_exclude: %s", display(self._tree.absolute(path)))
+        if len(paths) > _NAMED_PATHS_MAX:
+            _notes.warning("left out because of state_exclude: %d more paths", len(paths) - _NAMED_PATHS_MAX)
 
     def _with_local_owners(self, edits: Iterable[Edit]) -> Iterator[Edit]:
         status = self._tree.root.stat()

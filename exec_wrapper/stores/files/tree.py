@@ -2,9 +2,7 @@
 
 import ctypes
 import errno
-import fnmatch
 import os
-import re
 import shutil
 import stat
 from contextlib import contextmanager, suppress
@@ -23,8 +21,8 @@ from exec_wrapper.stores.files.edits import (
     Entry,
     display,
     join,
-    parent_of,
 )
+from exec_wrapper.stores.files.selection import Exclusions
 from exec_wrapper.stores.journal import write_all
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
@@ -41,28 +39,6 @@ _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _FILE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _LIBC = ctypes.CDLL(None)
 _SYNC_FILE_RANGE_WRITE = 2
-
-
-class Exclusions:
-    """Shell patterns. One with a slash is matched against the whole path, one without against each name."""
-
-    def __init__(self, patterns: Sequence[str]) -> None:
-        stripped = [pattern.rstrip("/") for pattern in patterns]
-        self._paths = _compile([pattern.lstrip("/") for pattern in stripped if "/" in pattern])
-        self._names = _compile([pattern for pattern in stripped if "/" not in pattern])
-
-    def matches(self, path: bytes) -> bool:
-        """Whether a path is excluded, given that its directory is not."""
-        if not (self._names.match(path.rpartition(b"/")[2]) or self._paths.match(path)):
-            return False
-        # Excluding only the log of an SQLite database would hide committed changes.
-        return not path.endswith(WAL_SUFFIX) or self.matches(path[: -len(WAL_SUFFIX)])
-
-    def covers(self, path: bytes) -> bool:
-        """Whether a path or one of its directories is excluded."""
-        while path and not self.matches(path):
-            path = parent_of(path)
-        return bool(path)
 
 
 class FileTree:
@@ -162,9 +138,18 @@ class FileTree:
 
     def find_logs(self) -> List[bytes]:
         """Return the paths that are named like the log of an SQLite database."""
-        paths = (os.path.join(directory, name) for directory, _, names in os.walk(self._prefix) for name in names)
-        logs = [path[len(self._prefix) :] for path in paths if path.endswith(WAL_SUFFIX)]
-        return [path for path in logs if not self.exclusions.covers(path)]
+        logs: List[bytes] = []
+        for directory, children, names in os.walk(self._prefix):
+            inner = directory[len(self._prefix) :]
+            children[:] = [name for name in children if not self.exclusions.matches(join(inner, name))]
+            logs += [join(inner, name) for name in names if name.endswith(WAL_SUFFIX)]
+        return [path for path in logs if not self.exclusions.matches(path)]
+
+    def find_excluded(self) -> List[bytes]:
+        """Return the excluded paths whose directories are not excluded."""
+        directories = [b"", *(path for path, entry in self.walk() if entry.kind == DIRECTORY)]
+        paths = (join(directory, name) for directory in directories for name in os.listdir(self._prefix + directory))
+        return sorted(filter(self.exclusions.matches, paths))
 
     def read_edits(self) -> Iterator[Edit]:
         """Yield the edits that turn an empty directory into this one."""
@@ -211,11 +196,10 @@ class FileTree:
         written: Set[bytes] = set()
         directories = [b""]
         for edit in edits:
-            if not self.exclusions.covers(edit.path):
-                self.write(edit, is_fresh=edit.path not in written)
-                written.add(edit.path)
-                if edit.entry.kind == DIRECTORY:
-                    directories.append(edit.path)
+            self.write(edit, is_fresh=edit.path not in written)
+            written.add(edit.path)
+            if edit.entry.kind == DIRECTORY:
+                directories.append(edit.path)
         for directory in directories:
             for path in self.children(directory):
                 if path not in written:
@@ -308,7 +292,3 @@ def _attributes(path: bytes) -> List[str]:
             raise
         return []
     return [name for name in names if name.startswith(("user.", "system.posix_acl"))]
-
-
-def _compile(patterns: Sequence[str]) -> "re.Pattern[bytes]":
-    return re.compile(os.fsencode("|".join(map(fnmatch.translate, patterns)) or "(?!)"))
