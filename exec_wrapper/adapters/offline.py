@@ -52,6 +52,8 @@ def set_up(description: Description) -> None:
         for spec in description.stores:
             if spec.kind == "sql":  # The steps' objects must already get agreed ids.
                 state.stores[spec.name].open()
+        for step in description.steps_before_application:
+            service.run_step(step)
         service.start_application()
         service.require_supported_server(is_running=True)
         for step in description.steps_after_start:

@@ -255,6 +255,8 @@ class Description:
     secret_environment: Dict[str, str] = field(default_factory=dict)
     """Variables for all but the databases. Each has the name of the file in `secrets_directory` with its value."""
     secrets_directory: str = "/etc/spare/secrets"
+    steps_before_application: List[Step] = field(default_factory=list)
+    """Run at the build, when only the databases have started."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

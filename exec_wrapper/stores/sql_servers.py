@@ -4,7 +4,9 @@ A server that resumes starts from its former data directory, so it writes its fi
 power cut. Otherwise it starts from an empty database: its data directory is copied from a template, which the first
 start creates. The content then comes from the service's snapshot and journal.
 
-The servers listen only on a Unix socket and have no passwords. `root` administers them; `user` owns the database.
+The servers listen on a Unix socket and have no passwords. `root` administers them; `user` owns the database. With a
+`port`, the shim also brings them TCP connections (preload/database_port.c), on which `user` logs in with any password.
+That user is never an administrator, whatever its name, because an administrator could write outside the store.
 """
 
 import os
@@ -24,6 +26,9 @@ _POSTGRESQL_PROGRAMS = {"bookworm": "/usr/lib/postgresql/15/bin", "trixie": "/us
 POSTGRESQL_PROGRAMS = _POSTGRESQL_PROGRAMS[OWN_RELEASE]
 DEFAULT_LOCALE = "C.UTF-8"
 """That of a PostgreSQL database whose description or state names none."""
+_PORT_VARIABLE = "SPARE_SHIM_PORT"
+_ROOT_STAND_IN = "Root"
+"""The ordinary account that a login as `root` gets at a TCP port. The shim knows this name too."""
 
 MARIADB_DEFAULTS = {
     "character-set-server": "utf8mb4",
@@ -141,27 +146,32 @@ def mariadb_server(
     directory: str = "/var/lib/spare-mariadb",
     socket_directory: str = "/run/mysqld",
     release: str = OWN_RELEASE,
+    *,
+    port: int = 0,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
     """
-    _check_names(database, user)
+    user = _account_name(database, user, port)
+    if database.lower() in ("mysql", "sys", "information_schema", "performance_schema"):
+        raise UsageError("the database name %r is reserved by MariaDB; choose another name" % database)
     custom = {name.replace("_", "-"): value for name, value in (settings or {}).items()}
     defaults, required = MARIADB_DEFAULTS, MARIADB_REQUIRED
     if release != "bookworm":
         defaults, required = {**defaults, **_MARIADB_11_DEFAULTS}, {**required, **_MARIADB_11_REQUIRED}
     options = ["--%s=%s" % item for item in _merge(defaults, custom, required).items()]
     socket = socket_directory + "/mysqld.sock"
-    account = "'%s'@localhost" % user
-    statements = [
-        "FLUSH PRIVILEGES;",
-        "CREATE DATABASE `%s`;" % database,
-        "CREATE USER %s IDENTIFIED VIA unix_socket OR mysql_native_password USING '';" % account,
-        "GRANT ALL ON `%s`.* TO %s;" % (database, account),
-        "REVOKE EVENT ON `%s`.* FROM %s;" % (database, account),
-    ]
+    statements = ["FLUSH PRIVILEGES;", "CREATE DATABASE `%s`;" % database]
+    only_this = database.replace("_", "\\_")  # In a grant, the name is a pattern.
+    for name in sorted({user, _ROOT_STAND_IN if port else user}):
+        account = "'%s'@localhost" % name
+        statements += [
+            "CREATE OR REPLACE USER %s IDENTIFIED VIA unix_socket OR mysql_native_password USING '';" % account,
+            "GRANT ALL ON `%s`.* TO %s;" % (only_this, account),
+            "REVOKE EVENT ON `%s`.* FROM %s;" % (only_this, account),
+        ]
     lasting = [option for option in options if option.startswith(_MARIADB_LASTING)]
     # Use a private tmpdir: a starting server deletes all temporary tables there, even those of other servers.
     common = ["--no-defaults", "--datadir=%s/new" % directory, "--tmpdir=" + directory, *lasting]
@@ -175,6 +185,7 @@ def mariadb_server(
         name="mariadb",
         command=["/usr/sbin/mariadbd", "--no-defaults", *paths, *options],
         user="mysql",
+        environment={_PORT_VARIABLE: str(port), "SPARE_SHIM_ACCOUNT": user} if port else {},
         directories=[Directory(directory, "mysql", 0o700), Directory(socket_directory, "mysql")],
         prepare_command=reset_command(directory, initialize),
         ready_address="unix:" + socket,
@@ -194,6 +205,7 @@ def postgresql_server(
     *,
     authentication: str = "peer map=local",
     locale: str = DEFAULT_LOCALE,
+    port: int = 0,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a PostgreSQL database. `settings` are parameters of the server.
 
@@ -202,21 +214,33 @@ def postgresql_server(
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
     """
-    _check_names(database, user)
-    if database in ("postgres", "template0", "template1"):
+    user = _account_name(database, user, port)
+    if user in ("public", "none") or user.startswith("pg_"):
+        raise UsageError("the user name %r is reserved by PostgreSQL; choose another name" % user)
+    if database in ("template0", "template1") or (database == "postgres" and not port):
         raise UsageError("the database name %r is reserved by PostgreSQL; choose another name" % database)
     required = {**POSTGRESQL_REQUIRED, "unix_socket_directories": socket_directory}
     options = ["--%s=%s" % item for item in _merge(POSTGRESQL_DEFAULTS, settings or {}, required).items()]
     statements = [
         "CREATE ROLE root SUPERUSER LOGIN",
         'CREATE ROLE "%s" LOGIN' % user,
-        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
-        'ALTER DATABASE postgres RENAME TO "%s"' % database,
-        'ALTER DATABASE "%s" OWNER TO "%s"' % (database, user),
+        'ALTER DATABASE postgres OWNER TO "%s"' % user,
     ]
+    if database != "postgres":
+        # Renaming saves a copy of the system catalogs, which every start would have to copy again.
+        statements.append('ALTER DATABASE postgres RENAME TO "%s"' % database)
+    rules = ["local all all " + authentication]
+    if port:
+        rules.insert(0, 'local all "%s" trust' % user)
+        # Large objects are the only data that a user can store in another's database.
+        statements.append("REVOKE ALL ON FUNCTION lo_creat, lo_create, lo_from_bytea FROM PUBLIC")
+        if database != "postgres":  # Entry points connect to it to see whether the server is ready.
+            statements.append("CREATE DATABASE postgres STRATEGY file_copy")
     programs = _POSTGRESQL_PROGRAMS[release]
     postgres = programs + "/postgres"
     initdb = [programs + "/initdb", "--no-sync", "--data-checksums"]
+    if user == "postgres":
+        initdb.append("--username=spare_superuser")
     if (locale := locale_name(locale)) != DEFAULT_LOCALE:
         initdb += ["--encoding=UTF8", "--lc-collate=" + locale, "--lc-ctype=" + locale]
     initdb += ["--locale=C.UTF-8", "--wal-segsize=1", "--auth=peer", "new"]
@@ -225,7 +249,7 @@ def postgresql_server(
         [
             shlex.join(initdb) + " >/dev/null",
             _piped(statements, single_user) + " >/dev/null",
-            "echo 'local all all %s' >new/pg_hba.conf" % authentication,
+            _piped(rules, ["cat"]) + " >new/pg_hba.conf",
             _piped(["local /^(.*)$ \\1", 'local root "%s"' % user], ["cat"]) + " >new/pg_ident.conf",
         ]
     )
@@ -234,6 +258,7 @@ def postgresql_server(
         name="postgresql",
         command=[postgres, "-D", directory + "/data", *options],
         user="postgres",
+        environment={_PORT_VARIABLE: str(port)} if port else {},
         directories=[Directory(directory, "postgres", 0o700), Directory(socket_directory, "postgres")],
         prepare_command=reset_command(directory, initialize) + locks,
         ready_command=[programs + "/pg_isready", "--quiet", "-h", socket_directory, "-d", database],
@@ -243,6 +268,11 @@ def postgresql_server(
     )
     store_options = {"socket_directory": socket_directory, "database": database, "user": user}
     return process, StoreSpec("postgresql", "postgresql", {**store_options, "data_directory": directory + "/data"})
+
+
+def tcp_ports(processes: List[Process]) -> List[int]:
+    """Return the TCP ports of the servers among `processes`."""
+    return [int(one.environment[_PORT_VARIABLE]) for one in processes if _PORT_VARIABLE in one.environment]
 
 
 def locale_name(given: str) -> str:
@@ -299,9 +329,11 @@ def _merge(defaults: Mapping[str, str], custom: Mapping[str, str], required: Map
     return {**defaults, **custom, **required}
 
 
-def _check_names(database: str, user: str) -> None:
+def _account_name(database: str, user: str, port: int) -> str:
+    """Check both names, and return the one that `user` has in the server."""
     for name in (database, user):
         if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", name):
             raise UsageError("%r is not a valid database or user name: use up to 32 letters, digits, _ and -" % name)
-    if user in ("root", "mysql", "postgres"):
+    if user in ("root", "mysql", "postgres") and not port:
         raise UsageError("the user %s administers the database server; run the service as another user" % user)
+    return _ROOT_STAND_IN if user == "root" else user

@@ -16,6 +16,7 @@ from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgre
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
+from images.services.databases import host_steps, script_files, script_steps, sql_databases, tcp_port
 from images.services.front_key import public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.schema import (
@@ -116,7 +117,7 @@ def compile_recipe(
 ) -> Recipe:
     """Return the image recipe of a checked description, given its gateway's public keys and its hosts' certificate."""
     web = web_tier(service)
-    database_packages = [package for kind in _databases(service) for package in _DATABASE_PACKAGES[kind]]
+    database_packages = [package for kind in sql_databases(service) for package in _DATABASE_PACKAGES[kind]]
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     generated |= runner_files(service)
@@ -140,6 +141,7 @@ def compile_recipe(
         requirements=service.requirements,
         files=(
             *(RecipeFile(path, content) for path, content in generated.items()),
+            *script_files(service),
             *outside.files(service, certificate),
             *(
                 compiled
@@ -150,6 +152,7 @@ def compile_recipe(
         steps=(
             RecipeStep("preparing the root file system", _CLEAN_UP),
             *_locale_steps(service),
+            *host_steps(service),
             *outside.steps_before_set_up(service),
             RecipeStep("setting the service up", _SET_UP),
             *outside.sendmail_steps(service),
@@ -162,7 +165,10 @@ def compile_recipe(
 def compile_description(service: ServiceDescription, gateway_keys: Sequence[str] = ()) -> guest.Description:
     """Return the generic adapter's runtime description for a checked `service.toml`."""
     web = web_tier(service)
-    databases = [database_server(kind, database, service.release) for kind, database in _databases(service).items()]
+    databases = [
+        database_server(kind, database, service.release, service.container is not None)
+        for kind, database in sql_databases(service).items()
+    ]
     application = [*_own_processes(service), *web.processes]
     if service.restart_after != "never":
         application = [_restartable(process) for process in application]
@@ -191,6 +197,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
             for one in service.command
         ],
         steps_before_start=[own_state, *steps_before, own_state],
+        steps_before_application=list(script_steps(service)),
         steps_after_start=[*steps_after, own_state],
         read_prefixes=read_prefixes(service),
         lane_directories=_lane_directories(service) if service.reads else [],
@@ -247,7 +254,9 @@ def executes_groups(service: ServiceDescription) -> bool:
     return not (service.served_database or has_similar_reads) and service.restart_after == "never"
 
 
-def database_server(kind: str, database: Database, release: str = "bookworm") -> tuple[guest.Process, guest.StoreSpec]:
+def database_server(
+    kind: str, database: Database, release: str = "bookworm", has_container: bool = False
+) -> tuple[guest.Process, guest.StoreSpec]:
     """Return the process and the store of the preset `kind` in a Debian release.
 
     Raises:
@@ -258,9 +267,10 @@ def database_server(kind: str, database: Database, release: str = "bookworm") ->
         from exec_wrapper.adapters.sql.server import sql_server
 
         return sql_server(database.database, SECRETS_DIRECTORY, settings, release=release, locale=database.locale)
+    user, port = database.user or SERVICE_USER, tcp_port(kind, database, has_container)
     if kind == "postgresql":
-        return postgresql_server(database.database, SERVICE_USER, settings, release=release, locale=database.locale)
-    return mariadb_server(database.database, SERVICE_USER, settings, release=release)
+        return postgresql_server(database.database, user, settings, release=release, locale=database.locale, port=port)
+    return mariadb_server(database.database, user, settings, release=release, port=port)
 
 
 def state_directories(service: ServiceDescription) -> list[str]:
@@ -291,11 +301,6 @@ def _npm_lock(service: ServiceDescription) -> File | None:
     return File(os.path.join(node.directory, "package-lock.json"), source=node.lock) if node and node.lock else None
 
 
-def _databases(service: ServiceDescription) -> dict[str, Database]:
-    configured = {"mariadb": service.mariadb, "postgresql": service.postgresql}
-    return {kind: database for kind, database in configured.items() if database is not None}
-
-
 def _locale_steps(service: ServiceDescription) -> Iterator[RecipeStep]:
     """The sources are in the package `locales`, on which PostgreSQL depends."""
     if service.postgresql and (language := locale_name(service.postgresql.locale).partition(".")[0]) != "C":
@@ -320,7 +325,8 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
     }
     if outside.hosts(service, "https"):
         environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
-    environment |= _MARIADB_11_CLIENT_VARIABLES if _has_mariadb_11(service) else {}
+    if _has_mariadb_11(service) or (service.mariadb and service.container):
+        environment |= _MARIADB_11_CLIENT_VARIABLES
     environment |= {**web_tier(service).environment, **service.environment}
     if service.requirements is not None:
         environment["PYTHONPATH"] = ":".join(filter(None, (environment.get("PYTHONPATH"), WHEELS_ROOT)))

@@ -18,6 +18,7 @@ from exec_wrapper.stores.redis import server as redis
 from images.errors import BuildFailed
 from images.npm import read_lock
 from images.services.compiler import REDIS_COMMAND, database_server, read_prefixes, source_files, split_refusal
+from images.services.databases import tcp_port
 from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import WEB_SECTIONS
@@ -27,6 +28,7 @@ from replica_manager.config.findings import ConfigError, Finding, Report, did_yo
 from replica_manager.config.loader import read_text
 from replica_manager.config.positions import KeyPath, find_positions
 from replica_manager.config.syntax import parse
+from replica_manager.services.database_check import check_database_access
 from replica_manager.services.outside_check import check_outside
 
 CELL_FILE: Final = "spare.toml"
@@ -97,6 +99,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     _check_workers(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
+    check_database_access(service, path.parent, report)
     check_outside(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
         _check_cell_file(service, path.with_name(CELL_FILE), report)
@@ -150,7 +153,9 @@ def _check_databases(service: ServiceDescription, report: Report) -> None:
         if database is None:
             continue
         serve = database.serve and kind == "postgresql"
-        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database, {}, serve)}
+        port = tcp_port(kind, database, service.container is not None) or None
+        trials: dict[KeyPath, Database] = {(kind, "database"): Database(database.database, {}, serve, port=port)}
+        trials[kind, "user"] = Database("site", user=database.user)
         trials[kind, "locale"] = Database("site", locale=database.locale)
         if kind == "mariadb" and report.is_given((kind, "locale")):
             report.error((kind, "locale"), "applies only to [postgresql]", "set collation_server in `settings`")

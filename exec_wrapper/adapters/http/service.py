@@ -33,6 +33,7 @@ from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_r
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
 from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.sql_servers import tcp_ports
 
 _logger = logging.getLogger(SERVICE_LOGGER)
 
@@ -78,6 +79,7 @@ class Service:
         self._store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
         self.shim = Shim(description.shim_path, Path(description.run_directory), lane, self._store_paths)
         self.shim.set_terminators(tcp_addresses(description))
+        self.shim.set_database_ports(tcp_ports(description.processes))
         self.exits: Exits = _NoExits()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""

@@ -14,7 +14,7 @@ import socket
 import struct
 import time
 from contextlib import contextmanager
-from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint32, c_uint64
+from ctypes import c_char, c_int32, c_int64, c_uint8, c_uint16, c_uint32, c_uint64
 from pathlib import Path
 from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple
 
@@ -23,6 +23,8 @@ SOURCE = Path(__file__).with_name("shim.c")
 # must be equal in the images of all releases, which vote against each other during a roll-out.
 PYTHON_HOOK = Path(__file__).parents[1] / "python_hook"
 _HOOKS = Path(__file__).parents[1] / "hooks"
+STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
+"""In an image with a container: a `sendmail` that needs nothing from the container."""
 _PAGE_BYTES = 12288
 _IDS_MAX = 64
 _WORKER_WAIT_S = 0.0005
@@ -36,6 +38,7 @@ ELF_HEAD_BYTES = 8192
 UNSUPPORTED = "is static or written in Go, so it ignores the agreed time and random stream"
 REMEDY = "use a dynamically linked program; if this one needs neither, write preload = false in its [[process]]"
 _PT_INTERP = 3
+_SEGMENT = struct.Struct("<I4xQ16xQ")
 
 
 class _Sleep(ctypes.Structure):
@@ -124,6 +127,7 @@ class _Page(ctypes.Structure):
         ("stores", c_char * 2048),
         ("terminators", c_uint8 * (32 * 6)),
         ("unknown_host", c_char * 272),
+        ("database_ports", c_uint16 * 2),
         ("sql", SqlFields),
     )
 
@@ -142,6 +146,35 @@ def whole_source(read: Callable[[str], bytes]) -> bytes:
     return re.sub(rb'#include "(.+)"\n', lambda match: read(match[1].decode()), read(SOURCE.name))
 
 
+def musl_library(library: str) -> str:
+    """Return the path of the shim for musl, given that of the shim for glibc."""
+    return library.removesuffix(".so") + "-musl.so"
+
+
+def library_for(program: str, library: str) -> str:
+    """Return the shim that the loader of `program` needs, given the path of the shim for glibc."""
+    try:
+        with open(program, "rb") as file:
+            place = _loader_place(file.read(ELF_HEAD_BYTES))
+            loader = os.pread(file.fileno(), min(place[1], ELF_HEAD_BYTES), place[0]) if place else b""
+    except (OSError, OverflowError):  # Starting the program reports this.
+        return library
+    return musl_library(library) if b"ld-musl-" in loader else library
+
+
+def _loader_place(head: bytes) -> Optional[Tuple[int, int]]:
+    """Return the offset and the size of the loader's path in a 64-bit ELF file."""
+    if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64:
+        return None
+    table_offset, entry_bytes, entry_count = struct.unpack_from("<Q14xHH", head, 32)
+    for index in range(entry_count):
+        start = table_offset + index * entry_bytes
+        kind, offset, size = _SEGMENT.unpack(head[start : start + _SEGMENT.size].ljust(_SEGMENT.size, b"\0"))
+        if kind == _PT_INTERP:
+            return offset, size
+    return None
+
+
 def is_unsupported(path: str) -> bool:
     """Return whether the file is a program that bypasses the shim; False if it cannot be read."""
     try:
@@ -155,10 +188,7 @@ def ignores_preloading(path: str, head: bytes) -> bool:
     """Return whether a program, given its first bytes, is a 64-bit ELF file that is static or written in Go."""
     if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64 or os.path.basename(path).startswith("ld-"):
         return False
-    table_offset, entry_bytes, entry_count = struct.unpack_from("<Q14xHH", head, 32)
-    offsets = (table_offset + index * entry_bytes for index in range(entry_count))
-    has_loader = any(int.from_bytes(head[offset : offset + 4], "little") == _PT_INTERP for offset in offsets)
-    return not has_loader or b"\x04\0\0\0Go\0\0" in head
+    return _loader_place(head) is None or b"\x04\0\0\0Go\0\0" in head
 
 
 class Shim:
@@ -238,6 +268,10 @@ class Shim:
         """Name the TCP addresses at which the adapter takes mail and calls. A lane cannot connect to them."""
         packed = b"".join(port.to_bytes(2, "big") + socket.inet_aton(host) for host, port in addresses)
         ctypes.memmove(self._page.terminators, packed, min(len(packed), _Page.terminators.size))
+
+    def set_database_ports(self, ports: Sequence[int]) -> None:
+        """Name the TCP ports of the SQL databases, so that connections to them show their lane and their writer."""
+        self._page.database_ports[: len(ports)] = ports
 
     def take_unknown_host(self) -> str:
         """Return the last `HOST:PORT` that a request could not resolve since the last call. The port may be empty."""

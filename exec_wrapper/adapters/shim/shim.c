@@ -22,8 +22,10 @@
 #include <linux/futex.h>
 #include <netdb.h>
 #include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <poll.h>
 #include <pthread.h>
+#include <pwd.h>
 #include <sched.h>
 #include <semaphore.h>
 #include <setjmp.h>
@@ -61,6 +63,7 @@
 #include "preload/page.c"
 #include "preload/strays.c"
 #include "preload/lanes.c"
+#include "preload/database_port.c"
 #include "preload/sql.c"
 #include "preload/temporary.c"
 #include "preload/privacy.c"

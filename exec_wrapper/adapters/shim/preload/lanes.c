@@ -12,28 +12,36 @@ static void note_refusal(void) {
 #define LANE_NAME "spare-lane-"
 #define GOODBYE_BYTES 5 /* the message that ends a connection, in both databases; too short for a statement */
 
-/* Lane N reaches Redis from 127.0.1.N. A socket that the service has bound cannot show its lane. */
-static void bind_to_lane(int fd) {
-    struct sockaddr_in own = {AF_INET, 0, {htonl(0x7f000100 + page->lane)}}, bound = {0};
+#define LANE_NETWORK 0x7f000100
+
+/* Lane N reaches a database's port from 127.0.1.N. A socket that the service has bound cannot show its lane. */
+static bool bind_to_lane(int fd, int family) {
+    uint32_t own = htonl(LANE_NETWORK + page->lane);
+    struct sockaddr_in four = {AF_INET, 0, {own}};
+    struct sockaddr_in6 six = {AF_INET6, .sin6_addr.s6_addr32 = {0, 0, htonl(0xffff), own}};
+    socklen_t size = family == AF_INET ? sizeof four : sizeof six;
+    struct sockaddr *address = family == AF_INET ? (void *)&four : (void *)&six;
     setsockopt(fd, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &(int){1}, sizeof(int));
-    if (!bind(fd, (struct sockaddr *)&own, sizeof own)) return;
-    getsockname(fd, (struct sockaddr *)&bound, &(socklen_t){sizeof bound});
-    if (bound.sin_addr.s_addr != own.sin_addr.s_addr) note_refusal();
+    return !bind(fd, address, size) || (!getsockname(fd, address, &size) && as_ipv4(address, size).sin_addr.s_addr == own);
 }
 
 /* A lane gives its end of a database connection an abstract name, which the server finds with getpeername(). */
 int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t size) {
-    if (!admit_connection(to.__sockaddr__, size)) return errno = ECONNREFUSED, -1;
+    const struct sockaddr *server = SOCKADDR(to);
+    if (!admit_connection(server, size)) return errno = ECONNREFUSED, -1;
     size_t start = offsetof(struct sockaddr_un, sun_path);
-    if (page && page->lane && is_database_address(to.__sockaddr_un__, size)) {
+    if (page && page->lane && is_database_address((const void *)server, size)) {
         struct sockaddr_un own = {AF_UNIX};
         struct stat status = {0};
         REAL(syscall)(SYS_fstat, fd, &status);
         int length = sprintf(own.sun_path + 1, LANE_NAME "%u-%lu", page->lane, (unsigned long)status.st_ino);
         if (bind(fd, (struct sockaddr *)&own, start + 1 + length)) return note_refusal(), -1;
     }
-    if (page && page->lane && size >= sizeof(struct sockaddr_in) && is_redis_address(to.__sockaddr_in__))
-        bind_to_lane(fd);
+    if (page && is_database_port(server, size)) {
+        /* A statement that the kernel holds back could arrive after the end of its request. */
+        setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
+        if (page->lane && !bind_to_lane(fd, server->sa_family)) return note_refusal(), errno = ECONNREFUSED, -1;
+    }
     return REAL(connect)(fd, to, size);
 }
 
@@ -41,10 +49,10 @@ static struct shared_page *page_of_peer(int fd) {
     static struct shared_page *pages[LANES_MAX];
     struct sockaddr_un peer = {0};
     socklen_t size = sizeof peer - 1;
-    unsigned lane;
-    if (getpeername(fd, (struct sockaddr *)&peer, &size) || peer.sun_family != AF_UNIX || peer.sun_path[0] ||
-        sscanf(peer.sun_path + 1, LANE_NAME "%u-", &lane) != 1 || lane >= LANES_MAX)
-        return NULL;
+    if (getpeername(fd, (struct sockaddr *)&peer, &size)) return NULL;
+    unsigned lane = ntohl(as_ipv4(&peer, size).sin_addr.s_addr) - LANE_NETWORK;
+    if (peer.sun_family == AF_UNIX && !peer.sun_path[0]) sscanf(peer.sun_path + 1, LANE_NAME "%u-", &lane);
+    if (!lane || lane >= LANES_MAX) return NULL;
     if (!pages[lane]) {
         char path[PATH_MAX];
         snprintf(path, sizeof path, "%s-%u", strchr(settings[1], '=') + 1, lane);

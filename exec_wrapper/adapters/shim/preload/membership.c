@@ -47,12 +47,18 @@ static ssize_t received(int fd, ssize_t size) {
 }
 
 int accept(int fd, __SOCKADDR_ARG from, socklen_t *size) {
+    if (has_database_port(fd)) return accept_for_database(SOCKADDR(from), size, 0);
     return begin_accept(), accepted(REAL(accept)(fd, from, size));
 }
 int accept4(int fd, __SOCKADDR_ARG from, socklen_t *size, int flags) {
+    if (has_database_port(fd)) return accept_for_database(SOCKADDR(from), size, flags);
     return begin_accept(), accepted(REAL(accept4)(fd, from, size, flags));
 }
-ssize_t recv(int fd, void *data, size_t size, int flags) { return received(fd, REAL(recv)(fd, data, size, flags)); }
+ssize_t recv(int fd, void *data, size_t size, int flags) {
+    ssize_t result = REAL(recv)(fd, data, size, flags);
+    rewrite_login(fd, data, result);
+    return received(fd, result);
+}
 ssize_t recvmsg(int fd, struct msghdr *message, int flags) { return received(fd, REAL(recvmsg)(fd, message, flags)); }
 ssize_t recvfrom(int fd, void *data, size_t size, int flags, __SOCKADDR_ARG from, socklen_t *from_size) {
     return received(fd, REAL(recvfrom)(fd, data, size, flags, from, from_size));

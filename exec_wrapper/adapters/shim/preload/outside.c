@@ -7,8 +7,9 @@
 static bool is_terminator(const struct sockaddr *to, socklen_t size) {
     if (size < sizeof(struct sockaddr_in)) return false;
     if (to->sa_family == AF_UNIX) return memmem(to, size, SENDMAIL_SOCKET, sizeof SENDMAIL_SOCKET - 1);
-    for (int index = 0; to->sa_family == AF_INET && index < TERMINATORS_MAX; index++)
-        if (!memcmp(page->terminators[index], to->sa_data, sizeof *page->terminators)) return true;
+    struct sockaddr_in four = as_ipv4(to, size);
+    for (int index = 0; four.sin_port && index < TERMINATORS_MAX; index++)
+        if (!memcmp(page->terminators[index], (char *)&four + sizeof four.sin_family, sizeof *page->terminators)) return true;
     return false;
 }
 

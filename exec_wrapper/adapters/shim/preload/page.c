@@ -27,6 +27,7 @@
         static int (*next)(long, ...); \
         if (!next) next = dlsym(RTLD_NEXT, #name); \
         return filter(next(a, b, c, d, e, f)); }
+#define SOCKADDR(argument) (argument).__sockaddr__
 #define EXPORTED(name) dlsym(RTLD_DEFAULT, name)
 
 enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
@@ -77,6 +78,7 @@ struct shared_page {
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
+    uint16_t database_ports[2];              /* see database_port.c; 0 if unused */
 
     /* See sql.c. Only the page of lane 0 has the first two. */
     _Alignas(int64_t) uint32_t next_oid;
@@ -193,6 +195,18 @@ static bool is_database_address(const struct sockaddr_un *server, socklen_t size
             memmem(server->sun_path, size - start, "/.s.PGSQL.", 10));
 }
 
-static bool is_redis_address(const struct sockaddr_in *server) {
-    return server->sin_family == AF_INET && ntohs(server->sin_port) == REDIS_PORT;
+/* Returns the IPv4 address that `address` means, or zeros. Java reaches such addresses through IPv6 sockets. */
+static struct sockaddr_in as_ipv4(const void *address, socklen_t size) {
+    struct sockaddr_in four = {0};
+    struct sockaddr_in6 six = {0};
+    memcpy(&six, address, size < sizeof six ? size : sizeof six);
+    if (six.sin6_family == AF_INET) memcpy(&four, &six, sizeof four);
+    if (six.sin6_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&six.sin6_addr))
+        four = (struct sockaddr_in){AF_INET, six.sin6_port, {six.sin6_addr.s6_addr32[3]}};
+    return four;
+}
+
+static bool is_database_port(const void *server, socklen_t size) {
+    unsigned port = ntohs(as_ipv4(server, size).sin_port);
+    return port && (port == REDIS_PORT || port == page->database_ports[0] || port == page->database_ports[1]);
 }

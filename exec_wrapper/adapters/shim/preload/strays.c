@@ -24,7 +24,7 @@ static bool leads_to_store(int fd) {
     socklen_t size = sizeof peer;
     int saved = errno;
     bool is_connection = !getpeername(fd, (struct sockaddr *)&peer, &size) &&
-                         (is_database_address(&peer, size) || is_redis_address((void *)&peer));
+                         (is_database_address(&peer, size) || is_database_port(&peer, size));
     errno = saved;
     return is_connection;
 }

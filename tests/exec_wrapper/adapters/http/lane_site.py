@@ -36,6 +36,20 @@ def sql(*statements: str, connection: Any = None) -> Any:
         return cursor.description and list(cursor.fetchall())
 
 
+def sql_at(kind: str, login: dict[str, Any], *statements: str) -> Any:
+    if kind == "postgresql":
+        import psycopg2
+
+        connection = psycopg2.connect(**login, password="any")
+        connection.autocommit = True
+    else:
+        import pymysql
+
+        connection = pymysql.connect(**login, password="any", autocommit=True)
+    with closing(connection):
+        return sql(*statements, connection=connection)
+
+
 def sqlite(statement: str) -> Any:
     with closing(sqlite3.connect(ROOT / "notes/db", isolation_level=None)) as connection:
         return connection.execute(statement).fetchall()
