@@ -10,7 +10,7 @@ import shutil
 import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, Mapping, Sequence, Tuple
+from typing import Iterator, Mapping, Sequence, Tuple, cast
 
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.processes import spawn
@@ -25,6 +25,7 @@ from exec_wrapper.protocol.description import OUTSIDE_STORE, Description, live_d
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.protocol.outside_messages import ITEM_BYTES_MAX
 from exec_wrapper.stores.fields import pack_fields
+from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.live_copies import LATEST_MARK_FILE
 from exec_wrapper.stores.service_encoding import state_fields
 from exec_wrapper.stores.service_state import JOURNAL, ServiceState
@@ -70,7 +71,12 @@ def set_up(description: Description) -> None:
 def set_state(description: Description, file: Path, point: int) -> None:
     """Replace the state with the snapshot in `file`, which holds the concatenated parts."""
     with _opened(description) as (_, state), file.open("rb") as stream:
+        narrowed = [spec.name for spec in description.stores if spec.options.get("exclude")]
+        for name in narrowed:
+            cast(FileStore, state.stores[name]).drops_excluded = True
         state.set_state(point, iter(lambda: stream.read(_PART_BYTES), b""))
+        if narrowed:
+            state.adopt(point)  # The journal still has the excluded paths.
 
 
 def snapshot_records(description: Description, file: Path) -> None:

@@ -255,6 +255,8 @@ class Description:
     secret_environment: Dict[str, str] = field(default_factory=dict)
     """Variables for all but the databases. Each has the name of the file in `secrets_directory` with its value."""
     secrets_directory: str = "/etc/spare/secrets"
+    restart_after_warm_up: bool = True
+    """Whether undoing the writes of the warm-up restarts the processes that cache state, as any other undo does."""
     steps_before_application: List[Step] = field(default_factory=list)
     """Run at the build, when only the databases have started."""
 
@@ -266,6 +268,7 @@ class Description:
 def live_directories(description: Description) -> Dict[str, Path]:
     """Return the directory with the files of each store, by name. Release 0.2.0 names none for a database."""
     found = {spec.name: spec.options.get("path") or spec.options.get("data_directory") for spec in description.stores}
+    found.update((one.name, Path(one.options["path"]).parent) for one in description.stores if "is_file" in one.options)
     found[OUTSIDE_STORE] = str(Path(description.state_directory, "outside"))
     return {name: Path(path) for name, path in found.items() if path}
 

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from exec_wrapper.stores.files.selection import FILE_ENDINGS
 from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
@@ -74,11 +75,20 @@ if [ ! -f /usr/share/i18n/locales/{language} ]; then
 fi
 localedef --inputfile={language} --charmap=UTF-8 {language}.UTF-8
 """
+_IS_NAMED_LIKE_FILE: Final = f'case "$directory" in *{"|*".join(FILE_ENDINGS)}) true;; *) false;; esac'
 _OWN_STATE: Final = f"""\
 for directory in {{directories}}; do
   if [ -L "$directory" ]; then
     echo "E: the state directory $directory is a symbolic link; name its target, $(readlink -m "$directory")"
     exit 1
+  fi
+  if [ -f "$directory" ] || ( [ ! -e "$directory" ] && {_IS_NAMED_LIKE_FILE} ); then
+    # SQLite creates its journal beside the file, and other programs replace the file by renaming another.
+    mkdir -p "$(dirname "$directory")"
+    for path in "$(dirname "$directory")" "$directory" "$directory-wal" "$directory-shm" "$directory-journal"; do
+      [ ! -e "$path" ] || chown {SERVICE_USER}:{SERVICE_USER} "$path"
+    done
+    continue
   fi
   mkdir -p "$directory"
   chown -R {SERVICE_USER}:{SERVICE_USER} "$directory"
@@ -186,7 +196,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         processes=[*(server for server, _ in databases), *application],
         barrier=web.barrier if web.address else None,
         request_timeout_ms=service.request_timeout_s * 1000,
-        stores=[*(store for _, store in databases), *map(_file_store, directories)],
+        stores=[*(store for _, store in databases), *(_file_store(service, path) for path in directories)],
         refusals=[_refusal(rule) for rule in service.refuse],
         warm_up=[_request(service, path) for path in service.warm_up],
         periodic=[_periodic(service, periodic) for periodic in service.periodic],
@@ -206,6 +216,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         dropped_headers=[*web.dropped_headers, *service.replies.drop_headers],
         framings=list(service.replies.framing),
         restart_after=service.restart_after,
+        restart_after_warm_up=service.restart_after_warm_up,
         has_own_network=True,
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),
@@ -369,9 +380,11 @@ def _step(service: ServiceDescription, step: Step) -> guest.Step:
     return guest.Step(step.name, exports + step.run, step.user or "root")
 
 
-def _file_store(path: str) -> guest.StoreSpec:
+def _file_store(service: ServiceDescription, path: str) -> guest.StoreSpec:
+    patterns = [one.removeprefix(path) for one in service.state_exclude if one.startswith(path + "/")]
+    options = {"path": path, **({"exclude": patterns} if patterns else {})}
     # The name is part of every state and update. It depends on the path alone, so the list may be reordered.
-    return guest.StoreSpec("files", path.strip("/").replace("/", "-"), {"path": path})
+    return guest.StoreSpec("files", path.strip("/").replace("/", "-"), options)
 
 
 def _refusal(rule: str) -> guest.Refusal:

@@ -21,7 +21,7 @@ from images.services.compiler import REDIS_COMMAND, database_server, read_prefix
 from images.services.databases import tcp_port
 from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
-from images.services.web_presets import WEB_SECTIONS
+from images.services.web_presets import WEB_SECTIONS, web_tier
 from images.typed_text import decode_text
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
@@ -89,6 +89,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
         check_server,
         _check_databases,
         _check_state,
+        _check_exclusions,
         _check_patterns,
         _check_names,
         _check_work,
@@ -202,6 +203,18 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
         report.warning(
             ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
         )
+
+
+def _check_exclusions(service: ServiceDescription, report: Report) -> None:
+    if not service.state_exclude or report.is_partial or service.container is not None:
+        return  # Only the build knows the volumes of a container image.
+    directories = [*service.state, *(web_tier(service).state if service.php else ())]
+    for index, pattern in enumerate(service.state_exclude):
+        if not any(pattern.startswith(directory + "/") for directory in directories):
+            hint = "begin it with a directory in `state`, or remove it: other paths are not replicated anyway"
+            report.error(
+                ("state_exclude", index), f"{pattern} is not inside a state directory", hint, uses=(("state",),)
+            )
 
 
 def _overlap(directory: str, others: Iterable[str]) -> str | None:

@@ -90,6 +90,8 @@ class GenericAdapter:
         self._description = description
         self._result_bytes_max = 2**31
         self._are_caches_stale = self._is_snapshot_open = self._is_restart_due = False
+        self._is_cold = self._repeats_warm_up = False
+        """Whether a process has started since the last warm-up, and whether that calls for another."""
         self._last_write: Optional[RequestContext] = None
         self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
         """The `_version` of each open file that the application created while it started, by its link in /proc;
@@ -349,6 +351,13 @@ class GenericAdapter:
 
     def _prepare_service(self) -> None:
         """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
+        self._refresh_service()
+        if self._is_cold and self._repeats_warm_up:
+            self._request_warm_up()
+            self._refresh_service()
+            self._repeats_warm_up &= not self._is_cold  # Its own undo has caused a restart, and would do so again.
+
+    def _refresh_service(self) -> None:
         if self._exits.has_used_workers:
             self._exits.has_used_workers = False
             self._service.kill_callers()
@@ -382,6 +391,7 @@ class GenericAdapter:
 
     def _undo_start(self) -> None:
         """What an application writes while it starts belongs to no request either."""
+        self._is_cold = True
         self._service.shim.take_stray_writer()
         temporary = self._service.deleted_files()
         try:
@@ -442,6 +452,7 @@ class GenericAdapter:
     def _undo(self, error: Exception) -> http.HttpReply:
         """Stop whatever may still be working on a failed request, and undo its changes."""
         self._are_caches_stale = True
+        self._is_cold |= isinstance(error, WorkerCrashed)
         if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
             self._service.kill_application()
             self._end_statements()
@@ -483,11 +494,12 @@ class GenericAdapter:
         self._restart_databases()
         return True
 
-    def _discard(self) -> None:
+    def _discard(self) -> bool:
         try:
-            self._state.discard()
+            return self._state.discard()
         except RestartNeeded:
             self._restart_databases()
+            return True
 
     def _restart_databases(self) -> None:
         _logger.warning("restarting the database and rebuilding its content")
@@ -498,8 +510,20 @@ class GenericAdapter:
         self._state.reopen()
 
     def _warm_up(self) -> None:
-        """Execute the warm-up requests and undo them. Compiled code and the page cache stay warm."""
-        failure = ""
+        """Warm up for a new state. Even if processes are replaced afterwards, the page cache stays warm."""
+        description = self._description
+        replaces_workers = description.restart_after_warm_up and any(
+            one.replace_workers for one in description.processes
+        )
+        self._repeats_warm_up = (
+            bool(description.warm_up) and description.restart_after == "never" and not replaces_workers
+        )
+        # After a failure, the domain still serves: the cause may be in the state, which only a running cell can repair.
+        self._notices.append(Notice(WARM_UP_FAILED, self._request_warm_up()))
+
+    def _request_warm_up(self) -> str:
+        """Execute the warm-up requests and undo them. Return the last failure, if there is one."""
+        failure, has_written = "", False
         for request in self._description.warm_up:
             context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._start_application()
@@ -510,14 +534,26 @@ class GenericAdapter:
                 failure = "the warm-up request for %s failed: %s" % (request.path, error)
                 _logger.warning("%s", failure)
                 self._undo(error)
+                self._repeats_warm_up = False  # Each restart could cost a timeout.
                 continue
             if status >= 500:
                 failure = "the warm-up request for %s returned status %d" % (request.path, status)
                 _logger.warning("%s", failure)
-            self._discard()
+            has_written |= self._discard()
+            self._are_caches_stale |= not self._repeats_warm_up
+        self._is_cold = False
+        if has_written and self._description.restart_after_warm_up:
             self._are_caches_stale = True
-        # The domain still serves: the cause may be in the state, which only a running cell can repair.
-        self._notices.append(Notice(WARM_UP_FAILED, failure))
+            self._repeats_warm_up &= not any(one.restart_on_rewind for one in self._description.processes)
+        elif has_written and self._has_undone_file_open():
+            self._service.kill_application()
+            self._start_application()
+            self._repeats_warm_up = False
+        return failure
+
+    def _has_undone_file_open(self) -> bool:
+        has_deleted = bool(self._service.deleted_files().keys() - self._undone_files.keys())
+        return has_deleted or not set(self._take_undone_databases()).isdisjoint(self._service.open_paths())
 
     # ── groups ──
 

@@ -33,6 +33,7 @@ from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_r
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
 from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.files.selection import selections, shim_patterns
 from exec_wrapper.stores.sql_servers import tcp_ports
 
 _logger = logging.getLogger(SERVICE_LOGGER)
@@ -76,8 +77,8 @@ class Service:
     def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
         """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
         self._description = description
-        self._store_paths = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, self._store_paths)
+        self._stores = selections(description)
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, shim_patterns(self._stores))
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
         self.exits: Exits = _NoExits()
@@ -214,9 +215,9 @@ class Service:
 
     def deleted_files(self) -> Dict[str, str]:
         """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
-        stores = tuple(os.path.realpath(path) + "/" for path in self._store_paths)
         found = (item for process in self._application for item in process.open_paths().items())
-        return {link: path for link, path in found if path.startswith(stores) and path.endswith(" (deleted)")}
+        gone = ((link, path, path.removesuffix(" (deleted)")) for link, path in found if path.endswith(" (deleted)"))
+        return {link: path for link, path, former in gone if any(store.holds(former) for store in self._stores)}
 
     def stop_application(self) -> None:
         """Stop the application gracefully."""
