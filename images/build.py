@@ -449,6 +449,7 @@ def describe_image(
         adapter=msgspec.UNSET if definition.service is None else "generic",
         request_timeout_s=msgspec.UNSET if definition.service is None else definition.service.request_timeout_s,
         command_timeout_s=msgspec.UNSET if definition.service is None else definition.service.command_timeout_s,
+        url=msgspec.UNSET if definition.service is None else definition.service.url,
         executes_groups=True if definition.service and definition.service.executes_groups else msgspec.UNSET,
     )
 

@@ -78,6 +78,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The longest timeout of a management command; absent likewise."""
     executes_groups: bool | msgspec.UnsetType = msgspec.UNSET
     """Present if the cell may send the image envelopes of grouped writes."""
+    url: str | msgspec.UnsetType = msgspec.UNSET
+    """From the service description; absent in images before release 0.4.0."""
 
     @property
     def has_generic_adapter(self) -> bool:

@@ -119,6 +119,7 @@ class WrappedService(msgspec.Struct, frozen=True):
     npm_lock: str = ""
     """The guest's path of a lock file in the recipe, whose packages are installed next to it."""
     executes_groups: bool = False
+    url: str = ""
 
     def __repr__(self) -> str:
         return f"WrappedService(secrets={sorted(self.secrets)})"

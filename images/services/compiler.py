@@ -117,7 +117,12 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
     wrapped = WrappedService(
-        secrets, service.request_timeout_s, command_timeout_s, lock.path if lock else "", executes_groups(service)
+        secrets,
+        service.request_timeout_s,
+        command_timeout_s,
+        lock.path if lock else "",
+        executes_groups(service),
+        url=service.url,
     )
     return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
 
