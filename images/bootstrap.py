@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.protocol.description import CONTAINER_ROOT
 from images.apt_sources import proxy_options, sources_for
 from images.child_process import run
 from images.overlay import BUILD_SCRIPT, GUEST_ROOT
@@ -41,6 +42,13 @@ _BASE_HOOK: Final = (
     " /usr/lib/python3* > /dev/null; fi"
 )
 _COMPILE_SHIM: Final = "gcc -O2 -shared -fPIC -fno-delete-null-pointer-checks -o shim.so shim.c -ldl"
+_WITHOUT_HOST: Final = (
+    # A container's programs run during the steps. In mmdebstrap's chroot, they would share /dev/shm and the terminals
+    # with this machine, and /proc would show them processes whose root is this machine's.
+    'mount --rbind "$1" "$1"; cd "$1"; mount -t proc proc proc; mount -t tmpfs -o mode=1777 shm dev/shm;'
+    " mount -t devpts -o newinstance devpts dev/pts; pivot_root . mnt; cd /; busybox umount -l /mnt;"
+    f" exec {BUILD_SCRIPT}"
+)
 _STRIP_HOOK: Final = (
     # Remove every trace of the build machine (its id, resolver and mirrors), and all logs and caches.
     'cd "$1" && rm -rf etc/apt etc/resolv.conf etc/passwd- etc/group- etc/shadow- etc/gshadow- etc/.pwd.lock'
@@ -104,8 +112,10 @@ def bootstrap_base(release: str, packages: tuple[str, ...], target: Path, worksh
     _mmdebstrap([*options, f"--customize-hook={_BASE_HOOK}"], release, target, workshop)
 
 
-def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop) -> None:
+def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop, container: Path | None = None) -> None:
     """Extract `overlay` on top of `base`, run the recipe's steps there, and pack the result as `target`.
+
+    `container` is an archive to extract at `CONTAINER_ROOT` before the steps.
 
     Raises:
         BuildFailed: a step failed.
@@ -116,7 +126,7 @@ def assemble_rootfs(base: Path, overlay: Path, target: Path, workshop: Workshop)
         f"--setup-hook={_unpack(base)}",
         # Extract inside the chroot, so that an absolute symbolic link cannot redirect a path to this machine's files.
         f'--customize-hook=chroot "$1" tar --extract --directory / --numeric-owner < {shlex.quote(str(overlay))}',
-        f'--customize-hook={_CLEAN_ENVIRONMENT} chroot "$1" {BUILD_SCRIPT}',
+        f"--customize-hook={_run_steps(container)}",
         f'--customize-hook=rm -rf "$1{GUEST_ROOT}/build"',
         f"--customize-hook={_STRIP_HOOK}",
         *("", str(target)),
@@ -138,6 +148,17 @@ def compile_shim(compiler: Path, source: bytes, target: Path, workshop: Workshop
     run(["sh", "-c", script, "sh", str(root)], workshop.progress, workshop.log, workshop.environment())
     (root / "shim.so").rename(target)
     shutil.rmtree(root)
+
+
+def _run_steps(container: Path | None) -> str:
+    """Return the hook that runs the recipe's steps."""
+    if container is None:
+        return f'{_CLEAN_ENVIRONMENT} chroot "$1" {BUILD_SCRIPT}'
+    return (
+        f'chroot "$1" mkdir -p {CONTAINER_ROOT}'
+        f' && chroot "$1" tar --extract --directory {CONTAINER_ROOT} --numeric-owner < {shlex.quote(str(container))}'
+        f' && {_CLEAN_ENVIRONMENT} unshare --mount --pid --fork sh -ec {shlex.quote(_WITHOUT_HOST)} sh "$1"'
+    )
 
 
 def _unpack(archive: Path) -> str:

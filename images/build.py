@@ -37,6 +37,7 @@ from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
+from images.containers.tree import members
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
 from images.layers import LayerStore, exclusive, shared_cache
@@ -65,6 +66,8 @@ STEP_COUNT: Final = 7
 FREE_MIB_MIN: Final = 1024
 """Free space that a build needs in addition to three times the recipe's disk size."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
+_CONTAINER_IN_MEMORY_MIB_MAX: Final = 256
+"""With a larger container image, the build works on the disk, so that its memory does not grow with the image."""
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
 _SHIM: Final = f"{GUEST_ROOT}/exec_wrapper/adapters/shim"
@@ -160,7 +163,9 @@ def _build_new(
     with _work_directory(catalog.directory, definition.name) as directory:
         secrets = tuple(value.decode() for value in definition.service.secrets.values()) if definition.service else ()
         recipe = definition.recipe
-        workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, _memory_mib(recipe.disk_mib))
+        is_large = definition.container is not None and definition.container.size_mib > _CONTAINER_IN_MEMORY_MIB_MAX
+        memory_mib = 0 if is_large else _memory_mib(recipe.disk_mib)
+        workshop = Workshop(directory, log, recipe.source_date_epoch, progress, secrets, memory_mib)
         layers = LayerStore(_private_directory(catalog.directory / ".layers"), is_refresh, shared_cache())
         return _run_steps(definition, inputs, catalog, workshop, layers)
 
@@ -202,7 +207,8 @@ def _run_steps(
         overlay = workshop.directory / "overlay.tar"
         write_overlay(overlay, (*wheels.files, *modules, *inputs.files, *adapter), recipe.source_date_epoch)
         with _named_step_errors() if definition.service else nullcontext():
-            assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop)
+            container = definition.container.archive if definition.container else None
+            assemble_rootfs(base, overlay, result / ROOTFS_FILE, workshop, container)
     with progress.step("initial file system"):
         busybox = read_busybox(result / ROOTFS_FILE)
         (result / INITRD_FILE).write_bytes(build_initrd(kernel, recipe.modules, busybox))
@@ -386,7 +392,7 @@ def missing_disk_tools() -> dict[str, str]:
 def _measure(rootfs: Path) -> tuple[int, int]:
     content_bytes = entry_count = 0
     with tarfile.open(rootfs) as tar:
-        for member in tar:
+        for member in members(tar):
             entry_count += 1
             content_bytes += -(-member.size // _BLOCK_BYTES) * _BLOCK_BYTES
     return content_bytes, entry_count
@@ -450,6 +456,7 @@ def describe_image(
         request_timeout_s=msgspec.UNSET if definition.service is None else definition.service.request_timeout_s,
         command_timeout_s=msgspec.UNSET if definition.service is None else definition.service.command_timeout_s,
         url=msgspec.UNSET if definition.service is None else definition.service.url,
+        container=definition.container.origin if definition.container else msgspec.UNSET,
         executes_groups=True if definition.service and definition.service.executes_groups else msgspec.UNSET,
     )
 
@@ -470,7 +477,7 @@ def parse_dpkg_status(text: str) -> dict[str, str]:
 def _read_members(archive: Path, wanted: set[str]) -> dict[str, bytes]:
     contents = {}
     with tarfile.open(archive) as tar:
-        for member in tar:
+        for member in members(tar):
             name = posixpath.normpath(member.name)
             if name in wanted and (file := tar.extractfile(member)) is not None:
                 contents[name] = file.read()

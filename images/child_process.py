@@ -54,7 +54,7 @@ def run(
         DiskFull: the exit code is not 0, and the output reports that no space is left.
     """
     with open(log, "a", encoding="utf-8", opener=partial(os.open, mode=0o600)) as log_file:
-        log_file.write("$ " + _USER_INFORMATION.sub("", " ".join(command)) + "\n")
+        log_file.write("$ " + _USER_INFORMATION.sub("", _redacted(" ".join(command), secrets)) + "\n")
         log_file.flush()
         process = subprocess.Popen(
             _contained(command if in_memory is None else _with_tmpfs(command, *in_memory)),
@@ -125,7 +125,7 @@ def _redacted(line: str, secrets: Sequence[str]) -> str:
 
 def _readable(line: str) -> str:
     """Shorten a line of output for display, and remove mmdebstrap's `I: ` prefix."""
-    return line.strip().removeprefix("I: ")[:DETAIL_CHARACTERS_MAX]
+    return "".join(filter(str.isprintable, line.strip().removeprefix("I: ")[:DETAIL_CHARACTERS_MAX].expandtabs(1)))
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:

@@ -36,6 +36,13 @@ class ManifestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     size_bytes: int
 
 
+class ContainerOrigin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The container image from which an image's application comes."""
+
+    source: str
+    digest: str
+
+
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of `manifest.json`."""
 
@@ -80,6 +87,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Present if the cell may send the image envelopes of grouped writes."""
     url: str | msgspec.UnsetType = msgspec.UNSET
     """From the service description; absent in images before release 0.4.0."""
+    container: ContainerOrigin | msgspec.UnsetType = msgspec.UNSET
+    """Present if the service description has `[container]`."""
 
     @property
     def has_generic_adapter(self) -> bool:

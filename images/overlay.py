@@ -153,7 +153,8 @@ def _secret_files(definition: ImageDefinition) -> Iterator[OverlayFile]:
 def _digest_inputs(definition: ImageDefinition, files: Iterable[OverlayFile], requirements: bytes | None) -> str:
     initrd_init = (GUEST_SCRIPTS / "initrd-init").read_bytes()
     parts = (BUILD_FORMAT, canonical_recipe(definition), requirements, initrd_init, _digest_contents(files))
-    return hashlib.sha256(msgspec.msgpack.encode(parts)).hexdigest()
+    origins = (definition.container.origin,) if definition.container else ()
+    return hashlib.sha256(msgspec.msgpack.encode((*parts, *origins))).hexdigest()
 
 
 def _digest_contents(files: Iterable[OverlayFile]) -> str:

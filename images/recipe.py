@@ -14,11 +14,12 @@ import msgspec
 
 from images.apt_sources import DEBIAN_RELEASES
 from images.errors import RecipeInvalid, RecipeUnknown
-from images.manifest import primary_variant, stored_variant
+from images.manifest import ContainerOrigin, primary_variant, stored_variant
 from images.typed_text import NotText, character_hint, decode_text
 
 RECIPES: Final = Path(__file__).parent / "recipes"
 VARIANT_SEPARATOR: Final = "+"
+SOURCE_DATE_EPOCH: Final = 1_700_000_000
 
 Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,39}$")]
 PackageName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+.-]+$")]
@@ -103,7 +104,7 @@ class Recipe(
     """A JSON file in the root file system in which a step describes the data it loaded. Copied to the manifest."""
     not_reproducible: tuple[str, ...] = ()
     """Patterns of paths whose bytes differ between builds, each followed by `#` and the reason."""
-    source_date_epoch: int = 1_700_000_000
+    source_date_epoch: int = SOURCE_DATE_EPOCH
     """The latest file time in the image, in seconds since 1970. Changing it changes the image's digest."""
     variants: dict[str, RecipeVariant] = {}
 
@@ -125,6 +126,14 @@ class WrappedService(msgspec.Struct, frozen=True):
         return f"WrappedService(secrets={sorted(self.secrets)})"
 
 
+class ContainerLayer(msgspec.Struct, frozen=True):
+    """The files of a container image, which the build unpacks into a directory of the guest."""
+
+    origin: ContainerOrigin
+    archive: Path
+    size_mib: int
+
+
 class ImageDefinition(msgspec.Struct, frozen=True):
     """The input of a build: a recipe with at most one of its variants applied."""
 
@@ -137,6 +146,7 @@ class ImageDefinition(msgspec.Struct, frozen=True):
     """The directory that `source` and `requirements` are relative to."""
     service: WrappedService | None = None
     """Set if the recipe was compiled from a service description."""
+    container: ContainerLayer | None = None
 
 
 def recipe_names(directory: Path = RECIPES) -> tuple[str, ...]:

@@ -8,14 +8,18 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from msgspec import structs
+
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.stores.files.selection import FILE_ENDINGS
 from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
+from images.containers.guest_description import STAGED_FILES, in_container, with_container_defaults
+from images.errors import RecipeInvalid
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
-from images.recipe import ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
+from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
 from images.services.databases import host_steps, script_files, script_steps, sql_databases, tcp_port
 from images.services.front_key import public_half
@@ -96,24 +100,33 @@ done
 """
 
 
-def define_service(service: ServiceDescription, directory: Path, secrets_directory: Path) -> ImageDefinition:
+def define_service(
+    service: ServiceDescription, directory: Path, secrets_directory: Path, container: ContainerLayer | None = None
+) -> ImageDefinition:
     """Return what the image builder needs for a checked description. Missing secrets are generated.
 
     Args:
         service: the description.
         directory: where its `source` files and `requirements` are.
         secrets_directory: holds the secrets of this site.
+        container: the image of `[container]`, with which the description has been resolved.
 
     Raises:
         RecipeInvalid: a secret is unusable.
         OSError: a source cannot be read, or a secret cannot be written.
     """
-    secrets = ensure_secrets(secrets_directory, service.secrets)
+    for variable, name in service.secret_environment.items():
+        if name not in service.secrets and not (secrets_directory / name).is_file():
+            message = f"{secrets_directory} lacks the file that `secret_environment` names for {variable}."
+            raise RecipeInvalid(message, "Create it, or list its name in `secrets` to have it generated.")
+    secrets = ensure_secrets(secrets_directory, [*service.secrets, *service.secret_environment.values()])
     if service.served_database:
         secrets[PUBLIC_KEY] = public_half(secrets.pop(FRONT_KEY))
     keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")
     certificate = outside.certificate_for(hosts, secrets_directory).read_text(encoding="ascii") if hosts else ""
     recipe = compile_recipe(service, directory, keys, certificate)
+    if container is not None:
+        recipe = structs.replace(recipe, disk_mib=recipe.disk_mib + container.size_mib)
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
     wrapped = WrappedService(
@@ -124,7 +137,7 @@ def define_service(service: ServiceDescription, directory: Path, secrets_directo
         executes_groups(service),
         url=service.url,
     )
-    return ImageDefinition(service.name, recipe, None, False, directory, wrapped)
+    return ImageDefinition(service.name, recipe, None, False, directory, wrapped, container)
 
 
 def compile_recipe(
@@ -159,7 +172,7 @@ def compile_recipe(
             *script_files(service),
             *outside.files(service, certificate),
             *(
-                compiled
+                structs.replace(compiled, path=STAGED_FILES + compiled.path) if service.container else compiled
                 for file in filter(None, (*service.file, _npm_lock(service)))
                 for compiled in _recipe_files(file, directory)
             ),
@@ -171,14 +184,25 @@ def compile_recipe(
             *outside.steps_before_set_up(service),
             RecipeStep("setting the service up", _SET_UP),
             *outside.sendmail_steps(service),
-            *outside.steps_after_set_up(service, state_directories(service)),
+            *outside.steps_after_set_up(
+                service, [guest.CONTAINER_ROOT] if service.container else state_directories(service)
+            ),
         ),
         not_reproducible=("/* # set-up steps use the real time, random values and the site's secrets",),
     )
 
 
 def compile_description(service: ServiceDescription, gateway_keys: Sequence[str] = ()) -> guest.Description:
-    """Return the generic adapter's runtime description for a checked `service.toml`."""
+    """Return the generic adapter's runtime description for a checked `service.toml`.
+
+    One with `[container]` must have been resolved; see `images.containers.configuration`.
+    """
+    if (container := service.container) is None:
+        return _describe(service, gateway_keys)
+    return in_container(_describe(with_container_defaults(service, container), gateway_keys), service, container)
+
+
+def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest.Description:
     web = web_tier(service)
     databases = [
         database_server(kind, database, service.release, service.container is not None)
@@ -191,6 +215,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         application = [_restartable(one) if one.command[0] == _GUNICORN else one for one in application]
     directories = state_directories(service)
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
+    own_steps = [] if service.container else [own_state]  # A container's volumes keep their owners.
     steps_before = [_step(service, step) for step in service.step if step.before_start]
     steps_after = [_step(service, step) for step in service.step if not step.before_start]
     description = guest.Description(
@@ -198,6 +223,7 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
         http_address=web.address,
         host=urlsplit(service.url).netloc,
         environment=_environment(service),
+        secret_environment=service.secret_environment,
         processes=[*(server for server, _ in databases), *application],
         barrier=web.barrier if web.address else None,
         request_timeout_ms=service.request_timeout_s * 1000,
@@ -211,9 +237,9 @@ def compile_description(service: ServiceDescription, gateway_keys: Sequence[str]
             )
             for one in service.command
         ],
-        steps_before_start=[own_state, *steps_before, own_state],
+        steps_before_start=[*own_steps, *steps_before, *own_steps],
         steps_before_application=list(script_steps(service)),
-        steps_after_start=[*steps_after, own_state],
+        steps_after_start=[*steps_after, *own_steps],
         read_prefixes=read_prefixes(service),
         lane_directories=_lane_directories(service) if service.reads else [],
         scratch_directories=[*_SCRATCH, *_DISPOSABLE],
@@ -378,7 +404,7 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
 
 
 def _step(service: ServiceDescription, step: Step) -> guest.Step:
-    names = service.secrets if step.user in (None, "root", SERVICE_USER) else []
+    names = service.secrets if service.container or step.user in (None, "root", SERVICE_USER) else []
     names = [name for name in names if name != FRONT_KEY or not service.served_database]
     # Put the exports on the script's first line, so that the shell reports the script's own line numbers.
     exports = "".join(f'export {name.upper()}="$(cat {SECRETS_DIRECTORY}/{name})"; ' for name in names)

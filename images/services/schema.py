@@ -16,8 +16,6 @@ SERVICE_USER: Final = "www-data"
 """Runs the service's code and owns its state directories."""
 SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 """In the guest: one file for each secret, without a newline, readable by root and `SERVICE_USER`."""
-CONTAINER_ROOT: Final = "/srv/container"
-"""In the guest: the files of the image of `[container]`."""
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
@@ -179,6 +177,9 @@ class Container(Struct, frozen=True):
     """Further names for 127.0.0.1."""
     migrate: list[list[Argument]] = []
     """Commands that are passed to the entry point before the application starts, in a build and in an upgrade."""
+    volumes: list[GuestPath] | None = None
+    """They are added to `state`."""
+    stop_signal: Line | None = None
 
 
 class Replies(Struct, frozen=True):

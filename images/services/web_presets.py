@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from exec_wrapper.protocol.description import Barrier, Directory, Process
+from images.containers.guest_description import application
 from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,
@@ -22,7 +23,7 @@ from images.services.schema import (
     Setting,
 )
 
-WEB_SECTIONS: Final = ("php", "gunicorn", "rack", "node", "apache", "http")
+WEB_SECTIONS: Final = ("php", "gunicorn", "rack", "node", "apache", "http", "container")
 
 
 PING: Final = "/spare-ping"
@@ -67,6 +68,11 @@ def web_tier(service: ServiceDescription) -> WebTier:
         return node_tier(service.node)
     if service.apache is not None:
         return apache_tier(service, service.apache)
+    if service.container is not None:
+        process = application(service.container)
+        return WebTier(
+            process.ready_address, Barrier(process.ready_address, service.container.barrier or ""), (), (process,)
+        )
     assert service.http is not None
     address = socket_address(service.http.socket)
     return WebTier(address, Barrier(address, service.http.barrier or ""))

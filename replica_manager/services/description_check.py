@@ -28,6 +28,7 @@ from replica_manager.config.findings import ConfigError, Finding, Report, did_yo
 from replica_manager.config.loader import read_text
 from replica_manager.config.positions import KeyPath, find_positions
 from replica_manager.config.syntax import parse
+from replica_manager.services.container_check import check_container
 from replica_manager.services.database_check import check_database_access
 from replica_manager.services.outside_check import check_outside
 
@@ -38,6 +39,7 @@ _PRESET_PROCESSES: Final = {
     "php-fpm": ("php",),
     "unicorn": ("rack",),
     **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql", "redis")},
+    "container": ("container",),
     "redis-relay": ("redis",),
 }
 """The sections that start each process."""
@@ -101,6 +103,7 @@ def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_database_access(service, path.parent, report)
+    check_container(service, path.parent, report)
     check_outside(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
         _check_cell_file(service, path.with_name(CELL_FILE), report)
@@ -122,7 +125,7 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
     if service.mariadb is not None and service.mariadb.serve:
         report.error(("mariadb", "serve"), "only PostgreSQL can be served", "remove this key, or use [postgresql]")
     elif not given and not report.is_partial:
-        hint = "add [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]"
+        hint = "add [container], [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]"
         hint += "; to serve the database itself, write serve = true under [postgresql]" if service.postgresql else ""
         report.error(
             (), "no section defines a server that answers HTTP requests", hint, uses=(("postgresql", "serve"),)
@@ -131,7 +134,7 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
     if given == ["http"] and not service.process and not report.is_partial:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
-    if given in (["http"], ["node"]) and report.is_given(("body_mib_max",)):
+    if given in (["http"], ["node"], ["container"]) and report.is_given(("body_mib_max",)):
         report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
     port = service.url.rpartition(":")[2]
     if port.isdigit() and not 0 < int(port) < 65536:
@@ -199,7 +202,7 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
             report.error(path, f"{directory} maps to the same store name as an earlier directory", "rename one")
     has_store = service.state or any(one is not None for one in (service.mariadb, service.postgresql, service.redis))
-    if not has_store and not report.is_partial and not report.findings:
+    if not has_store and service.container is None and not report.is_partial and not report.findings:
         report.warning(
             ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
         )
@@ -258,7 +261,7 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
                 ("secrets", index), f"build steps already have a variable {name.upper()}", "choose another name"
             )
     for name, value in service.environment.items():
-        if name in _ADAPTER_VARIABLES:
+        if name in _ADAPTER_VARIABLES and not (service.container and name == "LD_PRELOAD"):
             report.error(("environment", name), "the adapter sets this variable")
         if "\0" in value:
             report.error(("environment", name), "a variable cannot contain a NUL character")

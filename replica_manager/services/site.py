@@ -4,15 +4,19 @@ import json
 import os
 import tarfile
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from exec_wrapper.protocol.description import DESCRIPTION_PATH
 from images.build import build_definition
 from images.catalog import Catalog, Image
+from images.containers.configuration import resolve
+from images.containers.fetch import open_container, source_label
 from images.errors import ImageCorrupt, RecipeInvalid
+from images.manifest import ContainerOrigin
 from images.progress import Report
+from images.recipe import ContainerLayer
 from images.services.compiler import define_service
 from images.services.gateway import (
     SETTINGS_FILE,
@@ -25,6 +29,7 @@ from images.services.gateway import (
 from images.services.schema import DESCRIPTION_FILE, TEMPLATES, ServiceDescription, template_names
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.config.findings import ConfigError
+from replica_manager.services import container_programs
 from replica_manager.services.description_check import load_description
 
 
@@ -42,8 +47,27 @@ class Site:
         Raises:
             ImageError: see `images.build.build`.
         """
-        definition = define_service(self.description, self.directory, self.secrets_directory)
+        service, layer = self._with_image(catalog, report, is_refresh)
+        definition = define_service(service, self.directory, self.secrets_directory, layer)
         return build_definition(definition, catalog, report, is_refresh=is_refresh)
+
+    def resolved(self, catalog: Catalog) -> "Site":
+        """Return the site with what its description leaves to a container image filled in. Errors as for `build`."""
+        return replace(self, description=self._with_image(catalog, lambda _: None, False)[0])
+
+    def _with_image(
+        self, catalog: Catalog, report: Report, is_refresh: bool
+    ) -> tuple[ServiceDescription, ContainerLayer | None]:
+        service = self.description
+        if (container := service.container) is None:
+            return service, None
+        image = open_container(container, self.directory, catalog, report, is_refresh=is_refresh)
+        if obstacle := container_programs.obstacle(
+            image, container, service.environment, [file.path for file in service.file]
+        ):
+            raise RecipeInvalid(obstacle, container_programs.REMEDY)
+        layer = ContainerLayer(ContainerOrigin(source_label(container), image.digest), image.tree, image.size_mib)
+        return resolve(service, image.config), layer
 
     def secret(self, name: str) -> str:
         """Return a secret; it exists once the site has been created or built."""

@@ -1,0 +1,140 @@
+"""Builds a Dockerfile with buildah.
+
+buildah gets a copy of the context that has exactly the files of its fingerprint. So no change is missed, and
+`COPY . .` cannot put the site's secrets or the catalog into the image.
+"""
+
+import hashlib
+import os
+import posixpath
+import re
+import shutil
+import stat
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from images.containers.sources import is_loopback
+from images.containers.tools import Tools, credential_files, require
+from images.errors import RecipeInvalid
+from images.manifest import file_digest
+from images.services.schema import DESCRIPTION_FILE, Container
+from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
+
+_SITE_FILES: Final = (DESCRIPTION_FILE, SECRETS_DIRECTORY_NAME, "spare.toml", "approval.key")
+_REGISTRIES: Final = Path("/etc/containers/registries.conf")
+_HINT: Final = 'If the Dockerfile needs BuildKit, build it with Docker and write image = "docker-daemon:NAME:TAG".'
+
+
+class Context:
+    """A Dockerfile and the files that it may copy."""
+
+    def __init__(self, container: Container, site: Path, withheld: Sequence[Path] = ()) -> None:
+        """Find the Dockerfile of a description in `site`. The site's own files and `withheld` are left out.
+
+        Raises:
+            RecipeInvalid: there is no such directory or Dockerfile.
+        """
+        self._container = container
+        self.directory = (site / (container.build or "")).resolve()
+        if not self.directory.is_dir():
+            raise RecipeInvalid(f"There is no directory {self.directory}.", "Name the Dockerfile's context in `build`.")
+        names = [container.dockerfile] if container.dockerfile else ["Dockerfile", "Containerfile"]
+        if (dockerfile := self._first(names)) is None:
+            raise RecipeInvalid(f"There is no file {self.directory / names[0]}.", "Correct `build` or `dockerfile`.")
+        self.dockerfile = dockerfile
+        ignored = self._first([f"{dockerfile}.dockerignore", ".dockerignore", ".containerignore"])
+        self._ignored = ignored.read_text("utf-8-sig", "replace") if ignored else ""
+        private = (site, *(site / name for name in _SITE_FILES), *withheld, *credential_files())
+        self._withheld = {path.resolve() for path in private} - {self.directory}
+
+    def fingerprint(self) -> str:
+        """Return a digest of all that the build reads, apart from base images and downloads."""
+        digest = hashlib.sha256(repr((self.dockerfile.read_bytes(), self._ignored)).encode())
+        for path in self._entries(self.directory, _patterns(self._ignored)):
+            content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
+            digest.update(ascii((str(path.relative_to(self.directory)), path.lstat().st_mode, content)).encode())
+        return digest.hexdigest()
+
+    def build(self, tools: Tools) -> str:
+        """Build the image in the directory of `tools`, and return its name for skopeo.
+
+        Raises:
+            ImageError: buildah is missing or has failed.
+        """
+        require("buildah")
+        work, container = tools.directory, self._container
+        self._copy(work / "context")
+        arguments = [f"{name}={value}" for name, value in container.build_args.items()]
+        (work / "ignored").write_text(self._ignored)
+        (work / "registries").write_text(_registries(" ".join((self.dockerfile.read_text("latin-1"), *arguments))))
+        command = [
+            *("env", f"--chdir={work}/context", "buildah", f"--root={work}/storage", f"--runroot={work}/run"),
+            *(f"--registries-conf={work}/registries", "build", "--format=docker", "--platform=linux/amd64"),
+            # With `--isolation=chroot`, a base image's programs could reach this machine's files.
+            *("--isolation=oci", "--network=host", "--cap-drop=CAP_MKNOD,CAP_NET_RAW"),
+            *(["--runtime=runc"] if shutil.which("runc") else []),  # Unlike crun, it supports every layout of cgroups.
+            *([] if container.tls_verify else ["--tls-verify=false"]),
+            *([f"--target={container.target}"] if container.target else []),
+            *(f"--build-arg={argument}" for argument in arguments),
+            *(f"--file={self.dockerfile}", f"--ignorefile={work}/ignored", f"--tag=dir:{work}/built", "."),
+        ]
+        tools.run(command, f"build {self.dockerfile}", secrets=arguments, hint=_HINT)
+        return f"dir:{work}/built"
+
+    def _first(self, names: Sequence[str]) -> Path | None:
+        return next((self.directory / name for name in names if (self.directory / name).is_file()), None)
+
+    def _entries(self, directory: Path, patterns: Sequence[tuple[bool, list[str]]]) -> Iterator[Path]:
+        for path in sorted(directory.iterdir()):
+            if path in self._withheld or _is_surely_ignored(path.relative_to(self.directory).parts, patterns):
+                continue
+            kind = stat.S_IFMT(path.lstat().st_mode)
+            if kind in (stat.S_IFREG, stat.S_IFLNK):
+                yield path
+            elif kind == stat.S_IFDIR and not (path / SECRETS_DIRECTORY_NAME / SALT).exists():  # not another site
+                yield path
+                yield from self._entries(path, patterns)
+
+    def _copy(self, target: Path) -> None:
+        target.mkdir()
+        for path in self._entries(self.directory, _patterns(self._ignored)):
+            copy = target / path.relative_to(self.directory)
+            if path.is_symlink() or path.is_file():
+                shutil.copy2(path, copy, follow_symlinks=False)
+            else:
+                copy.mkdir()
+                shutil.copymode(path, copy)
+
+
+def _patterns(text: str) -> list[tuple[bool, list[str]]]:
+    """Return the lines of a `.dockerignore`, last first: whether each is an exception, and its segments."""
+    lines = [line.strip() for line in reversed(text.splitlines()) if line.strip() and not line.startswith("#")]
+    return [
+        (line[0] == "!", posixpath.normpath(line.removeprefix("!").strip()).strip("/").split("/")) for line in lines
+    ]
+
+
+def _is_surely_ignored(parts: Sequence[str], patterns: Sequence[tuple[bool, list[str]]]) -> bool:
+    """Return whether a path is ignored with all that is below it. In case of doubt it is not, and buildah decides."""
+    for is_exception, segments in patterns:
+        is_anywhere = segments[0] == "**" and len(segments) == 2 and not is_exception
+        names, wanted = (parts[-1:], segments[1:]) if is_anywhere else (parts, segments)
+        is_plain = not re.search(r"\*\*|[\[\\]", "/".join(wanted))
+        matches = all(map(fnmatchcase, names, wanted))
+        if is_exception and (matches or not is_plain):
+            return False
+        if is_plain and matches and len(wanted) <= len(names):
+            return True
+    return False
+
+
+def _registries(mentioned: str) -> str:
+    """Return this machine's registries.conf(5), with Docker's rules for short names and for registries on loopback."""
+    own = _REGISTRIES.read_text() if _REGISTRIES.exists() else ""
+    settings = re.sub(r"(?m)^\s*#.*", "", own)
+    search = "" if "unqualified-search-registries" in settings else 'unqualified-search-registries = ["docker.io"]\n'
+    hosts = {host + port for host, port in re.findall(r"([\w.-]+)(:[0-9]+)?", mentioned) if is_loopback(host)}
+    new = sorted(host for host in hosts if f'"{host}"' not in settings)
+    return search + settings + "".join(f'\n[[registry]]\nlocation = "{host}"\ninsecure = true\n' for host in new)

@@ -1,0 +1,80 @@
+"""The parts of the guest's description that depend on `[container]`. They need a resolved description."""
+
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from exec_wrapper.protocol import description as guest
+from exec_wrapper.protocol.description import CONTAINER_ROOT
+from images.services.schema import Command, Container, Process, ServiceDescription, Worker
+
+PROCESS_NAME: Final = "container"
+STAGED_FILES: Final = f"{CONTAINER_ROOT}.files"
+"""Where the build puts each `[[file]]`. The set-up moves it into the tree, whose links only it can resolve safely."""
+_Program = TypeVar("_Program", Command, Process, Worker)
+
+
+def application(container: Container) -> guest.Process:
+    """Return the process that the entry point starts."""
+    assert container.stop_signal is not None, "the description is not resolved"
+    return guest.Process(
+        name=PROCESS_NAME,
+        command=[*(container.entrypoint or ()), *(container.command or ())],
+        user=container.user or "0",
+        working_directory=container.directory or "/",
+        ready_address=f"tcp:127.0.0.1:{container.port}",
+        stop_signal=container.stop_signal,
+        restart_on_rewind=container.restart_on_rewind,
+        root=CONTAINER_ROOT,
+    )
+
+
+def with_container_defaults(service: ServiceDescription, container: Container) -> ServiceDescription:
+    """Give the container's user and directory to every program that names none.
+
+    The environment is removed, because the guest's own programs must not get an image's `PATH` or `LD_PRELOAD`.
+    """
+
+    def completed(one: _Program) -> _Program:
+        return structs.replace(one, user=one.user or container.user, directory=one.directory or container.directory)
+
+    return structs.replace(
+        service,
+        environment={},
+        process=list(map(completed, service.process)),
+        command=list(map(completed, service.command)),
+        worker=list(map(completed, service.worker)),
+        step=[structs.replace(one, user=one.user or container.user) for one in service.step],
+    )
+
+
+def in_container(compiled: guest.Description, service: ServiceDescription, container: Container) -> guest.Description:
+    """Move the programs and the state directories that `service` defines into the container."""
+    main, root = application(container), CONTAINER_ROOT
+    processes, commands = {one.name for one in service.process}, {one.name for one in service.command}
+    databases = (service.mariadb, service.postgresql, service.redis)
+    hosts = sorted({*container.hosts, *(one.host for one in databases if one and one.host)})
+    lines = ([*(container.entrypoint or ()), *arguments] for arguments in container.migrate)
+    migrations = [
+        guest.Command(f"migration {number}", line, main.user, {}, main.working_directory, root=root)
+        for number, line in enumerate(lines, start=1)
+    ]
+
+    def steps(own: list[guest.Step]) -> list[guest.Step]:
+        return [replace(one, root=root, working_directory=main.working_directory) for one in own]
+
+    return replace(
+        compiled,
+        container=guest.Container(user=main.user, environment=service.environment, hosts=hosts, migrations=migrations),
+        processes=[replace(one, root=root) if one.name in processes else one for one in compiled.processes],
+        commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],
+        workers=[replace(one, command=replace(one.command, root=root)) for one in compiled.workers],
+        stores=[_volume(one) if one.kind == "files" else one for one in compiled.stores],
+        steps_before_start=steps(compiled.steps_before_start),
+        steps_after_start=steps(compiled.steps_after_start),
+    )
+
+
+def _volume(store: guest.StoreSpec) -> guest.StoreSpec:
+    return replace(store, options={**store.options, "path": CONTAINER_ROOT + store.options["path"]})
