@@ -259,6 +259,10 @@ class Description:
     """Whether undoing the writes of the warm-up restarts the processes that cache state, as any other undo does."""
     steps_before_application: List[Step] = field(default_factory=list)
     """Run at the build, when only the databases have started."""
+    fixed_addresses: bool = False
+    """The application and the commands run without address randomization."""
+    agreed_monotonic_clock: bool = False
+    """The application's monotonic clock is set from the agreed time of each request."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -3,19 +3,33 @@
 "use strict";
 const { AsyncLocalStorage, createHook } = require("async_hooks");
 const crypto = require("crypto");
-const fs = require("fs");
 const Module = require("module");
 const net = require("net");
+const os = require("os");
 
 // Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one.
 const POOL_BYTES = 6 * 37;
 const LATE_WORK_MS_MAX = 5000;
+const POLL_MS = 5;
+// See shim/preload/hooks.c.
+const [GET_REQUEST, BEGIN_TIMERS, END_TIMERS, HAS_AGREED_MONOTONIC] = [0, 1, 2, 6].map((call) => 0x53500000 + call);
+
+let callShim = os.getPriority;
+try {
+  callShim(GET_REQUEST);
+} catch {
+  callShim = () => 0; // The process runs without the shim.
+}
+const nowMs = performance.now.bind(performance);
 
 // ---- Random numbers ----
 
 let pool = Buffer.alloc(0);
+let poolRequest = 0;
 
 function random48() {
+  const request = callShim(GET_REQUEST);
+  if (request !== poolRequest) [pool, poolRequest] = [Buffer.alloc(0), request];
   if (!pool.length) pool = crypto.randomFillSync(Buffer.alloc(POOL_BYTES));
   const value = pool.readUIntBE(0, 6);
   pool = pool.subarray(6);
@@ -59,54 +73,63 @@ const requests = new AsyncLocalStorage();
 createHook({
   init(_id, type, _trigger, timer) {
     const request = type === "Timeout" && !timer._repeat && requests.getStore();
-    if (request?.timers && performance.now() + timer._idleTimeout <= request.endMs) request.timers.push(timer);
+    if (!request?.timers || nowMs() + timer._idleTimeout > request.endMs) return;
+    request.timers.push(timer);
+    if (request.hasBarrier && !request.isWatched) {
+      request.isWatched = true;
+      process.nextTick(watch, request);
+    }
   },
 }).enable();
 
-function isBusy(request) {
-  if (!request.timers || performance.now() > request.endMs) return false;
-  if (request.timers.some((timer) => timer.hasRef() && !timer._destroyed)) return true;
-  return process.getActiveResourcesInfo().some((name) => /^(FSReq|CloseReq)/.test(name)); // It may set a timer next.
-}
-
-// The barrier probe is a connection without data. Close it only when the request's timers have fired.
-function delayBarrier(socket, request) {
-  const end = socket.end;
-  socket.end = function endWhenIdle(...given) {
-    if (socket.bytesRead) return end.apply(socket, given);
-    if (isBusy(request)) {
-      requests.run({}, () => setTimeout(endWhenIdle, 5, ...given));
-      return socket;
-    }
-    request.timers = undefined;
-    return end.apply(socket, given);
-  };
+// Makes the adapter wait until the request's timers have fired. It sees other work for itself.
+function watch(request) {
+  if (request.number !== callShim(GET_REQUEST)) return;
+  request.timers = request.timers.filter((timer) => timer.hasRef() && !timer._destroyed);
+  request.isWatched = request.timers.length > 0 && nowMs() <= request.endMs;
+  callShim(request.isWatched ? BEGIN_TIMERS : END_TIMERS);
+  if (request.isWatched) requests.run({}, () => setTimeout(watch, POLL_MS, request));
 }
 
 // ---- Requests ----
 
 const emit = net.Server.prototype.emit;
-const pagePath = process.env.SPARE_SHIM_PAGE;
-let page;
 let current = {};
 
-function readGeneration() {
-  const bytes = Buffer.alloc(8);
-  fs.readSync((page ??= fs.openSync(pagePath, "r")), bytes, 0, 8, 0);
-  return bytes.readBigUInt64LE();
-}
-
 net.Server.prototype.emit = function (name, ...given) {
-  if (name !== "connection" || !pagePath) return emit.call(this, name, ...given);
-  const generation = readGeneration();
-  if (generation === current.generation) {
-    delayBarrier(given[0], current);
+  const number = name === "connection" && callShim(GET_REQUEST);
+  if (!number) return emit.call(this, name, ...given);
+  if (number === current.number) {
+    current.hasBarrier = true; // Polling before the reply would advance the request's clock.
+    if (!current.isWatched) watch(current);
   } else {
-    pool = Buffer.alloc(0);
     current.timers = undefined;
-    current = { generation, endMs: performance.now() + LATE_WORK_MS_MAX, timers: [] };
+    current = { number, endMs: nowMs() + LATE_WORK_MS_MAX, timers: [] };
   }
   return requests.run(current, () => emit.call(this, name, ...given));
 };
+
+// ---- The monotonic clock ----
+
+// Node.js aborts if its own clock goes back, so the shim leaves that one alone, and only JavaScript sees agreed values.
+if (callShim(HAS_AGREED_MONOTONIC)) {
+  const SECOND_NS = 10n ** 9n;
+  const realNs = process.hrtime.bigint;
+  let offsetNs, offsetRequest;
+  const bigint = () => {
+    const request = callShim(GET_REQUEST);
+    if (offsetNs === undefined || (request && request !== offsetRequest)) {
+      [offsetNs, offsetRequest] = [BigInt(Date.now() - 1e12) * 10n ** 6n - realNs(), request];
+    }
+    return realNs() + offsetNs;
+  };
+  const hrtime = ([seconds, rest] = [0, 0]) => {
+    const ns = bigint() - BigInt(seconds) * SECOND_NS - BigInt(rest);
+    return [Number(ns / SECOND_NS), Number(ns % SECOND_NS)];
+  };
+  process.hrtime = Object.assign(hrtime, { bigint });
+  Object.defineProperty(performance, "now", { value: () => Number(bigint()) / 1e6, writable: true, configurable: true });
+  Object.defineProperty(performance, "timeOrigin", { value: 1e12, configurable: true });
+}
 
 Module.syncBuiltinESMExports();

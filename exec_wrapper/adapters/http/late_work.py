@@ -1,7 +1,7 @@
-"""Waits for the work that goes on after a reply, in child processes, detached processes and threads.
+"""Waits for the work that goes on after a reply, in child processes, detached processes, threads and event loops.
 
 The work has ended when the processes that the request started have exited, no thread of a process that served it is
-running, and no thread has announced through the shim that it will continue after a sleep.
+running, and no thread has announced through the shim that it will continue after a sleep or a timer.
 """
 
 import time
@@ -14,7 +14,9 @@ from exec_wrapper.adapters.shim import Shim
 QUIET_S = 1.0
 """A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
 DATABASE_WAIT_S = 5.0
-"""For this long, a busy database may be answering a thread that looks idle. Afterwards it counts as maintenance."""
+"""For this long after a message, a busy database may be answering a thread that looks idle. Then it is maintenance."""
+JAVA_TASKS_S = 5.0
+"""A task in Java that only waits after this time is taken for endless."""
 PROCESSES_MAX = 64
 _POLL_S_MAX = 0.02
 _RESCANS_MAX = 8
@@ -24,8 +26,19 @@ _RESCANS_MAX = 8
 class LateWork:
     """The work of one request. Create it before the request is sent."""
 
-    def __init__(self, shim: Shim, tag: int, database_ids: Callable[[], List[int]], serve: Callable[[], None]) -> None:
-        """`serve` answers the mail and the calls that have arrived. A thread that waits for a reply looks idle."""
+    def __init__(
+        self,
+        shim: Shim,
+        tag: int,
+        database_ids: Callable[[], List[int]],
+        serve: Callable[[], None],
+        has_one_worker: bool = True,
+    ) -> None:
+        """`serve` answers the mail and the calls that have arrived. A thread that waits for a reply looks idle.
+
+        Without `has_one_worker`, another worker than the request's may have answered the barrier.
+        """
+        self._has_one_worker = has_one_worker
         self._serve = serve
         self._shim = shim
         self._tag = tag
@@ -38,23 +51,28 @@ class LateWork:
         Raises:
             WorkNotFinished: the work cannot end before the deadline.
         """
-        started_s = changed_s = time.monotonic()
+        started_s = changed_s = message_s = time.monotonic()
+        messages = None
         earlier: Dict[int, table.ThreadInfo] = {}
         earlier_own: Dict[int, table.ThreadInfo] = {}
         databases = None
         while True:
             children = self._children()
-            if not children and not any(map(table.has_threads, self._shim.members())):
+            if not children and self._is_synchronous():
                 return []  # The barrier has already waited for these.
             self._serve()
             members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
             databases = self._database_ids() if databases is None or children else databases
-            watched = databases if children or now_s < started_s + DATABASE_WAIT_S else []
+            if messages != self._shim.database_messages:
+                messages, message_s = self._shim.database_messages, now_s
+            is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
+            watched = databases if children or is_answering else []
             own = _threads(children)
             threads = {**_threads([*members, *watched]), **own}
             sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]
             is_busy = any(one.is_running for one in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
+            is_busy |= now_s < started_s + JAVA_TASKS_S and self._shim.has_tasks()
             changed_s = changed_s if own == earlier_own else now_s
             names = sorted({info.name for info in (children or members).values()})
             # One pass can miss a thread that wakes another one, so two passes must agree.
@@ -68,6 +86,11 @@ class LateWork:
                 on_wait()
                 time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
             earlier, earlier_own = threads, own
+
+    def _is_synchronous(self) -> bool:
+        """An event loop, like another thread, answers the barrier while the request's work waits for something."""
+        shim = self._shim
+        return self._has_one_worker and not shim.may_have_loop and not any(map(table.has_threads, shim.members()))
 
     def _kill_daemons(self, children: Dict[int, table.ProcessInfo]) -> List[str]:
         """A helper stays, because the worker that has started it may use it again."""

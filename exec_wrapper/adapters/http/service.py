@@ -81,6 +81,9 @@ class Service:
         self.shim = Shim(description.shim_path, Path(description.run_directory), lane, shim_patterns(self._stores))
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
+        if description.agreed_monotonic_clock:
+            self.shim.set_monotonic_clock(time.time_ns() // 1000)
+        self.shim.fixes_addresses = description.fixed_addresses
         self.exits: Exits = _NoExits()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
@@ -333,14 +336,20 @@ class Service:
             raise
 
     def _database_ids(self) -> List[int]:
-        """In a lane, a busy database may be working for another lane, and nothing that it does can be lost."""
-        return [one for server in self._databases if self.shim.access == READ_WRITE for one in server.process_ids()]
+        """In a lane, a busy database may be working for another lane, and nothing that it does can be lost.
+
+        An unfinished task is the exception: it may try to write once the database has answered it.
+        """
+        is_watched = self.shim.access == READ_WRITE or self.shim.has_loop_work
+        return [one for server in self._databases if is_watched for one in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
         barrier = self._description.barrier
+        # The barrier's page would run beside the request's tasks, and could draw their random numbers.
+        daemons = late_work.await_end(deadline_s, on_wait) if self.shim.has_loop_work else []
         if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
             self._await_barrier(deadline_s, on_wait)
-        for name in late_work.await_end(deadline_s, on_wait):
+        for name in daemons + late_work.await_end(deadline_s, on_wait):
             _logger.warning("killed the idle process %s, which a request had left behind", name)
         if not (self.is_application_running() and self.are_databases_running()):
             raise RequestFailed("a process of the service has exited")

@@ -27,9 +27,13 @@ STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
 """In an image with a container: a `sendmail` that needs nothing from the container."""
 _PAGE_BYTES = 12288
 _IDS_MAX = 64
+_MONOTONIC_EPOCH_NS = 10**18
+"""As in preload/clocks.c."""
 _WORKER_WAIT_S = 0.0005
 """About the cost of a barrier probe."""
 
+FIXED_ADDRESSES_VARIABLE = "SPARE_FIXED_ADDRESSES"
+"""`processes.spawn` starts a program that has this variable without address randomization."""
 LANES_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
@@ -111,12 +115,15 @@ class _Page(ctypes.Structure):
         ("member_count", c_uint32),
         ("members", c_int32 * 64),
         ("sleeps", _Sleep * 32),
+        ("may_have_loop", c_uint32),
+        ("loop_work", c_uint32),
         ("writer_count", c_uint32),
         ("writers", c_int32 * 64),
         ("draws", c_uint32 * 1000),
         ("redis_draws", c_uint32),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
+        ("monotonic_offset_ns", c_int64),
         ("access", c_uint8),
         ("holds_timers", c_uint8),
         ("adapter_pid", c_int32),
@@ -197,6 +204,8 @@ class Shim:
     def __init__(self, library: str, run_directory: Path, lane: int = 0, store_paths: Sequence[str] = ()) -> None:
         """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
         self._library = library
+        self.fixes_addresses = False
+        """Whether `preloaded` asks for `Description.fixed_addresses`."""
         self._path = _page_path(run_directory, lane)
         run_directory.mkdir(parents=True, exist_ok=True)
         self._path.unlink(missing_ok=True)
@@ -219,12 +228,15 @@ class Shim:
             ("PYTHONPATH", str(PYTHON_HOOK), ":"),
             ("NODE_OPTIONS", '--require "%s"' % (_HOOKS / "node.cjs"), " "),
             ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
+            ("PERL5OPT", "-I%s -MSpareHook" % _HOOKS, " "),
             # libm rounds differently on a processor with fused multiply-add.
             ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
         ):
             added[name] = first + separator + environment[name] if environment.get(name) else first
         if is_database:
             added["SPARE_SHIM_DATABASE"] = "1"
+        elif self.fixes_addresses:
+            added[FIXED_ADDRESSES_VARIABLE] = "1"
         # With one thread in its pool, Node.js finishes operations in the order in which they began.
         return {"PERL_HASH_SEED": "0x53", "PERL_PERTURB_KEYS": "0", "UV_THREADPOOL_SIZE": "1", **environment, **added}
 
@@ -241,8 +253,29 @@ class Shim:
         """Publish a request's time and seed until the next request."""
         self._memory[_PER_REQUEST] = _ZEROS
         self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
+        if self._page.monotonic_offset_ns:
+            self.set_monotonic_clock(timestamp_us)
         self._generation += 1
         self._page.generation = self._generation
+
+    def set_monotonic_clock(self, timestamp_us: int) -> None:
+        """Derive the monotonic clock from this time, and later from each request's. Call it before a process starts."""
+        self._page.monotonic_offset_ns = timestamp_us * 1000 - _MONOTONIC_EPOCH_NS - time.monotonic_ns()
+
+    @property
+    def may_have_loop(self) -> bool:
+        """Whether a process that has worked for the last request is not known to be synchronous."""
+        return bool(self._page.may_have_loop)
+
+    @property
+    def has_loop_work(self) -> bool:
+        """Whether a hook knows of an unfinished task or timer of the last request."""
+        return bool(self._page.loop_work)
+
+    def has_tasks(self) -> bool:
+        """Return whether the agent for Java knows of unfinished tasks. It counts them at the end of the page."""
+        generation, count = divmod(int.from_bytes(self._memory[-8:], "little"), 1 << 24)
+        return generation == self._generation and count > 0
 
     @property
     def is_open(self) -> bool:

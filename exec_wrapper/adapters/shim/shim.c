@@ -52,6 +52,7 @@
 #include <sys/sysinfo.h>
 #include <sys/sysmacros.h>
 #include <sys/time.h>
+#include <sys/timerfd.h>
 #include <sys/times.h>
 #include <sys/uio.h>
 #include <sys/un.h>
@@ -80,6 +81,7 @@
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"
+#include "preload/hooks.c"
 #include "preload/random.c"
 #include "preload/generators.c"
 #include "preload/identity.c"

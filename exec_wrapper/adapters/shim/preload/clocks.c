@@ -6,10 +6,14 @@
  * The wall clock shows the agreed time. The monotonic clock cannot: it must never go back, and timers need it between
  * requests, when it is real. It therefore stops at its real value when a process joins a request, and catches up
  * afterwards. Replicas agree on durations, but not on its value. All threads of a process share it.
+ *
+ * With `agreed_monotonic_clock`, it is instead set from the agreed time at the start of each request, and runs on from
+ * there afterwards. It then steps back if a request was under way for longer than the one before, which delays timers.
  */
 
 #define SPIN_READS 20000      /* this many consecutive clock reads from one call site indicate a busy wait */
 #define SPIN_DOUBLINGS_MAX 10 /* up to 1 ms for each step, which is about the real time of that many reads */
+#define MONOTONIC_EPOCH_NS (1000000000 * SECOND_NS) /* the wall-clock time at which the agreed monotonic clock was 0 */
 
 enum clock_kind { WALL, MONOTONIC, CPU };
 
@@ -38,7 +42,22 @@ static int64_t advance_to(int64_t ns) {
     return known;
 }
 
-static int64_t monotonic_ns(void) { return advance_to(in_request() ? 0 : real_ns(CLOCK_MONOTONIC)); }
+/* How far the agreed monotonic clock is ahead of the real one; 0 if the process does not use it. */
+static int64_t monotonic_offset_ns(void) {
+    return is_application() && !process.needs_steady_clock ? page->monotonic_offset_ns : 0;
+}
+
+static int64_t monotonic_ns(void) {
+    if (in_request()) return advance_to(0);
+    int64_t offset_ns = monotonic_offset_ns();
+    return offset_ns ? real_ns(CLOCK_MONOTONIC) + offset_ns : advance_to(real_ns(CLOCK_MONOTONIC));
+}
+
+/* Call this before the process joins a request. */
+static void stop_monotonic_clock(void) {
+    if (!monotonic_offset_ns()) advance_to(real_ns(CLOCK_MONOTONIC));
+    else __atomic_store_n(&process.monotonic_ns, page->time_us * 1000 - MONOTONIC_EPOCH_NS, __ATOMIC_SEQ_CST);
+}
 
 /* An application's wall clock includes only the whole seconds of a thread's waits, because the number of short waits,
  * for example for a child process, differs between replicas. */

@@ -13,7 +13,8 @@ static void join(void) {
         if (generation && generation != self.generation) reseed_postgresql();
         enter(generation); /* Each statement starts at the agreed time, however long the previous one waited. */
     } else if (generation && generation != process.generation) {
-        advance_to(real_ns(CLOCK_MONOTONIC));
+        stop_monotonic_clock();
+        if (!process.is_synchronous) page->may_have_loop = true;
         if (__atomic_exchange_n(&process.generation, generation, __ATOMIC_SEQ_CST) == generation) return;
         uint32_t index = count(&page->member_count);
         if (index < MEMBERS_MAX) page->members[index] = REAL(getpid)();
@@ -124,7 +125,9 @@ __attribute__((constructor)) static void start_shim(void) {
     remember_setting(2, "GLIBC_TUNABLES");
     prepare_library(RTLD_DEFAULT);
     process_page = mapped;
-    if (!is_database) advance_to(real_ns(CLOCK_MONOTONIC)), process.generation = open_generation();
+    process.is_synchronous = is_synchronous_program(program_invocation_short_name);
+    process.needs_steady_clock = mapped->monotonic_offset_ns && EXPORTED("node_module_register");
+    if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
     number_process();
     pthread_atfork(NULL, NULL, number_process);
 }

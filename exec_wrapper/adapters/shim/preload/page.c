@@ -61,6 +61,8 @@ struct shared_page {
     uint32_t member_count;
     int32_t members[MEMBERS_MAX]; /* older processes that joined; the adapter waits until their threads are idle */
     struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads that will go on working for the request */
+    uint32_t may_have_loop; /* a member is not known to be synchronous */
+    uint32_t loop_work;     /* the unfinished tasks, and the loops with timers, that the hooks have reported */
     uint32_t writer_count;
     int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
@@ -68,6 +70,7 @@ struct shared_page {
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
+    int64_t monotonic_offset_ns; /* see clocks.c; 0 without `agreed_monotonic_clock` */
     uint8_t access;
     uint8_t holds_timers;
     int32_t adapter_pid;
@@ -117,6 +120,8 @@ static struct {
     uint64_t seeded_generation;
     int64_t monotonic_ns;     /* the highest value that any of its threads has seen */
     uint32_t program_hash, number;
+    bool is_synchronous;      /* see hooks.c */
+    bool needs_steady_clock;  /* Node.js; see its hook */
 } process;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
@@ -126,6 +131,8 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     const void *reader;
     unsigned read_count, empty_wait_count;
     int64_t late_work_ends_ns;
+    struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
+    bool runs_loop;   /* a hook has reported tasks or timers of this request */
     bool has_written; /* to a store, during this request */
     bool is_root;     /* when it entered the request */
     bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
@@ -144,7 +151,8 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 static void enter(uint64_t generation) {
     self.generation = generation;
     self.waited_ns = self.ticks_ns = self.late_work_ends_ns = 0;
-    self.read_count = self.empty_wait_count = self.has_written = 0;
+    self.read_count = self.empty_wait_count = self.has_written = self.runs_loop = 0;
+    self.loop_timers = NULL;
     self.is_root = !is_database && !geteuid();
 }
 

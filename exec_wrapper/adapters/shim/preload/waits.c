@@ -5,7 +5,7 @@
  * and its writes are strays.
  */
 
-#define WALL_DEADLINE_MIN_S 400000000 /* later deadlines are wall-clock times, earlier ones monotonic */
+#define WALL_DEADLINE_MIN_S 400000000 /* deadlines this far beyond the monotonic clock's start are wall-clock times */
 #define LATE_WORK_NS_MAX (5 * SECOND_NS)
 #define HOLD_STEP_NS 20000000
 #define EMPTY_WAITS 100
@@ -32,7 +32,9 @@ struct wait {
  * waits in a pool, look the same at first. So a thread gets only LATE_WORK_NS_MAX, unless it sleeps after a write. */
 static bool continues_request(const struct wait *wait) {
     if (process.born_generation == wait->generation) return true;
-    if (self.is_timer || has_accepted()) return false; /* The barrier waits for the thread that accepts. */
+    if (self.is_timer) return false;
+    /* The thread that accepts may be waiting for the next connection, but these two kinds never sleep for that. */
+    if (has_accepted() && !(wait->kind == FOR_TIME && (self.runs_loop || process.is_synchronous))) return false;
     if (wait->kind == FOR_TIME && self.has_written) return true;
     if (wait->kind != FOR_TIME && self.born_generation != wait->generation) return false;
     int64_t now_ns = real_ns(CLOCK_MONOTONIC);
@@ -49,18 +51,22 @@ static void announce(struct wait *wait) {
 
 static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
     struct wait wait = {kind, length_ns, .generation = in_request() ? self.generation : 0};
+    /* A statement such as pg_sleep() leaves both the database and its client idle. */
+    if (is_database && !serves_sql && wait.generation && length_ns > 0 && length_ns <= LATE_WORK_NS_MAX) announce(&wait);
     if (length_ns <= 0 || !is_application()) return wait;
     wait.start_ns = monotonic_ns();
     if (wait.generation && continues_request(&wait)) announce(&wait);
     return wait;
 }
 
-static bool is_wall_time(const struct timespec *deadline) { return deadline->tv_sec >= WALL_DEADLINE_MIN_S; }
+static bool is_wall_time(const struct timespec *deadline) {
+    return deadline->tv_sec >= WALL_DEADLINE_MIN_S + monotonic_offset_ns() / SECOND_NS;
+}
 
 /* The caller has computed the deadline from the shim's clocks, so convert it to real time. */
 static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *deadline) {
     bool is_wall = is_wall_time(deadline);
-    bool is_real = is_wall ? !self.last_wall_ns : !in_application();
+    bool is_real = is_wall ? !self.last_wall_ns : !in_application() && !monotonic_offset_ns();
     if (is_real && !is_application()) return (struct wait){kind, -1, .deadline = *deadline};
     int64_t now_ns = real_ns(is_wall ? CLOCK_REALTIME : CLOCK_MONOTONIC);
     int64_t length_ns = to_ns(deadline) - (is_real ? now_ns : is_wall ? self.last_wall_ns : monotonic_ns());
@@ -81,7 +87,7 @@ static void end_wait(const struct wait *wait, bool has_expired) {
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;
     if (is_database) return;
-    if (has_expired) advance_to(wait->start_ns + wait->length_ns);
+    if (has_expired && (is_same_request || !monotonic_offset_ns())) advance_to(wait->start_ns + wait->length_ns);
     if (wait->kind == FOR_CONDITION && wait->length_ns <= LOCK_WAIT_NS_MAX) return;
     self.is_timer = has_expired && (self.is_timer || !is_same_request);
 }
@@ -198,6 +204,15 @@ int epoll_pwait2(int fd, struct epoll_event *events, int size, const struct time
 int sigtimedwait(const sigset_t *signals, siginfo_t *signal, const struct timespec *length)
     WAIT(begin_wait(FOR_EVENTS, length_of(length)), REAL(sigtimedwait)(signals, signal, length),
          result < 0 && errno == EAGAIN)
+
+/* The kernel does not know the agreed monotonic clock. */
+int timerfd_settime(int fd, int flags, const struct itimerspec *time, struct itimerspec *former) {
+    if (!monotonic_offset_ns() || !(flags & TFD_TIMER_ABSTIME) || !to_ns(&time->it_value) || is_wall_time(&time->it_value))
+        return REAL(timerfd_settime)(fd, flags, time, former);
+    int64_t length_ns = to_ns(&time->it_value) - monotonic_ns();
+    struct itimerspec relative = {time->it_interval, from_ns(length_ns > 0 ? length_ns : 1)};
+    return REAL(timerfd_settime)(fd, 0, &relative, former);
+}
 
 /* futex(2), as C++ and Rust call it. */
 static long wait_on_futex(const long a[6]) {

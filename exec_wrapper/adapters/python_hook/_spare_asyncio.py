@@ -1,0 +1,181 @@
+"""Tells the shim about the tasks and timers of a request in asyncio and uvloop.
+
+The adapter sees for itself that a task runs, or waits for a database or an executor. It cannot tell a loop that waits
+for a request's timer from an idle one. Every timer that is set during a request belongs to it, except:
+
+- One that is due more than `LATE_WORK_S_MAX` after the request's start. Only the delays of the request's own timers
+  count towards that, so that a slow replica decides like a fast one.
+- A *tick*: one that follows from the expiry of a timer that is not the request's. Servers and pools have those.
+- A timeout in a task that is older than the request, such as a consumer that waits for its next job.
+"""
+
+import sys
+import threading
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, Callable, Optional, Set
+
+LATE_WORK_S_MAX = 5.0
+_DELAY_S_MIN = 0.001
+"""A shorter delay counts as this, so that every chain of timers reaches the limit."""
+_TIMEOUT_MODULES = ("asyncio.tasks", "asyncio.timeouts", "async_timeout", "anyio.")
+_hook, _asyncio = sys.modules["_spare_hook"], sys.modules["asyncio"]
+
+
+class _Work:
+    """What one request has left to do in one thread."""
+
+    def __init__(self, request: int) -> None:
+        self.request = request
+        self.elapsed_s = 0.0
+        self.timers: Set[_Timer] = set()
+        self.tasks: Set[Any] = set()
+
+    def end_task(self, task: Any) -> None:
+        self.tasks.discard(task)
+        self.report(_hook.END_TASK)
+
+    def end_timer(self, timer: "_Timer") -> None:
+        if timer in self.timers:
+            self.timers.remove(timer)
+            if not self.timers:
+                self.report(_hook.END_TIMERS)
+
+    def report(self, call: int) -> None:
+        if _hook.call_shim(_hook.GET_REQUEST) == self.request:
+            _hook.call_shim(call)
+
+
+class _Thread(threading.local):
+    work = _Work(0)
+
+
+class _Cause:
+    """Shared by a timer and the task that has set it, because a callback cannot change the context of a task."""
+
+    def __init__(self, ticks_in: int) -> None:
+        self.ticks_in = ticks_in
+        """The request during which further timers are ticks."""
+
+
+class _Timer:
+    """Stands in for the handle of a request's timer. That of uvloop is native, so its `cancel` cannot be replaced."""
+
+    handle: Any = None
+
+    def __init__(self, loop: Any, work: _Work, due_s: float) -> None:
+        self._loop, self._work, self._due_s = loop, work, due_s
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.handle, name)
+
+    def cancel(self) -> None:
+        self.handle.cancel()
+        if _thread.work is self._work:
+            self._work.end_timer(self)
+        elif not self._loop.is_closed() and self in self._work.timers:
+            self._loop.call_soon_threadsafe(self._work.end_timer, self)
+
+    def expire(self, callback: Callable[..., Any], *arguments: Any) -> None:
+        self._work.elapsed_s = max(self._work.elapsed_s, self._due_s)
+        try:
+            callback(*arguments)
+        finally:
+            self._loop.call_soon(self._work.end_timer, self)  # A task that it has woken may set the next one first.
+
+
+_thread = _Thread()
+_cause: ContextVar[Optional[_Cause]] = ContextVar("spare_cause", default=None)
+
+
+def _current_work(loop: Any) -> Optional[_Work]:
+    """Return None unless the running code works for a request."""
+    request, cause = _hook.follow_request(), _cause.get()
+    if not request or (cause and cause.ticks_in == request) or _asyncio._get_running_loop() is not loop:
+        return None
+    if _thread.work.request != request:
+        _thread.work = _Work(request)
+    return _thread.work
+
+
+def _tick(cause: _Cause, callback: Callable[..., Any], *arguments: Any) -> None:
+    cause.ticks_in = _hook.call_shim(_hook.GET_REQUEST)
+    _cause.set(cause)
+    callback(*arguments)
+
+
+def _is_older_timeout(loop: Any, callback: Any, work: Optional[_Work]) -> bool:
+    if not str(getattr(callback, "__module__", "")).startswith(_TIMEOUT_MODULES):
+        return False
+    return work is None or _asyncio.current_task(loop) not in work.tasks
+
+
+def _set_timer(loop: Any, delay_s: float, schedule: Callable[..., Any], callback: Any, *arguments: Any) -> Any:
+    work = _current_work(loop)
+    if _is_older_timeout(loop, callback, work):
+        return schedule(callback, *arguments)
+    # Rounded, because a delay may be the difference of two clock values.
+    due_s = round(work.elapsed_s + max(delay_s, _DELAY_S_MIN), 5) if work else 0
+    if work and due_s <= LATE_WORK_S_MAX:
+        timer = _Timer(loop, work, due_s)
+        timer.handle = schedule(timer.expire, callback, *arguments)
+        work.timers.add(timer)
+        work.report(_hook.BEGIN_TIMERS)
+        return timer
+    earlier = _cause.get()
+    cause = _Cause(earlier.ticks_in if earlier else 0)
+    _cause.set(cause)
+    return schedule(_tick, cause, callback, *arguments)
+
+
+def _watch_tasks(loop_class: Any) -> None:
+    create, run = loop_class.create_task, loop_class.run_forever
+
+    @wraps(create)
+    def create_task(loop: Any, *arguments: Any, **options: Any) -> Any:
+        work, task = _current_work(loop), create(loop, *arguments, **options)
+        if work:
+            work.tasks.add(task)
+            work.report(_hook.BEGIN_TASK)
+            task.add_done_callback(work.end_task)
+        return task
+
+    @wraps(run)
+    def run_forever(loop: Any) -> None:
+        try:
+            run(loop)
+        finally:
+            for timer in list(_thread.work.timers):  # They cannot fire in a loop that has stopped.
+                _thread.work.end_timer(timer)
+
+    loop_class.create_task, loop_class.run_forever = create_task, run_forever
+
+
+def _watch_uvloop(loop_class: Any) -> None:
+    """Its `call_at` uses `call_later`. In asyncio, it is the other way round."""
+    if (loop_class.__module__, loop_class.__name__) != ("uvloop", "Loop"):
+        return
+    original = loop_class.call_later
+
+    def call_later(loop: Any, delay: float, callback: Any, *arguments: Any, context: Any = None) -> Any:
+        return _set_timer(loop, delay, partial(original, loop, delay, context=context), callback, *arguments)
+
+    loop_class.call_later = call_later
+    _watch_tasks(loop_class)
+
+
+def install() -> None:
+    """Watch the standard event loops, and that of uvloop once it is defined."""
+    original = _asyncio.BaseEventLoop.call_at
+    if original.__module__ == __name__:
+        return
+
+    def call_at(loop: Any, when: float, callback: Any, *arguments: Any, context: Any = None) -> Any:
+        schedule = partial(original, loop, when, context=context)
+        return _set_timer(loop, when - loop.time(), schedule, callback, *arguments)
+
+    _asyncio.BaseEventLoop.call_at = call_at
+    _watch_tasks(_asyncio.BaseEventLoop)
+    _asyncio.AbstractEventLoop.__init_subclass__ = classmethod(_watch_uvloop)
+    for loop_class in _asyncio.AbstractEventLoop.__subclasses__():
+        _watch_uvloop(loop_class)

@@ -1,0 +1,129 @@
+"""A request's work includes its tasks and timers, and its random numbers follow its seed, in every kind of server."""
+
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from exec_wrapper.adapter_contract import make_context
+from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.protocol.description import Barrier
+from exec_wrapper.service_adapter import Outcome
+from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get
+from tests.needs import need
+from tests.tiers import long
+
+pytestmark = pytest.mark.slow
+
+UVICORN = [sys.executable, "-m", "uvicorn", "loop_site:app", "--uds", "SOCKET", "--loop"]
+MOJOLICIOUS = """
+use Mojolicious::Lite;
+Mojo::IOLoop->recurring(0.04 => sub { Mojo::IOLoop->timer(0.1 => sub { }) });
+get '/' => {text => 'ok'};
+get '/timer' => sub {
+  Mojo::IOLoop->remove(Mojo::IOLoop->timer(1 => sub { }));
+  Mojo::Promise->timer(0.05)->then(sub { Mojo::Promise->timer(0.05) })
+    ->then(sub { open my $file, '>', "$ENV{NOTES}/by-timer"; print $file rand });
+  shift->render(inline => '<%= csrf_field %>');
+};
+app->start('daemon', '-m', 'production', '-l', 'http+unix://QUOTED');
+"""
+NODE = """
+require("http").createServer((request, reply) => {
+  reply.end();
+  const text = `${Math.random()}`;
+  if (request.url !== "/") setTimeout(() => require("fs").writeFileSync(process.env.NOTES + "/by-timer", text), 100);
+}).listen("SOCKET");
+"""
+WSGI = """
+import random, time
+def app(request, start):
+    start("200 OK", [])
+    return [repr(%s).encode()]
+"""
+GUNICORN = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--bind=unix:SOCKET", "page:app"]
+
+
+def start(sites: Sites, command: list[str], directory: Path = Path(__file__).parent, **changes: Any) -> GenericAdapter:
+    description = sites.describe(barrier=Barrier(path="/"), **changes)
+    path = description.http_address.removeprefix("unix:")
+    command = [word.replace("SOCKET", path).replace("QUOTED", quote(path, safe="")) for word in command]
+    process = replace(description.processes[0], command=command, working_directory=str(directory))
+    return sites.start(replace(description, processes=[process]))
+
+
+def repeatable(adapter: GenericAdapter, path: str) -> Outcome:
+    sequence = adapter.cursor()
+    first = execute(adapter, get(path))
+    assert first.reply.startswith(b"HTTP/1.1 200 ")
+    adapter.rewind(sequence)
+    assert execute(adapter, get(path)) == first
+    return first
+
+
+def waited_s(adapter: GenericAdapter) -> float:
+    """The sum of the loop's expired waits during the last request. A slow processor does not add to it."""
+    seen = Path(adapter._description.environment["NOTES"]).with_name("barrier-time").read_text()
+    return float(seen) - make_context(adapter.cursor() - 1).timestamp_us / 1e6
+
+
+@pytest.fixture(scope="module", params=["asyncio", "uvloop"])
+def uvicorn(request: pytest.FixtureRequest, shim_library: str) -> Iterator[GenericAdapter]:
+    need(f"module:{request.param}")
+    sites = Sites(shim_library)
+    yield start(sites, [*UVICORN, request.param])
+    sites.close()
+
+
+@pytest.mark.parametrize("page", ["sleep", "task", "timer", "blocking", "timeout", "queue", "leftovers", "executor"])
+def test_a_request_includes_its_own_late_work_and_no_other(uvicorn: GenericAdapter, page: str) -> None:
+    assert f"by-{page}".encode() in repeatable(uvicorn, f"/{page}").update
+    assert waited_s(uvicorn) < 3.5
+
+
+@pytest.mark.long
+def test_an_endless_task_delays_only_the_request_that_starts_it(uvicorn: GenericAdapter) -> None:
+    assert b"by-endless" in execute(uvicorn, get("/endless")).update
+    assert waited_s(uvicorn) > 3.5
+    assert b"by-sleep" in execute(uvicorn, get("/sleep")).update
+    assert waited_s(uvicorn) < 3.5
+
+
+@pytest.mark.needs("/usr/share/perl5/Mojolicious.pm")
+def test_mojolicious_has_agreed_form_tokens_and_timers(sites: Sites) -> None:
+    adapter = start(sites, ["perl", "-e", MOJOLICIOUS])
+    first, second = (repeatable(adapter, "/timer") for _ in range(2))
+    assert b"by-timer" in first.update
+    assert first.reply.partition(b"csrf_token")[2] != second.reply.partition(b"csrf_token")[2]
+
+
+@pytest.mark.needs("node")
+def test_node_timers_are_awaited_if_the_barrier_is_a_page(sites: Sites) -> None:
+    assert b"by-timer" in repeatable(start(sites, ["node", "-e", NODE]), "/timer").update
+
+
+@pytest.mark.parametrize("server", ["sync", long("gthread"), long("waitress"), long("puma")])
+def test_each_server_is_reseeded_and_only_a_synchronous_one_is_trusted(sites: Sites, server: str) -> None:
+    (sites.root / "page.py").write_text(WSGI % "random.random()")
+    (sites.root / "config.ru").write_text("run ->(_) { [200, {}, [rand.to_s]] }")
+    command = {
+        "waitress": [sys.executable, "-m", "waitress", "--unix-socket=SOCKET", "page:app"],
+        "puma": ["puma", "--bind=unix://SOCKET"],
+    }.get(server, [*GUNICORN, "--worker-class", server])
+    need(command[0])
+    adapter = start(sites, command, sites.root)
+    assert repeatable(adapter, "/a").reply[-12:] != repeatable(adapter, "/a").reply[-12:]
+    assert adapter._service.shim.may_have_loop == (server != "sync")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_set", [False, True])
+@pytest.mark.parametrize(("setting", "value"), [("agreed_monotonic_clock", "time.monotonic()")])
+def test_a_setting_makes_a_value_equal_in_two_processes(sites: Sites, setting: str, value: str, is_set: bool) -> None:
+    (sites.root / "page.py").write_text(WSGI % f"[{value}]")
+    first, second = (execute(start(sites, GUNICORN, sites.root, **{setting: is_set}), get("/")) for _ in range(2))
+    assert (first == second) == is_set
