@@ -65,22 +65,22 @@ def check_description(path: Path) -> list[Finding]:
     return _examine(path)[1]
 
 
-def load_description(path: Path) -> ServiceDescription:
-    """Return the description in the file `path`.
+def load_description(path: Path, edited: str | None = None) -> ServiceDescription:
+    """Return the description in the file `path`, or the one that it would have with the text `edited`.
 
     Raises:
         ConfigError: the file cannot be read or has errors; `findings` lists all of them.
     """
-    service, findings = _examine(path)
+    service, findings = _examine(path, edited)
     if service is None or any(finding.severity == "error" for finding in findings):
         raise ConfigError(str(path), findings)
     return service
 
 
-def _examine(path: Path) -> tuple[ServiceDescription | None, list[Finding]]:
+def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription | None, list[Finding]]:
     if not os.path.exists(path):
         return None, [Finding("error", 0, "", "there is no such file", "create one with `spare service new`")]
-    text = read_text(path)
+    text = read_text(path) if edited is None else edited
     if isinstance(text, Finding):
         return None, [text]
     parsed = parse(text, ServiceDescription)

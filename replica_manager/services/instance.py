@@ -87,6 +87,19 @@ class Instance:
         """Whether the command that `start` launched is still running."""
         return self._process is not None and self._process.poll() is None
 
+    def with_files_of(self, other: "Instance") -> Self:
+        """Before the first start, copy the changes that a stopped instance has made to the same image.
+
+        Raises:
+            InstanceFailed: they cannot be copied. This instance is then closed.
+        """
+        command = ["cp", "--archive", "--reflink=auto", str(other._disk / UPPER), str(self._disk)]
+        done = subprocess.run(command, check=False, capture_output=True)
+        if done.returncode:
+            self.close()
+            raise InstanceFailed("The files of an instance cannot be copied.", _tail(done.stderr))
+        return self
+
     def start(self, command: Sequence[str] = INIT) -> Self:
         """Start the image's entry point, or another command, as process 1. `$SPARE_LINK` names its channel."""
         assert not self.is_running, "the instance is already running"
