@@ -1,6 +1,7 @@
 """Converts between state files and plain dumps of a service's data, using a temporary instance of its image.
 
-A dump is a directory with `mariadb.sql` or `postgresql.sql`, `redis.rdb`, and `files/PATH` for each state directory.
+A dump is a directory with `mariadb.sql` or `postgresql.sql`, `redis.rdb`, and `files/PATH` for each state directory
+or file. A state file that does not exist is recorded as the empty file `files/PATH.absent`.
 If mail or calls wait for delivery, it also has `outside/`. Inputs are never modified, and an output appears under its
 final name only when it is complete.
 """
@@ -14,10 +15,18 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import exec_wrapper.stores
-from exec_wrapper.protocol.description import DESCRIPTION_PATH, OUTSIDE_STORE, Description, StoreSpec, parse_description
+from exec_wrapper.protocol.description import (
+    CONTAINER_ROOT,
+    DESCRIPTION_PATH,
+    OUTSIDE_STORE,
+    Description,
+    StoreSpec,
+    parse_description,
+)
 from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, DUMP_READER_MARK, LIVE_COPIES_MARK, NOTES_LOGGER
 from exec_wrapper.protocol.outside_messages import read_status
+from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
 from images.catalog import Catalog, Image
 from replica_manager.config.schema import Config
 from replica_manager.records.state_files.fitting import require_service
@@ -33,6 +42,7 @@ _MOUNT: Final = "/run/spare-moving"
 _FOUND: Final = "/run/spare-found"
 _LENT_STORES: Final = "/opt/spare/exec_wrapper/stores"
 _OUTBOX_DIRECTORY: Final = "outside"
+_ABSENT: Final = ".absent"
 _START_TIMEOUT_S: Final = 24 * 3600.0
 """Generous, because starting the service restores the whole state, which may be large."""
 _OUTPUT_LINES: Final = 12
@@ -83,9 +93,13 @@ class Mover:
         binds = {path: f"{_MOUNT}/{name}" for name, path in sources.items()}
         if len(binds) < len(sources):
             raise ServiceError("One path is given for two stores.", "Give each state directory its own source.")
+        for store in self.description.stores:
+            if store.name in sources and _is_single_file(store):
+                mounted = f"{binds.pop(sources[store.name])}/{Path(label(store)).name}"
+                binds |= {path: mounted + suffix for suffix, path in _with_companions(sources[store.name]).items()}
         # An image of release 0.2.0 filters a dump by lines, which can alter its content. It gets this release's reader.
         lends_reader = not self._has_dump_reader and any(
-            store.name in sources and not _is_directory(store) for store in self.description.stores
+            store.name in sources and not _holds_files(store) for store in self.description.stores
         )
         if lends_reader:
             binds[Path(exec_wrapper.stores.__file__).parent] = _LENT_STORES
@@ -115,7 +129,7 @@ class Mover:
     def dumped_paths(self, directory: Path) -> list[Path]:
         """Return the path of each store in a dump."""
         paths = [directory / ordinary_path(store) for store in self.description.stores]
-        return [*paths, *directory.glob(_OUTBOX_DIRECTORY)]
+        return [*filter(os.path.lexists, paths), *directory.glob(_OUTBOX_DIRECTORY)]
 
     def dump_found(self, found: Path, directory: Path) -> str:
         """Dump files from a domain's disk, laid out as `offline.rescue` expects. Return their digest, if known."""
@@ -132,7 +146,14 @@ class Mover:
         for store in self.description.stores:
             path = complete / ordinary_path(store)
             path.parent.mkdir(parents=True, exist_ok=True)
-            (scratch / "stores" / store.name).rename(path)
+            dumped = scratch / "stores" / store.name
+            if not _is_single_file(store):
+                dumped.rename(path)
+                continue
+            for file in _with_companions(dumped / path.name).values():
+                file.rename(path.with_name(file.name))
+            if not os.path.lexists(path):
+                Path(f"{path}{_ABSENT}").touch()
         if any((scratch / "stores").glob(f"{OUTSIDE_STORE}/*")):
             (scratch / "stores" / OUTSIDE_STORE).rename(complete / _OUTBOX_DIRECTORY)
         _sync_tree(complete)
@@ -163,7 +184,7 @@ class Mover:
                 file.writelines(map(found.part, range(found.part_count)))
             with Instance(self._catalog, self._image, binds={scratch: _MOUNT}) as instance:
                 self._tell(f"restoring the state in an instance of {self.image_id}")
-                _run(instance, "Restoring the state", "set-state", f"{_MOUNT}/state")
+                _run(instance, "Restoring the state", "set-state", f"{_MOUNT}/state", tell=self._tell)
                 (scratch / "state").unlink()
                 yield instance, found.head, scratch
 
@@ -245,9 +266,8 @@ def find_sources(
         if directory is not None and (store.kind != "redis" or (directory / ordinary_path(store)).exists()):
             sources.setdefault(store.name, directory / ordinary_path(store))
         source = sources.get(store.name)
-        # An SQL dump may be a directory too: `pg_dump --format=directory` writes one.
-        if source is not None and not (source.is_dir() or (source.is_file() and not _is_directory(store))):
-            kind = "directory" if _is_directory(store) else "file"
+        if source is not None and not _fits(source, store):
+            kind = "directory" if _holds_files(store) and not _is_single_file(store) else "file"
             raise ServiceError(f"{source} is not a {kind}.", f"It should hold the content of {label(store)}.")
     if directory is not None and (directory / _OUTBOX_DIRECTORY).is_dir():
         sources[OUTSIDE_STORE] = directory / _OUTBOX_DIRECTORY
@@ -255,13 +275,17 @@ def find_sources(
 
 
 def label(store: StoreSpec) -> str:
-    """Return a store's name for operators: its path, or the kind of its database."""
-    return str(store.options["path"]) if _is_directory(store) else store.kind
+    """Return a store's name for operators: its path as the service sees it, or the kind of its database."""
+    if not _holds_files(store):
+        return store.kind
+    path = str(store.options["path"])
+    # A volume is named after its inner path. A service without a container may have state below that root too.
+    return path if store.name == path.strip("/").replace("/", "-") else path.removeprefix(CONTAINER_ROOT)
 
 
 def ordinary_path(store: StoreSpec) -> Path:
     """Return a store's path within a dump directory."""
-    if _is_directory(store):
+    if _holds_files(store):
         return Path("files", label(store).lstrip("/"))
     return Path(f"{store.name}.{'rdb' if store.kind == 'redis' else 'sql'}")
 
@@ -296,8 +320,25 @@ def _assign(option: str, value: str, stores: Sequence[StoreSpec]) -> tuple[Store
     return matches[0], Path(path)
 
 
-def _is_directory(store: StoreSpec) -> bool:
+def _holds_files(store: StoreSpec) -> bool:
     return store.kind == "files"
+
+
+def _is_single_file(store: StoreSpec) -> bool:
+    return bool(store.options.get("is_file"))
+
+
+def _fits(source: Path, store: StoreSpec) -> bool:
+    if _is_single_file(store):
+        return source.is_file() or Path(f"{source}{_ABSENT}").is_file()
+    # An SQL dump may be a directory too: `pg_dump --format=directory` writes one.
+    return source.is_dir() or (source.is_file() and not _holds_files(store))
+
+
+def _with_companions(file: Path) -> dict[str, Path]:
+    """Return a state file and the files beside it that belong to it, by suffix, as far as they exist."""
+    paths = {suffix: Path(f"{file}{suffix}") for suffix in ("", _ABSENT, *SQLITE_SUFFIXES)}
+    return {suffix: path for suffix, path in paths.items() if os.path.lexists(path)}
 
 
 @contextlib.contextmanager
