@@ -300,7 +300,7 @@ class ServiceState:
         try:
             self._read_changes(self._file_names if skips_databases else self._names)
         except UnsupportedChange as error:
-            raise StrayChange("a store changed between requests: %s" % error) from error
+            raise StrayChange("a store changed between requests: a store (%s)" % error) from error
         if self._rejected:
             update = join_updates({name: change.update for name, change in self._rejected.items()})
             places = changed_places(label for label, _ in self.describe_update(update))

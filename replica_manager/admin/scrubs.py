@@ -2,7 +2,8 @@
 
 import contextlib
 import threading
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -95,6 +96,35 @@ def check_disks(config: Config, timeout_s: float) -> DiskChecks:
         {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_DAMAGED},
         {name: text[:TEXT_LENGTH_MAX] for name, (state, text) in results if state == SCRUB_FAILED},
     )
+
+
+@contextlib.contextmanager
+def reporting_waits(
+    ask: Callable[[], Mapping[int, Any]], report: Callable[[str], None], poll_s: float = 3.0
+) -> Iterator[None]:
+    """During the block, report what a checkpoint has to wait for. `ask` returns the status of each server."""
+    has_ended = threading.Event()
+
+    def watch() -> None:
+        former = ""
+        while not has_ended.wait(poll_s):
+            with contextlib.suppress(ControlError):  # The checkpoint itself reports that.
+                line = _obstacle(ask())
+                if line != former and not has_ended.is_set():
+                    report(line or "comparing the states")
+                former = line
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+
+
+def _obstacle(answers: Mapping[int, Any]) -> str:
+    kinds = [answer.get("snapshot_for") for answer in answers.values()]
+    kind = next((one for one in ("repair", "recovery", "export") if one in kinds), "")
+    return kind and f"waiting for the current {kind} to take its snapshot; `spare status` shows the progress"
 
 
 def note_checkpoint(config: Config) -> None:

@@ -317,8 +317,9 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
     replaces one that is damaged or outvoted. The exit code is 1 if a disk is damaged or the digests differ. Otherwise
     it is 3 if a check has failed, a domain was lost on the way, or a server lacks one.
     """
+    from replica_manager.admin.cell_view import look_at_servers
     from replica_manager.admin.operations import take_checkpoint
-    from replica_manager.admin.scrubs import check_disks, note_checkpoint
+    from replica_manager.admin.scrubs import check_disks, note_checkpoint, reporting_waits
 
     config = settings.load()
     disks = check_disks(config, timeout_s)
@@ -326,7 +327,8 @@ def checkpoint(settings: Settings, output: str, timeout_s: float) -> int:
         click.echo(inert(f"error: the disk of {domain} is damaged: {reason}"), err=True)
     for name, reason in disks.unchecked.items():
         click.echo(inert(f"warning: the disk of {name} was not checked: {reason}"), err=True)
-    taken = take_checkpoint(config, timeout_s)
+    with reporting_waits(lambda: look_at_servers(config).answers, progress()):
+        taken = take_checkpoint(config, timeout_s)
     is_incomplete = bool(taken.lost or taken.missing)
     if output == "json":
         document = {"point": taken.point, "digests": dict(taken.digests), "equal": taken.is_equal}

@@ -25,6 +25,7 @@ from replica_manager.lab.supervisor.process import ensure_supervisor, restart_wh
 from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, has_served, is_running, stored_config
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.protocol.health import SERVES
+from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import Reporter
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
@@ -143,6 +144,8 @@ def start_locked(
             with kept_until_replaced(config, operator.progress()):
                 return _start(config, operator, restart, imported)
         discard(old_state)
+        for event_file in sorted(CellPaths.of(config).supervisor_event_file.parent.glob("*events*.jsonl")):
+            set_aside(event_file)
     return _start(config, operator, restart, imported)
 
 

@@ -74,11 +74,12 @@ _TOKEN = re.compile(r"(?=.*\d).{16,}")
 _QUERY_KEY = re.compile(r"[A-Za-z_.\[\]-]{1,32}=(?!=|$)")
 
 
-def request_line(payload: bytes) -> str:
+def request_line(payload: bytes, payload_bytes: int = 0) -> str:
     """Return the method and target of a request, without query values and path segments that may be tokens.
 
     Events and alarms name a request with this text. It is made in the server, because the event file must never hold
     the payload itself. Only the first `REQUEST_LINE_BYTES_MAX` bytes are read, which bounds the work of the patterns.
+    If `payload` is only that part, `payload_bytes` is the full size.
     """
     head = bytes(payload[:REQUEST_LINE_BYTES_MAX])
     operator = _OPERATOR_LINE.match(head)
@@ -86,7 +87,7 @@ def request_line(payload: bytes) -> str:
         return operator[1].decode()
     found = _HTTP_REQUEST_LINE.match(head)
     if found is None:
-        return f"{len(payload)} bytes"
+        return f"{payload_bytes or len(payload)} bytes"
     path, mark, query = found[2].decode().partition("?")
     segments = ["*" if _TOKEN.fullmatch(segment) else segment for segment in path.split("/")]
     keys = [_QUERY_KEY.match(pair) for pair in query.split("&") if pair]

@@ -3,9 +3,13 @@
 Source: docs/internals/rules.md, D4 and L6.
 """
 
+import random
+from queue import Queue
+
 import pytest
 
 from exec_wrapper.protocol.sql.requests import READ_PREFIX
+from replica_manager.admin.scrubs import reporting_waits
 from replica_manager.core.cell.copies import copies, has_enough_copies
 from replica_manager.core.cell.entries import VersionRaised
 from replica_manager.core.recovery.proactive_recovery import RecoverySettings
@@ -16,15 +20,30 @@ from replica_manager.protocol.scrubs import Comparison, Ending
 from replica_manager.protocol.version import NEWEST_VERSION, SCRUBS_SINCE
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink
 from tests.scenarios.test_repairs import ACTIVE_0, ACTIVE_1, FRESH_0, PASSIVE_0, PASSIVE_1, kill, role, serves, stored
+from tests.scenarios.test_settlement import BestEffortCell
+from tests.simulation.cell.nondeterminism import RewindingDomain
+from tests.simulation.fake_domain import ROWS_PER_PART, FakeDisk
 
 ALL = [ACTIVE_0, PASSIVE_0, ACTIVE_1, PASSIVE_1]
 KEY = b"key-007"
 
 
+class RewindingCell(BestEffortCell):
+    def _begin(self, cores) -> None:
+        super()._begin(cores)
+        self.fresh_domain = lambda name: RewindingDomain(name, ROWS_PER_PART, FakeDisk(), random.Random(0))
+        self.domains, self.muted = {name: self.fresh_domain(name) for name in self.domains}, set()
+
+
 def new_cell(
-    f: int = 1, version: int = NEWEST_VERSION, *, is_blocking: bool = False, is_repairing: bool = True
+    f: int = 1,
+    version: int = NEWEST_VERSION,
+    *,
+    is_blocking: bool = False,
+    is_repairing: bool = True,
+    kind: type[LockstepCell] = LockstepCell,
 ) -> LockstepCell:
-    cell = LockstepCell(f, is_repairing=is_repairing)
+    cell = kind(f, is_repairing=is_repairing)
     for core in cell.cores:
         core.parts.rest.is_blocking = is_blocking
         for name, feed in core.feeds.items():
@@ -195,6 +214,32 @@ def test_l6_a_repair_asks_again_as_soon_as_its_activated_donor_is_free() -> None
     cell.proceed(PASSIVE_1, ACTIVE_1)
     cell.pass_time(200)
     assert role(cell, FRESH_0) is Role.PASSIVE
+
+
+@pytest.mark.parametrize("dissenter", [ACTIVE_0, ACTIVE_1])
+def test_l6_a_repair_does_not_outwait_the_dispute_that_took_its_donor(dissenter: DomainId) -> None:
+    cell, sink = new_cell(is_blocking=True, kind=RewindingCell), RecordingSink()
+    client = cell.open_client(0, sink)
+    cell.pause(PASSIVE_1)
+    kill(cell, PASSIVE_0)
+    cell.pass_time(200)
+    rows = cell.domains[dissenter].rows
+    right, rows[KEY] = rows[KEY], b"other"
+    cell.submit(0, sink, client, 1, b"get " + KEY)
+    rows[KEY] = right
+    cell.pass_time(1500)
+    assert [data["domain"] for data in cell.told("state_cancelled")] == [PASSIVE_1]
+    cell.proceed(PASSIVE_1)
+    cell.pass_time(1000)
+    assert cell.told("request_disputed")
+    assert FRESH_0 in [data["domain"] for data in cell.told("repaired")]
+
+
+def test_a_waiting_checkpoint_says_what_it_waits_for() -> None:
+    kinds, lines = iter(["repair", "repair"]), Queue[str]()
+    with reporting_waits(lambda: {0: {}, 1: {"snapshot_for": next(kinds, "checkpoint")}}, lines.put, poll_s=0.001):
+        assert lines.get(timeout=60).startswith("waiting for the current repair")
+        assert lines.get(timeout=60) == "comparing the states"
 
 
 def test_l6_an_export_asks_again_as_soon_as_its_activated_donor_is_free() -> None:

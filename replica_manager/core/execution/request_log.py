@@ -14,7 +14,7 @@ import msgspec
 
 from exec_wrapper.protocol.wire import GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES
 from replica_manager.protocol.identifiers import ClientId, DomainId
-from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.requests import REQUEST_LINE_BYTES_MAX, Outcome
 
 KEPT_FOR_EXPLANATION = 10_000
 """How many dropped sequence numbers `spare explain` can still describe. A request takes about 150 bytes."""
@@ -36,6 +36,7 @@ class RequestRecord:
         "deadly_at",
         "failure",
         "first_vote_ms",
+        "head",
         "is_complete",
         "is_contested",
         "is_from_gateway",
@@ -69,6 +70,8 @@ class RequestRecord:
         self.seed = seed
         self.payload = payload
         self.payload_bytes = len(payload)
+        self.head = b""
+        """The start of the payload after its release. A late vote may still dispute the request."""
         self.is_from_gateway = payload[:GATEWAY_PREFIX_BYTES] == GATEWAY_PREFIX
         self.votes: dict[DomainId, bytes] = {}
         self.values: dict[bytes, tuple[bytes, bytes]] = {}
@@ -253,6 +256,7 @@ class RequestLog:
         """
         for number in range(max(self._light_through + 1, self.first), min(sequence, self.last) + 1):
             if (record := self._records.get(number)) is not None:
+                record.head = bytes(record.payload[:REQUEST_LINE_BYTES_MAX])
                 self._forget_bytes(record)
         self._light_through = max(self._light_through, min(sequence, self.last))
 

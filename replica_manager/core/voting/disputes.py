@@ -149,7 +149,8 @@ class Disputes:
         record.is_contested = True
         if not record.is_reported:
             record.is_reported = True
-            self._reports.append(_Report(record, request_line(record.payload), cause, now_ms + REPORT_WAIT_MS))
+            request = request_line(record.payload or record.head, record.payload_bytes)
+            self._reports.append(_Report(record, request, cause, now_ms + REPORT_WAIT_MS))
 
     def _maybe_emit(self, report: _Report, now_ms: int, output: CoreOutput) -> bool:
         record, dissenters = report.record, self._dissenters(report.record)

@@ -111,11 +111,23 @@ class EventFile:
 
     def _rotate(self) -> None:
         self.close()
-        for number in range(self._files_kept, 0, -1):
-            source = _numbered(self._path, number - 1)
-            if source.exists():
-                source.replace(_numbered(self._path, number))
+        _shift(self._path, self._files_kept)
         self._file = self._open()
+
+
+def set_aside(event_file: Path) -> None:
+    """Rotate the file of a stopped member and forget its alarms, so that they are not taken for a new cell's."""
+    if event_file.exists():
+        _shift(event_file, FILES_KEPT)
+    for kind in _marked_kinds(event_file):
+        _mark(event_file, kind).unlink()
+
+
+def _shift(path: Path, files_kept: int) -> None:
+    for number in range(files_kept, 0, -1):
+        source = _numbered(path, number - 1)
+        if source.exists():
+            source.replace(_numbered(path, number))
 
 
 def _numbered(path: Path, number: int) -> Path:

@@ -48,6 +48,7 @@ def cell_report(core: ManagerCore) -> dict[str, Any]:
         "suspected": _reasons(core, lambda record: record.suspicion if record.role is not Role.RETIRED else ""),
         "convicted": _reasons(core, lambda record: record.reason if record.reason.startswith("convicted") else ""),
         "repair": repair_report(core),
+        "snapshot_for": cell.state_point.kind if cell.state_point else None,
         "recovery": recovery_report(core),
         "last_recovery": status.last_recovery,
         "recoveries": {"begun": cell.recoveries.begun_count, "incomplete_in_a_row": cell.recoveries.debt},

@@ -8,12 +8,14 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 
+from replica_manager.admin.events.reader import EventQuery, read_events
 from replica_manager.cli.root import spare
 from replica_manager.config.paths import SERVED_MARK, mark_served
 from replica_manager.lab import former_state, lock, procedures
 from replica_manager.lab.directories import claim
 from replica_manager.lab.former_state import kept_until_replaced, settle
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.events.file import EventFile, alarm_ages_s, mark_alarm
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.state.backups import writing
 from tests.replica_manager.lab.fake_members import FILE, Cell
@@ -184,3 +186,15 @@ def test_an_import_refuses_a_file_that_it_would_delete(cell: Cell) -> None:
     result = CliRunner().invoke(spare, ["state", "import", str(file), "--fresh", "--yes", "-c", str(cell.config.path)])
     assert "--fresh would delete" in result.stderr
     assert file.exists()
+
+
+def test_a_fresh_cell_has_no_events_or_alarms_of_the_former(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, query = cell.paths.event_file(0), EventQuery(10, None)
+    EventFile(path).close()
+    path.write_text('{"id": 1, "at_us": 1, "server": 0, "kind": "request_disputed", "text": ""}\n')
+    mark_alarm(path, "request_disputed")
+    assert read_events(cell.config, [0], query)
+    monkeypatch.setattr(procedures, "_start", lambda *_: EventFile(path).close() or True)
+    assert CliRunner().invoke(spare, ["cell", "up", "--fresh", "--yes", "-c", str(cell.config.path)]).exit_code == 0
+    assert (read_events(cell.config, [0], query), alarm_ages_s([path])) == ([], {})
+    assert "request_disputed" in path.with_suffix(".jsonl.1").read_text()

@@ -7,7 +7,9 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.recoveries import LIGHTWEIGHT
@@ -105,8 +107,11 @@ class Drill:
         """Follow the drill until it has an outcome."""
         path = self._config.drills.probe_path if self._config.service.listen == "http" else ""
         async with asyncio.TaskGroup() as tasks:
-            is_probing = self._fault is not None and path
-            probing = tasks.create_task(probe_while_idle(self._server, path, self._on_probe)) if is_probing else None
+            probing = None
+            if self._fault is not None and path:
+                record = self._core.cell.domains.get(self._domain)
+                request = probe_request(path, Path(self._config.hypervisor.image_dir, record.image if record else ""))
+                probing = tasks.create_task(probe_while_idle(self._server, request, self._on_probe))
             while not self.state.outcome:
                 outcome = self._look()
                 if self._fault is not None and (outcome or self.state.disturbance):
@@ -269,9 +274,22 @@ class ClientMeter:
         return answered, failed, self._tally.outcomes[Outcome.UNAVAILABLE], report["latency"]["sum_ms"]
 
 
-async def probe_while_idle(server: ReplicaServer, path: str, on_probe: Callable[[], None]) -> None:
-    """Request `path`, one request at a time, whenever no client of any server has sent one. Runs until cancelled."""
-    request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUser-Agent: spare-drill\r\n\r\n".encode()
+def probe_request(path: str, image_directory: Path) -> bytes:
+    """Return a request for `path` at the site's `url`. An application may keep the host of a request for its links."""
+    from images.errors import ImageCorrupt  # imported late: many cells use no images
+    from images.manifest import read_manifest
+
+    try:
+        url = urlsplit(read_manifest(image_directory)[0].url or "")
+    except ImageCorrupt:  # The domain runs without an image.
+        url = urlsplit("")
+    forwarded = f"X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: {url.scheme}\r\n" if url.scheme else ""
+    host = url.netloc or "localhost"
+    return f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{forwarded}User-Agent: spare-drill\r\n\r\n".encode()
+
+
+async def probe_while_idle(server: ReplicaServer, request: bytes, on_probe: Callable[[], None]) -> None:
+    """Send `request`, one at a time, whenever no client of any server has sent one. Runs until cancelled."""
     client: ClientId | None = None
     pause_s = 0.0
     for number in itertools.count(1):

@@ -10,14 +10,15 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
 
 from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.stores.files.edits import DIRECTORY, FILE, SYMLINK, Edit, Entry, encode_edit, encode_update
-from exec_wrapper.stores.store import StoreError, UndoneChange, UnsupportedChange
+from exec_wrapper.stores.service_state import ServiceState
+from exec_wrapper.stores.store import StoreError, StrayChange, UndoneChange, UnsupportedChange
 from tests.exec_wrapper.stores.contract import MakeSubject, StoreContract, content, power_on
 from tests.exec_wrapper.stores.file_subject import FileSubject, stamp
 
@@ -491,3 +492,13 @@ def test_a_write_through_a_descriptor_that_was_opened_outside_is_captured(linked
         replicate(*linked)
         file.write(b"later")
         assert b"later" in replicate(*linked)
+
+
+def test_an_unsupported_stray_change_can_follow_the_word_changed(tmp_path: Path) -> None:
+    subject = FileSubject(tmp_path)
+    with closing(ServiceState(tmp_path / "state", [subject.store], nullcontext)) as state:
+        state.open()
+        subject.change_unsupported()
+        with pytest.raises(StrayChange) as raised:
+            state.check_unchanged()
+    assert raised.value.places.startswith(f"a store ({subject.root}/queue is a socket")

@@ -5,7 +5,7 @@ import pytest
 from replica_manager.core.cell.entries import CellEntry, Dissented, decode_entry
 from replica_manager.core.cell.rollouts import RollOut
 from replica_manager.core.cell.state import CellState
-from replica_manager.core.execution.request_log import RequestRecord
+from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.output import CoreOutput, NamedEvent
 from replica_manager.core.voting.disputes import (
     CASES,
@@ -112,6 +112,18 @@ def test_each_late_vote_that_differs_is_a_dissent_but_the_request_is_reported_on
         bench.disputes.on_late_vote(record, domain, NOW_MS)
     assert bench.disputes.dissents == {P0: 1, P1: 1}
     assert [event.data["dissenters"] for event in bench.advance(NOW_MS + REPORT_WAIT_MS).events] == [[P0, P1]]
+
+
+@pytest.mark.parametrize(
+    ("payload", "name"), [(b"GET /a HTTP/1.1\r\n\r\n", "GET /a"), (bytes(999), "999 bytes")], ids=["http", "other"]
+)
+def test_a_dispute_names_a_request_whose_payload_was_released(payload: bytes, name: str) -> None:
+    bench, log, record = Bench(), RequestLog(), RequestRecord(1, ClientId(bytes(24)), 1, 1, bytes(32), payload)
+    log.append(1, record)
+    log.forget_values_through(1)
+    record.stable_digest, record.votes = AGREED, {A0: AGREED, A1: AGREED, P1: split_digest(*OTHER_REPLY)}
+    bench.disputes.on_late_vote(record, P1, NOW_MS)
+    assert [event.data["request"] for event in bench.advance(NOW_MS + REPORT_WAIT_MS).events] == [name]
 
 
 def test_a_vote_that_does_not_count_is_no_dissent() -> None:
