@@ -111,6 +111,23 @@ class Gunicorn(Struct, frozen=True):
     """Set if the application caches state in memory. It is then restarted after a rewind and after applied updates."""
 
 
+class Asgi(Gunicorn, frozen=True):
+    """Preset: nginx in front of one uvicorn process. `app` is the ASGI application."""
+
+
+class Perl(Struct, frozen=True):
+    """Presets: nginx in front of one Starman worker for PSGI, or of Mojolicious's own server."""
+
+    script: Line
+    """The application's file, relative to `directory`."""
+    directory: GuestDirectory
+    deny: list[Line] = []
+    static: dict[UrlPrefix, GuestPath] = {}
+    nginx: str = ""
+    restart_on_rewind: bool = False
+    """As in `Gunicorn`."""
+
+
 class Rack(Struct, frozen=True):
     """Preset: nginx in front of one unicorn worker, for Rails and other Rack applications."""
 
@@ -412,6 +429,13 @@ class ServiceDescription(Struct, frozen=True):
     """Paths in state directories that are not replicated. `*` stands for any part of one name."""
     restart_after_warm_up: bool = True
     """If False, processes that cache state keep running when the writes of the warm-up are undone."""
+    asgi: Asgi | None = None
+    psgi: Perl | None = None
+    mojolicious: Perl | None = None
+    fixed_addresses: bool = False
+    """Switches address randomization off for the application, which weakens the diversity of the replicas."""
+    agreed_monotonic_clock: bool = False
+    """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
 
     @property
     def served_database(self) -> str | None:

@@ -1,13 +1,15 @@
 """The web presets of a description. Each runs one worker, and is configured so that replicas reply identically.
 
 The barrier depends on there being only one worker: it answers the probe only after it has finished the previous
-request.
+request. An event loop answers earlier, so the adapter also waits until that is idle.
 """
 
+import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+from urllib.parse import quote
 
 from exec_wrapper.protocol.description import Barrier, Directory, Process
 from images.containers.guest_description import application
@@ -15,15 +17,18 @@ from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,
     Apache,
+    Asgi,
     Gunicorn,
     Node,
+    Perl,
     Php,
     Rack,
     ServiceDescription,
     Setting,
 )
 
-WEB_SECTIONS: Final = ("php", "gunicorn", "rack", "node", "apache", "http", "container")
+NGINX_SECTIONS: Final = ("php", "gunicorn", "asgi", "rack", "psgi", "mojolicious")
+WEB_SECTIONS: Final = (*NGINX_SECTIONS, "node", "apache", "http", "container")
 
 
 PING: Final = "/spare-ping"
@@ -58,12 +63,9 @@ def web_tier(service: ServiceDescription) -> WebTier:
     """Return the web tier of a checked description, which has one of the `WEB_SECTIONS` or serves a database."""
     if service.served_database is not None:
         return WebTier("", None)
-    if service.php is not None:
-        return php_tier(service, service.php)
-    if service.gunicorn is not None:
-        return gunicorn_tier(service, service.gunicorn)
-    if service.rack is not None:
-        return rack_tier(service, service.rack)
+    for name, make_tier in _NGINX_TIERS.items():
+        if (preset := getattr(service, name)) is not None:
+            return make_tier(service, preset)
     if service.node is not None:
         return node_tier(service.node)
     if service.apache is not None:
@@ -133,7 +135,7 @@ http {{
 """
 
 
-def proxy_directives(preset: Gunicorn | Rack) -> Iterator[str]:
+def proxy_directives(preset: Gunicorn | Rack | Perl) -> Iterator[str]:
     """Yield the directives for a worker that speaks HTTP, except for the `location` that passes requests to it."""
     yield from denials(preset.deny)
     for prefix, directory in preset.static.items():
@@ -345,26 +347,12 @@ def post_worker_init(worker):
 
 def gunicorn_tier(service: ServiceDescription, gunicorn: Gunicorn) -> WebTier:
     """Return nginx with one synchronous gunicorn worker."""
-    directives = [*proxy_directives(gunicorn), f"location / {{ proxy_pass http://unix:{WORKER_SOCKET}; }}"]
-    worker = Process(
-        name="gunicorn",
-        command=["/usr/bin/gunicorn", "--config", "/etc/spare/gunicorn.conf.py", gunicorn.app],
-        user=SERVICE_USER,
-        working_directory=gunicorn.directory,
-        directories=[SOCKETS],
-        ready_address=f"unix:{WORKER_SOCKET}",
-        restart_on_rewind=gunicorn.restart_on_rewind,
+    path = "/etc/spare/gunicorn.conf.py"
+    tier = _behind_nginx(
+        service, gunicorn, "gunicorn", "gunicorn", ["/usr/bin/gunicorn", "--config", path, gunicorn.app]
     )
-    return WebTier(
-        address=f"unix:{HTTP_SOCKET}",
-        barrier=Barrier(f"unix:{WORKER_SOCKET}", accepts_when_idle=True),
-        packages=("nginx-light", "gunicorn"),
-        processes=(worker, nginx_process()),
-        files={
-            "/etc/spare/nginx.conf": nginx_configuration(service, directives),
-            "/etc/spare/gunicorn.conf.py": _GUNICORN,
-        },
-    )
+    barrier = Barrier(f"unix:{WORKER_SOCKET}", accepts_when_idle=True)
+    return replace(tier, barrier=barrier, files={**tier.files, path: _GUNICORN})
 
 
 # -- [rack] --------------------------------------------------------------------------------------------------
@@ -381,14 +369,6 @@ logger Logger.new($stderr, level: :warn)
 before_fork do |_server, _worker|
   ActiveRecord::Base.connection_handler.clear_all_connections! if defined?(ActiveRecord::Base)
 end
-
-# unicorn accepts connections in C, where the adapter's hook does not see them.
-Unicorn::HttpServer.prepend(Module.new do
-  def process_client(*)
-    SpareHook.reseed
-    super
-  end
-end)
 """
 
 
@@ -418,6 +398,81 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
         environment={"RACK_ENV": "production", "RAILS_ENV": "production", "RAILS_LOG_TO_STDOUT": "1"},
         dropped_headers=("X-Runtime",),  # It includes waits, of which a cold worker has more.
     )
+
+
+# -- [asgi], [psgi] and [mojolicious] ------------------------------------------------------------------------
+
+_PSGI: Final = """\
+# Gives the application the client's address and scheme, which Starman does not know on a Unix socket.
+my $application = Plack::Util::load_psgi($ENV{SPARE_PSGI});
+sub {
+    my $request = shift;
+    @$request{qw(REMOTE_ADDR psgi.url_scheme SERVER_PORT)} = @$request{map "HTTP_X_FORWARDED_$_", qw(FOR PROTO PORT)};
+    $application->($request);
+};
+"""
+
+
+def asgi_tier(service: ServiceDescription, asgi: Asgi) -> WebTier:
+    """Return nginx with one uvicorn process. A uvicorn in `requirements` takes precedence over Debian's."""
+    app = asgi.app if ":" in asgi.app else f"{asgi.app}:application"
+    command = [
+        *("/usr/bin/python3", "-m", "uvicorn", "--uds", WORKER_SOCKET, "--workers=1", "--log-level=warning"),
+        "--forwarded-allow-ips=*",
+        *(("--factory", app.removesuffix("()")) if app.endswith("()") else (app,)),
+    ]
+    return _behind_nginx(service, asgi, "uvicorn", "uvicorn", command)
+
+
+def psgi_tier(service: ServiceDescription, perl: Perl) -> WebTier:
+    """Return nginx with one Starman worker, which is not replaced after a number of requests."""
+    path = "/etc/spare/application.psgi"
+    command = ["/usr/bin/starman", "--listen", WORKER_SOCKET, "--workers=1", f"--max-requests={2**62}"]
+    command += ["--preload-app", "--disable-keepalive", "-Ilib", path]
+    tier = _behind_nginx(service, perl, "starman", "starman", command)
+    environment = {"PLACK_ENV": "production", "SPARE_PSGI": posixpath.join(perl.directory, perl.script)}
+    return replace(tier, files={**tier.files, path: _PSGI}, environment=environment)
+
+
+def mojolicious_tier(service: ServiceDescription, perl: Perl) -> WebTier:
+    """Return nginx with one process of Mojolicious's server. The adapter enforces the request timeout."""
+    command = ["/usr/bin/perl", "--", perl.script, "daemon", "--listen", "http+unix://" + quote(WORKER_SOCKET, safe="")]
+    tier = _behind_nginx(service, perl, "mojolicious", "libmojolicious-perl", [*command, "--inactivity-timeout=0"])
+    limit = str((service.body_mib_max + 1) << 20)  # It includes the headers.
+    environment = {"MOJO_MODE": "production", "MOJO_REVERSE_PROXY": "1", "MOJO_MAX_MESSAGE_SIZE": limit}
+    return replace(tier, environment=environment)
+
+
+def _behind_nginx(
+    service: ServiceDescription, preset: Gunicorn | Perl, name: str, package: str, command: list[str]
+) -> WebTier:
+    directives = [*proxy_directives(preset), f"location / {{ proxy_pass http://unix:{WORKER_SOCKET}; }}"]
+    worker = Process(
+        name=name,
+        command=command,
+        user=SERVICE_USER,
+        working_directory=preset.directory,
+        directories=[SOCKETS],
+        ready_address=f"unix:{WORKER_SOCKET}",
+        restart_on_rewind=preset.restart_on_rewind,
+    )
+    return WebTier(
+        address=f"unix:{HTTP_SOCKET}",
+        barrier=Barrier(f"unix:{WORKER_SOCKET}"),
+        packages=("nginx-light", package),
+        processes=(worker, nginx_process()),
+        files={"/etc/spare/nginx.conf": nginx_configuration(service, directives)},
+    )
+
+
+_NGINX_TIERS: Final[Mapping[str, Callable[[ServiceDescription, Any], WebTier]]] = {
+    "php": php_tier,
+    "gunicorn": gunicorn_tier,
+    "asgi": asgi_tier,
+    "rack": rack_tier,
+    "psgi": psgi_tier,
+    "mojolicious": mojolicious_tier,
+}
 
 
 # -- [node] --------------------------------------------------------------------------------------------------
@@ -524,7 +579,15 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
 
 def _directives(service: ServiceDescription, apache: Apache) -> Iterator[str]:
     # Apache passes no other variables to a CGI program. The shim adds its own.
-    hooks = ("PYTHONHASHSEED", "PYTHONPATH", "PERL_HASH_SEED", "PERL_PERTURB_KEYS", "RUBYOPT", "NODE_OPTIONS")
+    hooks = (
+        "PYTHONHASHSEED",
+        "PYTHONPATH",
+        "PERL_HASH_SEED",
+        "PERL_PERTURB_KEYS",
+        "PERL5OPT",
+        "RUBYOPT",
+        "NODE_OPTIONS",
+    )
     own = (*service.environment, *(() if service.redis is None else ("REDIS_URL",)))
     yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *own))
     yield apache.config

@@ -33,7 +33,7 @@ def runner_files(service: ServiceDescription) -> dict[str, str]:
 
 def guest_workers(service: ServiceDescription) -> Iterator[guest.Worker]:
     """Yield the workers of a checked description."""
-    web = service.gunicorn or service.rack or service.node
+    web = service.gunicorn or service.asgi or service.psgi or service.mojolicious or service.rack or service.node
     for one in service.worker:
         line = runner_command(one.preset, one.app) if one.preset else one.command
         directory = one.directory or (web.directory if web else "/")

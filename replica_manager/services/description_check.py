@@ -21,7 +21,7 @@ from images.services.compiler import REDIS_COMMAND, database_server, read_prefix
 from images.services.databases import tcp_port
 from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
-from images.services.web_presets import WEB_SECTIONS, web_tier
+from images.services.web_presets import NGINX_SECTIONS, WEB_SECTIONS, web_tier
 from images.typed_text import decode_text
 from replica_manager.config.decode import decode_as
 from replica_manager.config.findings import ConfigError, Finding, Report, did_you_mean
@@ -35,7 +35,10 @@ from replica_manager.services.outside_check import check_outside
 CELL_FILE: Final = "spare.toml"
 _DIGEST: Final = "[0-9a-f]{6,64}"
 _PRESET_PROCESSES: Final = {
-    "nginx": ("php", "gunicorn", "rack"),
+    "nginx": NGINX_SECTIONS,
+    "uvicorn": ("asgi",),
+    "starman": ("psgi",),
+    "mojolicious": ("mojolicious",),
     "php-fpm": ("php",),
     "unicorn": ("rack",),
     **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql", "redis")},
@@ -55,6 +58,7 @@ _NOT_WITH_SERVE: Final = (
     *WEB_SECTIONS,
     *("mariadb", "redis", "process", "worker", "mail", "outside", "replies"),
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
+    *("fixed_addresses", "agreed_monotonic_clock"),
 )
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
@@ -125,7 +129,8 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
     if service.mariadb is not None and service.mariadb.serve:
         report.error(("mariadb", "serve"), "only PostgreSQL can be served", "remove this key, or use [postgresql]")
     elif not given and not report.is_partial:
-        hint = "add [container], [php], [gunicorn], [rack], [node], [apache], or [http] with a [[process]]"
+        sections = ", ".join(f"[{name}]" for name in WEB_SECTIONS if name != "http")
+        hint = f"add {sections}, or [http] with a [[process]]"
         hint += "; to serve the database itself, write serve = true under [postgresql]" if service.postgresql else ""
         report.error(
             (), "no section defines a server that answers HTTP requests", hint, uses=(("postgresql", "serve"),)
@@ -136,6 +141,9 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
     if given in (["http"], ["node"], ["container"]) and report.is_given(("body_mib_max",)):
         report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
+    if service.fixed_addresses:
+        message = "weakens diversity: one exploit of a memory error then works on every replica"
+        report.warning(("fixed_addresses",), message, "if you can, sort whatever the application orders by address")
     port = service.url.rpartition(":")[2]
     if port.isdigit() and not 0 < int(port) < 65536:
         report.error(("url",), f"the port {port} is not between 1 and 65535")
@@ -227,8 +235,8 @@ def _overlap(directory: str, others: Iterable[str]) -> str | None:
 
 def _check_patterns(service: ServiceDescription, report: Report) -> None:
     patterns: dict[KeyPath, str] = {("refuse", at): split_refusal(rule)[1] for at, rule in enumerate(service.refuse)}
-    for name, preset in (("php", service.php), ("gunicorn", service.gunicorn), ("rack", service.rack)):
-        if preset is not None:
+    for name in NGINX_SECTIONS:
+        if (preset := getattr(service, name)) is not None:
             patterns |= {(name, "deny", index): pattern for index, pattern in enumerate(preset.deny)}
     for path, pattern in patterns.items():
         try:
@@ -323,8 +331,7 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
     if service.restart_after != "never":
         report.error(("restart_after",), "cannot be combined with `reads`", "remove one of the two settings")
     restarted: list[KeyPath] = [("process", at) for at, one in enumerate(service.process) if one.restart_on_rewind]
-    if service.gunicorn is not None and service.gunicorn.restart_on_rewind:
-        restarted.append(("gunicorn",))
+    restarted += [(name,) for name in NGINX_SECTIONS if getattr(getattr(service, name), "restart_on_rewind", False)]
     for path in restarted:
         message = "cannot be combined with `reads`: every write would restart every lane"
         report.error((*path, "restart_on_rewind"), message, "remove one of the two settings")
