@@ -41,6 +41,8 @@ READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 ELF_HEAD_BYTES = 8192
 UNSUPPORTED = "is static or written in Go, so it ignores the agreed time and random stream"
 REMEDY = "use a dynamically linked program; if this one needs neither, write preload = false in its [[process]]"
+_OWN_NOTE = b"\x0f" + bytes(11) + b"spare-sendmail\0"
+"""See sendmail.c."""
 _PT_INTERP = 3
 _SEGMENT = struct.Struct("<I4xQ16xQ")
 
@@ -195,7 +197,7 @@ def ignores_preloading(path: str, head: bytes) -> bool:
     """Return whether a program, given its first bytes, is a 64-bit ELF file that is static or written in Go."""
     if not head.startswith(b"\x7fELF\x02\x01") or len(head) < 64 or os.path.basename(path).startswith("ld-"):
         return False
-    return _loader_place(head) is None or b"\x04\0\0\0Go\0\0" in head
+    return (_loader_place(head) is None and _OWN_NOTE not in head) or b"\x04\0\0\0Go\0\0" in head
 
 
 class Shim:

@@ -9,7 +9,7 @@
  *
  * Redis (SPARE_SHIM_CLOCK) gets only a wall clock, from a file that its relay sets before each command.
  *
- * The parts form one translation unit. For 64-bit glibc.
+ * The parts form one translation unit. For 64-bit glibc and musl; see portable.py.
  */
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE
@@ -61,6 +61,7 @@
 #include <unistd.h>
 #include <utime.h>
 
+#include "preload/musl.c"
 #include "preload/page.c"
 #include "preload/strays.c"
 #include "preload/lanes.c"

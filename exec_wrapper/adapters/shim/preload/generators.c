@@ -102,6 +102,9 @@ static void reseed_worker(void) {
     uint32_t seeds[2];
     draw_from(SEED_STREAM, seeds, sizeof seeds);
     srandom(seeds[0]);
+#ifndef __GLIBC__
+    srand(seeds[0]); /* In glibc, the two share a generator. */
+#endif
     srand48(seeds[1]);
     if (sqlite_randomness) sqlite_randomness(0, NULL);
 }

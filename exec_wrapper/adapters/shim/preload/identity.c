@@ -61,8 +61,8 @@ int get_nprocs(void) { return is_application() ? 1 : REAL(get_nprocs)(); }
 
 int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
     int result = REAL(sched_getaffinity)(pid >= PID_BASE ? 0 : pid, size, set);
-    for (size_t number = 8 * size; !result && is_application() && CPU_COUNT_S(size, set) > 1;)
-        CPU_CLR_S(--number, size, set);
+    for (size_t number = 8 * size - 1; !result && is_application() && CPU_COUNT_S(size, set) > 1; number--)
+        CPU_CLR_S(number, size, set);
     return result;
 }
 

@@ -145,6 +145,12 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
     return result;
 }
 
+ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
+    note_write(fd);
+    ssize_t result = REAL(sendmsg)(fd, message, flags);
+    return note_write(fd), result;
+}
+
 /* ---- Files ---- */
 
 /* Read-only mounts prevent the writes. EXDEV is a move into such a mount; EBADF is a write to an SQLite database that
@@ -161,7 +167,7 @@ NAMING(mkdir) NAMING(mkdirat) NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMI
 NAMING(rename) NAMING(renameat) NAMING(renameat2) NAMING(link) NAMING(linkat) NAMING(symlink) NAMING(symlinkat)
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
-CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat)
+CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
 CHECKED(futimes) CHECKED(lutimes) CHECKED(futimesat) CHECKED(setxattr) CHECKED(lsetxattr) CHECKED(fsetxattr)
 CHECKED(__open_2) CHECKED(__open64_2) CHECKED(__openat_2) CHECKED(__openat64_2)
 

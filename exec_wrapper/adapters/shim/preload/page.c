@@ -12,10 +12,13 @@
 #define TIMEOUT_COUNT 5
 #define REDIS_PORT 6379
 
+/* A program may find a function in the shim that its own C library lacks. */
+static long lacking(void) { return errno = ENOSYS, -1; }
+
 /* The original function that this library overrides. */
 #define REAL(name) ({ \
     static void *next; \
-    if (!next) next = dlsym(RTLD_NEXT, #name); \
+    if (!next) next = dlsym(RTLD_NEXT, #name) ?: (void *)lacking; \
     (__typeof__(&name))next; })
 /* A second exported name, such as the large-file variant. */
 #define ALIAS(other, name) __asm__(".globl " #other "\n.set " #other ", " #name);
@@ -25,9 +28,8 @@
     int override_##name(long a, long b, long c, long d, long e, long f) __asm__(#name); \
     int override_##name(long a, long b, long c, long d, long e, long f) { \
         static int (*next)(long, ...); \
-        if (!next) next = dlsym(RTLD_NEXT, #name); \
+        if (!next) next = dlsym(RTLD_NEXT, #name) ?: (void *)lacking; \
         return filter(next(a, b, c, d, e, f)); }
-#define SOCKADDR(argument) (argument).__sockaddr__
 #define EXPORTED(name) dlsym(RTLD_DEFAULT, name)
 
 enum access { READ_WRITE, READ_ONLY, NO_DATABASE };

@@ -8,6 +8,7 @@ long syscall(long number, ...) {
     va_end(list);
     if (number == SYS_getrandom && in_request()) return draw((void *)a[0], a[1]);
     if (number == SYS_statx) return statx(a[0], (char *)a[1], a[2], a[3], (void *)a[4]);
+    if (number == SYS_copy_file_range) return copy_file_range(a[0], (void *)a[1], a[2], (void *)a[3], a[4], a[5]);
     /* Operations in a ring would bypass the shim. Libraries fall back to ordinary calls. */
     if (number == SYS_io_uring_setup && is_application()) return errno = ENOSYS, -1;
     int command = a[1] & FUTEX_CMD_MASK;

@@ -27,6 +27,8 @@ ssize_t write(int fd, const void *data, size_t size) STAMPED(REAL(write)(fd, dat
 ssize_t writev(int fd, const struct iovec *parts, int size) STAMPED(REAL(writev)(fd, parts, size), > 0)
 ssize_t pwrite(int fd, const void *data, size_t size, off_t at) STAMPED(REAL(pwrite)(fd, data, size, at), > 0)
 ssize_t pwritev(int fd, const struct iovec *parts, int size, off_t at) STAMPED(REAL(pwritev)(fd, parts, size, at), > 0)
+ssize_t pwritev2(int fd, const struct iovec *parts, int size, off_t at, int flags)
+    STAMPED(REAL(pwritev2)(fd, parts, size, at, flags), > 0)
 ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), > 0)
 ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
     STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), > 0)
@@ -34,7 +36,7 @@ int ftruncate(int fd, off_t size) STAMPED(REAL(ftruncate)(fd, size), == 0)
 int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
 int posix_fallocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
 ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) ALIAS(ftruncate64, ftruncate)
-ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate)
+ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate) ALIAS(pwritev64v2, pwritev2)
 
 int truncate(const char *path, off_t size) {
     int result = checked(REAL(truncate)(path, size));
@@ -88,7 +90,7 @@ FILE *fopen(const char *path, const char *mode) {
 }
 ALIAS(fopen64, fopen)
 
-/* A stream's buffer is allocated on first use, so a stream without one has not been written to. */
+/* glibc allocates a stream's buffer on first use, so a stream without one has not been written to. */
 static bool was_written(FILE *file) { return file && is_application() && __fwriting(file) && __fbufsize(file); }
 
 int fflush(FILE *file) {

@@ -39,6 +39,7 @@ from tests.exec_wrapper.adapters.outside.replicas import (
     enter_namespace,
     request,
 )
+from tests.exec_wrapper.conftest import portable_programs
 from tests.exec_wrapper.database_servers import installed_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.netns]
@@ -283,13 +284,28 @@ def test_the_adapter_does_not_listen_in_a_network_that_leads_somewhere(new_cell:
         thread.submit(start).result()
 
 
+def static_sendmail(arguments: list[str], text: str) -> str:
+    """Return an expression that runs the `sendmail` of containers, with the expression `text` as its input."""
+    command = [f"{portable_programs()}/spare-sendmail", *arguments]
+    return f"subprocess.run({command}, input={text}, capture_output=True)"
+
+
+@pytest.mark.long
+def test_the_static_sendmail_relays_mail_refusals_and_smtp(cell: Cell) -> None:
+    assert "returncode=0" in cell.run(static_sendmail(["ann@home.test"], "b'text ' * 30_000"))
+    assert [mail.data.count(b"text ") for mail in cell.deliver()] == [30_000]
+    assert "returncode=65, stdout=b'', stderr=b'sendmail: The mail has no" in cell.run(static_sendmail(["-t"], "b'a'"))
+    assert "returncode=0, stdout=b'220 " in cell.run(static_sendmail(["-bs"], "b'QUIT' + bytes([13, 10])"))
+
+
 @pytest.mark.long
 def test_an_additional_lane_cannot_add_mail_to_a_write(new_cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(LANES_VARIABLE, "2")
     cell, mark = new_cell, new_cell.root / "lane-has-tried"
     # The additional lane tries to send during its warm-up, while the first lane executes a write.
+    static = static_sendmail(["ann@home.test"], "b'text'")
     is_lane = "os.environ['SPARE_SHIM_PAGE'].endswith('-1')"
-    attempt = f"{is_lane} and (time.sleep(1), sendmail(), Path('{mark}').touch(), smtp())"
+    attempt = f"{is_lane} and (time.sleep(1), sendmail(), {static}, Path('{mark}').touch(), smtp())"
     cell.active = [replica := cell.start(cell.describe(warm_up=[Request("/?" + quote(attempt))]))]
     replica.begin_reads()
     replica.ready_lanes(2)
