@@ -33,7 +33,8 @@ VIRTUAL_MACHINES = (
 )
 COMPILER = ("gcc", "libc6-dev", "python3-dev", "libvirt-dev", "pkg-config")
 """Builds libvirt-python, the servers' request path and the shim."""
-PRIVILEGED_TESTS = (*VIRTUAL_MACHINES, "libvirt-daemon-driver-lxc", "systemd-container")
+CONTAINER_IMAGES = ("skopeo", "umoci", "buildah", "runc", "docker-registry")
+PRIVILEGED_TESTS = (*VIRTUAL_MACHINES, "libvirt-daemon-driver-lxc", "systemd-container", *CONTAINER_IMAGES)
 TESTS = (
     *COMPILER,
     *("libvirt-clients", "libxml2-utils"),  # check the description of a virtual machine against libvirt's schema

@@ -48,6 +48,8 @@ class Context:
         self._ignored = ignored.read_text("utf-8-sig", "replace") if ignored else ""
         private = (site, *(site / name for name in _SITE_FILES), *withheld, *credential_files())
         self._withheld = {path.resolve() for path in private} - {self.directory}
+        if (site / "var/images").is_dir() or (site / "var/cell").is_dir():  # Otherwise it is the application's.
+            self._withheld.add((site / "var").resolve())
 
     def fingerprint(self) -> str:
         """Return a digest of all that the build reads, apart from base images and downloads."""

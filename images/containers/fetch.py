@@ -44,12 +44,12 @@ def open_container(
         ImageError: a tool is missing, or the image cannot be read, built or used on this platform.
     """
     require("skopeo", "umoci")
+    cached, progress = cache.cache_directory(catalog), open_progress("container", 1, report)
     source = (
         parse_source(container.image, directory)
         if container.image
         else Context(container, directory, [catalog.directory])
     )
-    cached, progress = cache.cache_directory(catalog), open_progress("container", 1, report)
     pin = cached / "sources" / _key(source, container)
     with exclusive(pin.with_suffix(".lock"), progress, "the container image"):
         fingerprint = _fingerprint(source)

@@ -1,4 +1,4 @@
-"""`spare image build|list|verify|outdated|prune`. The other commands of this group are in the `image_*` modules."""
+"""`spare image build|list|show|verify|outdated|prune`. The group's other commands are in the `image_*` modules."""
 
 import contextlib
 import shutil
@@ -12,7 +12,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.image_approval import approve, history, keygen, revoke
 from replica_manager.cli.image_roll import add, reject, roll
 from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, output_option, plan_options
-from replica_manager.cli.output import bytes_text, console, print_json, table
+from replica_manager.cli.output import bytes_text, console, inert, print_json, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.image_sets import images_in
 from replica_manager.system.directories import LOCAL, data_directory
@@ -49,7 +49,9 @@ for _command in (keygen, approve, revoke, history, roll, reject, add):
 @image.command()
 @click.argument("recipe", required=False)
 @click.option("--variant", help="Variant of the recipe. Same as RECIPE+VARIANT.")
-@click.option("--refresh", is_flag=True, help="Rebuild with the newest packages, even if the image exists.")
+@click.option(
+    "--refresh", is_flag=True, help="Rebuild with the newest packages and container image, even if the image exists."
+)
 @directory_option
 @config_option
 @output_option
@@ -117,6 +119,27 @@ def list_images(settings: Settings, directory: Path | None, output: str) -> int:
     ]
     columns = ("IMAGE", "RELEASE", "MEMORY", "SIZE", "")
     console().print(table(columns, rows, right=("MEMORY", "SIZE"), optional=("SIZE", "RELEASE", "MEMORY")))
+    return ExitCode.OK
+
+
+@image.command()
+@click.argument("name", metavar="IMAGE")
+@directory_option
+@config_option
+@output_option
+@click.pass_obj
+def show(settings: Settings, name: str, directory: Path | None, output: str) -> int:
+    """Show the digest, sizes and origin of an image."""
+    import msgspec
+
+    one = _catalog(settings, directory).resolve(name, is_fault_injection_allowed=True)
+    document = {**_document(one), "disk_mib": one.manifest.disk_mib, "kernel": one.manifest.kernel_release}
+    if (origin := one.manifest.container) is not msgspec.UNSET:
+        document |= {"container": origin.source, "container_digest": origin.digest}
+    if output == "json":
+        print_json({"image": document})
+    else:
+        click.echo("\n".join(inert(f"{key}: {value}") for key, value in document.items() if value))
     return ExitCode.OK
 
 
@@ -281,21 +304,28 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     """Delete older images from the cell's catalog on this machine.
 
     An image is kept if the configuration names it or a disk of this cell is based on it. Other cells are not checked,
-    so do not prune a catalog that is shared with them.
+    so do not prune a catalog that is shared with them. Cached container images that no remaining image was built from
+    are deleted too, unless a build has used them in the last hour.
     """
+    from images.containers import cache
     from replica_manager.hypervisor.boot_image import open_catalog, runs_command
     from replica_manager.lab.former_state import require_settled
 
     config = settings.load()
     require_settled(config)
     unused = _unused_programs(config, keep) if runs_command(config) else unused_images(config, keep)
-    if not unused:
+    fetched = cache.unused(open_catalog(config), frozenset(image.image_id for image in unused))
+    plan = [*(f"delete {image.image_id}" for image in unused), *(f"delete the cached {digest}" for digest in fetched)]
+    if not plan:
         click.echo("nothing to delete")
         click.echo(f"images in use and the newest {keep} of each name are kept; see --keep", err=True)
-    elif confirm_plan([f"delete {image.image_id}" for image in unused], yes=yes, dry_run=dry_run):
+    elif confirm_plan(plan, yes=yes, dry_run=dry_run):
         for image in unused:
             open_catalog(config).remove(image)
             click.echo(f"deleted {image.image_id}")
+        for digest in fetched:
+            cache.remove(open_catalog(config), digest)
+            click.echo(f"deleted the cached {digest}")
     return ExitCode.OK
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 import click
+import msgspec
 
 from images.apt_sources import sources_for
 from images.catalog import Catalog, Image
@@ -61,6 +62,10 @@ def show_updates(images: Sequence[Image], *, is_security_only: bool, is_json: bo
             for one in updates
         ]
         documents.append({"image": image.image_id, "packages": len(installed), "updates": rows, "unknown": unknown})
+        if (origin := image.manifest.container) is not msgspec.UNSET:
+            documents[-1]["unchecked_container"] = msgspec.to_builtins(origin)
+            message = f"{image.image_id}: the software in its container ({origin.source}) is not checked"
+            click.echo(inert(f"warning: {message}; `spare image build --refresh` takes the newest version"), err=True)
         if not is_json:
             _print(image, len(installed), updates, unknown, "security update" if is_security_only else "update")
     has_updates = any(one["updates"] for one in documents)

@@ -18,7 +18,7 @@ from images.services.schema import Container
 
 REMEDY: Final = (
     "Keep the application outside, and use a cell as its PostgreSQL database: "
-    "`spare service new DIRECTORY --from postgresql`; see docs/serve/postgresql.md."
+    "`spare init DIRECTORY --service postgresql`; see docs/serve/postgresql.md."
 )
 _UNKNOWN: Final = ""
 """In place of a program's path: one that loads the shim, or that the search cannot identify."""
@@ -39,6 +39,8 @@ _COMMANDS_MAX: Final = 100
 _START: Final = r"(?:^|[;&|){]|\b(?:then|else|do) )[ \t]*"
 _EXEC: Final = re.compile(rf"{_START}exec[ \t]+(?![0-9]*[<>&])([^\n;&|]+)", re.MULTILINE)
 _SET: Final = re.compile(rf"{_START}set -- ([^\n;&|]+)", re.MULTILINE)
+_CLOSING: Final = re.compile(r"|fi|esac|done|exit\b.*")
+_ITSELF: Final = re.compile(r"\$\{?(0|BASH_SOURCE)")
 _VARIABLE: Final = re.compile(r"\$(\w+)|\$\{(\w+)\}")
 
 
@@ -89,7 +91,7 @@ class _Search:
             yield from self.ends(launched) if launched else [_UNKNOWN]
         elif shim.ignores_preloading(self._tree.resolve(path), head[: shim.ELF_HEAD_BYTES]):
             launched = self._launched(arguments)  # It may be a launcher that is not listed.
-            yield from self.ends(launched) if launched else [path]
+            yield from self.ends(launched) if launched else [_UNKNOWN if "$" in "".join(arguments[-1:])[:1] else path]
         else:
             yield _UNKNOWN
 
@@ -107,8 +109,9 @@ class _Search:
         text = re.sub(r"(?m)^[ \t]*#.*", "", text).replace("\\\n", " ").strip()
         if not text or re.search(r"(?<![&>])&(?![&>])", text):
             yield _UNKNOWN  # The application may be the one in the background.
-        lines, last = _EXEC.findall(text), re.split(r"\n|;|&&", text)[-1].strip()
-        lines += [] if re.match(r"(fi|esac|done|exit|exec)\b", last) else [last]
+        commands = [one for one in map(str.strip, re.split(r"\n|;|&&", text)) if not _CLOSING.fullmatch(one)]
+        lines = [line for line in _EXEC.findall(text) if not _ITSELF.search(line)]
+        lines += [last for last in commands[-1:] if not _EXEC.search(last)]
         choices = [self._words(line, arguments, text) for line in _SET.findall(text)[:_COMMANDS_MAX]]
         if not choices or (arguments and self._find(arguments[0])):
             choices.append(list(arguments))

@@ -38,7 +38,7 @@ WITH_AN_IMAGE = 'image = "shop"\ncommand = ["env", "PROGRAM={program}", '
 
 NEED_NO_RUNNING_CELL = {
     *("cell check", "doctor", "version", "completion", "init", "state show"),
-    *(f"image {name}" for name in ("add", "build", "keygen", "list", "outdated", "verify")),
+    *(f"image {name}" for name in ("add", "build", "keygen", "list", "outdated", "show", "verify")),
     *(f"service {name}" for name in ("check", "get", "migrate", "new", "rehearse", "shell")),
     *("keys init", "keys issue", "keys operator list", "keys proxy add", "keys proxy list"),
     *("keys front rotate", "keys front finish"),

@@ -41,7 +41,7 @@ WORKS = """
     undeploy
 """
 USES_NO_CELL = """
-    certificate keep, image outdated, keys front finish, keys front rotate,
+    certificate keep, image outdated, image show, keys front finish, keys front rotate,
     completion, doctor, image build, image keygen, init, service check, service get, service migrate, service new,
     service rehearse, service shell, state show, version
 """
