@@ -50,8 +50,8 @@ def main() -> int:
                 peak = max(peak, _bytes_in_use(build.pid), key=lambda one: sum(one.values()))
                 time.sleep(_SAMPLE_S)
         peak_mib, largest = sum(peak.values()) >> 20, max(peak, key=peak.__getitem__)
-        print(f"{options.size_mib} MiB of data, {time.monotonic() - started_s:.0f} s")
-        print(f"peak: {peak_mib} MiB (limit {LIMIT_MIB}), of which {peak[largest] >> 20} MiB in {largest}")
+        sys.stdout.write(f"{options.size_mib} MiB of data, {time.monotonic() - started_s:.0f} s\n")
+        sys.stdout.write(f"peak: {peak_mib} MiB (limit {LIMIT_MIB}), of which {peak[largest] >> 20} MiB in {largest}\n")
     return int(build.returncode != 0 or peak_mib >= LIMIT_MIB)
 
 
