@@ -47,6 +47,7 @@ nav:
       - install.md
   - Serve:
       - serve/wrap.md
+      - serve/java.md
       - serve/environment.md
       - serve/databases.md
       - serve/mail-calls-jobs.md

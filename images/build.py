@@ -40,6 +40,7 @@ from images.child_process import run
 from images.containers.tree import members
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, ImageCorrupt
 from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
+from images.java_agent.installation import AGENT_PATH, SOURCES_PREFIX
 from images.layers import LayerStore, exclusive, shared_cache
 from images.manifest import (
     DISK_FILE,
@@ -195,7 +196,7 @@ def _run_steps(
         (result / KERNEL_FILE).write_bytes(kernel.image)
     with progress.step("Debian packages"):
         base = layers.base(recipe, workshop)
-        adapter = _adapter_files(definition, inputs, layers, workshop)
+        adapter = _adapter_files(definition, inputs, layers, workshop) + _java_agent(inputs, layers, workshop)
     npm_lock = definition.service.npm_lock if definition.service else ""
     with progress.step("libraries" if npm_lock else "Python libraries"):
         wheels = _fetch_wheels(definition, inputs, workshop)
@@ -229,6 +230,11 @@ def _adapter_files(
     source = whole_source(lambda path: contents[f"{_SHIM}/{path}"])
     shim = layers.shim(definition.recipe.release, source, workshop)
     return (OverlayFile(Description.shim_path, shim.read_bytes()), *(OverlayFile(mark, b"") for mark in MARKS))
+
+
+def _java_agent(inputs: BuildInputs, layers: LayerStore, workshop: Workshop) -> tuple[OverlayFile, ...]:
+    sources = {Path(file.path).name: file.content for file in inputs.files if file.path.startswith(SOURCES_PREFIX)}
+    return (OverlayFile(AGENT_PATH, layers.java_agent(sources, workshop).read_bytes()),) if sources else ()
 
 
 def _fetch_wheels(definition: ImageDefinition, inputs: BuildInputs, workshop: Workshop) -> Wheels:

@@ -18,7 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from images import java_agent
 from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim
+from images.java_agent.layer import compile_agent, unpack_compiler
 from images.manifest import file_digest
 from images.progress import ProgressLog
 from images.recipe import Recipe
@@ -89,6 +91,15 @@ class LayerStore:
         """Return a root file system with the C compiler of `release`; errors as for `shim`."""
         make = partial(bootstrap_base, release, _COMPILER_PACKAGES, workshop=workshop)
         return self._get("compiler", (release, *_COMPILER_PACKAGES), make, workshop)
+
+    def java_agent(self, sources: dict[str, bytes], workshop: Workshop) -> Path:
+        """Return the jar that is compiled from `sources`; errors as for `shim`."""
+
+        def make(target: Path) -> None:
+            unpack = partial(unpack_compiler, workshop=workshop)
+            compile_agent(self._get("jdk", java_agent.COMPILER_PACKAGES, unpack, workshop), sources, target, workshop)
+
+        return self._get("agent", (repr(sources),), make, workshop, suffix=".jar")
 
     def _get(
         self,

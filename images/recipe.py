@@ -132,6 +132,7 @@ class ContainerLayer(msgspec.Struct, frozen=True):
     origin: ContainerOrigin
     archive: Path
     size_mib: int
+    has_jvm: bool = False
 
 
 class ImageDefinition(msgspec.Struct, frozen=True):

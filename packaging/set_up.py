@@ -53,6 +53,7 @@ TESTS = (
     "restic",  # backups to a repository
     "spin",  # the model checker
     *(() if shutil.which("javac") else ("default-jdk-headless",)),  # runs the test of the JDBC driver
+    *("libasm-java", "tomcat10-user", "libjakarta-mail-java"),  # the Java agent, and what its tests run
 )
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),

@@ -49,7 +49,7 @@ class Tree:
 
     def files_below(self, directory: str) -> list[str]:
         """Return the paths of the regular files at any depth in a directory."""
-        prefix = self.resolve(directory) + "/"
+        prefix = self.resolve(directory).rstrip("/") + "/"
         return [path for path in self._extents if path.startswith(prefix)]
 
 

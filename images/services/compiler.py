@@ -18,6 +18,7 @@ from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
 from images.containers.guest_description import STAGED_FILES, in_container, with_container_defaults
 from images.errors import RecipeInvalid
+from images.java_agent.installation import with_agent
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
@@ -127,6 +128,8 @@ def define_service(
     recipe = compile_recipe(service, directory, keys, certificate)
     if container is not None:
         recipe = structs.replace(recipe, disk_mib=recipe.disk_mib + container.size_mib)
+    if service.java or (container and container.has_jvm):
+        recipe = with_agent(recipe, certificate and outside.authority_of(certificate), container is not None)
     lock = _npm_lock(service)
     command_timeout_s = max((command.timeout_s for command in service.command), default=0)
     wrapped = WrappedService(

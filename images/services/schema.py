@@ -152,6 +152,25 @@ class Node(Struct, frozen=True):
     """A `package-lock.json` next to the description. Its packages are installed in `directory`."""
 
 
+class Java(Struct, frozen=True):
+    """Preset: one JVM, with an application on Tomcat or an executable jar."""
+
+    war: GuestPath | None = None
+    """A WAR file, or a directory with its content."""
+    jar: GuestPath | None = None
+    """Instead of `war`: a program that listens on `$PORT`."""
+    arguments: list[Line] = []
+    options: list[Line] = []
+    """Options of the JVM."""
+    context_path: Annotated[str, _text(rf"/|(?:/{_SEGMENT})+", "the form /shop, without a final slash")] = "/"
+    libraries: list[GuestPath] = []
+    """Jar files for Tomcat's common class loader."""
+    directory: GuestDirectory = "/"
+    port: Annotated[int, Meta(ge=1024, le=65535)] = 8080
+    restart_on_rewind: bool = False
+    """As in `Gunicorn`."""
+
+
 class Apache(Struct, frozen=True):
     """Preset: Apache with one worker, for CGI programs and Apache's own modules."""
 
@@ -436,6 +455,7 @@ class ServiceDescription(Struct, frozen=True):
     """Switches address randomization off for the application, which weakens the diversity of the replicas."""
     agreed_monotonic_clock: bool = False
     """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
+    java: Java | None = None
 
     @property
     def served_database(self) -> str | None:

@@ -13,12 +13,15 @@ from urllib.parse import quote
 
 from exec_wrapper.protocol.description import Barrier, Directory, Process
 from images.containers.guest_description import application
+from images.java_agent.installation import JAVA_SESSIONS
+from images.services import java_preset
 from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,
     Apache,
     Asgi,
     Gunicorn,
+    Java,
     Node,
     Perl,
     Php,
@@ -28,7 +31,7 @@ from images.services.schema import (
 )
 
 NGINX_SECTIONS: Final = ("php", "gunicorn", "asgi", "rack", "psgi", "mojolicious")
-WEB_SECTIONS: Final = (*NGINX_SECTIONS, "node", "apache", "http", "container")
+WEB_SECTIONS: Final = (*NGINX_SECTIONS, "node", "java", "apache", "http", "container")
 
 
 PING: Final = "/spare-ping"
@@ -68,6 +71,8 @@ def web_tier(service: ServiceDescription) -> WebTier:
             return make_tier(service, preset)
     if service.node is not None:
         return node_tier(service.node)
+    if service.java is not None:
+        return java_tier(service, service.java)
     if service.apache is not None:
         return apache_tier(service, service.apache)
     if service.container is not None:
@@ -491,6 +496,23 @@ def node_tier(node: Node) -> WebTier:
     )
     environment = {"NODE_ENV": "production", "PORT": str(node.port), "NO_UPDATE_NOTIFIER": "1"}
     return WebTier(address, Barrier(address), ("nodejs",), (process,), environment=environment)
+
+
+# -- [java] --------------------------------------------------------------------------------------------------
+
+
+def java_tier(service: ServiceDescription, java: Java) -> WebTier:
+    """Return one JVM, which the adapter reaches directly. It has many threads, whose tasks the agent counts."""
+    process = java_preset.process(java, service.memory_mib)
+    return WebTier(
+        address=process.ready_address,
+        barrier=Barrier(process.ready_address),
+        packages=java_preset.packages(java),
+        processes=(process,),
+        files=java_preset.files(java, service.url),
+        state=(JAVA_SESSIONS,),
+        environment=dict.fromkeys(("PORT", "SERVER_PORT"), str(java.port)),
+    )
 
 
 # -- [apache] ------------------------------------------------------------------------------------------------

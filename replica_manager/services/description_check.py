@@ -30,6 +30,7 @@ from replica_manager.config.positions import KeyPath, find_positions
 from replica_manager.config.syntax import parse
 from replica_manager.services.container_check import check_container
 from replica_manager.services.database_check import check_database_access
+from replica_manager.services.java_check import check_java
 from replica_manager.services.outside_check import check_outside
 
 CELL_FILE: Final = "spare.toml"
@@ -41,7 +42,7 @@ _PRESET_PROCESSES: Final = {
     "mojolicious": ("mojolicious",),
     "php-fpm": ("php",),
     "unicorn": ("rack",),
-    **{name: (name,) for name in ("gunicorn", "node", "apache", "mariadb", "postgresql", "redis")},
+    **{name: (name,) for name in ("gunicorn", "node", "java", "apache", "mariadb", "postgresql", "redis")},
     "container": ("container",),
     "redis-relay": ("redis",),
 }
@@ -107,6 +108,7 @@ def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription 
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_database_access(service, path.parent, report)
+    check_java(service, report)
     check_container(service, path.parent, report)
     check_outside(service, path.parent, report)
     if path.name == DESCRIPTION_FILE:
@@ -139,7 +141,7 @@ def _check_web(service: ServiceDescription, report: Report) -> None:
         report.error((name,), f"[{given[0]}] already answers HTTP requests", "keep one of the two sections")
     if given == ["http"] and not service.process and not report.is_partial:
         report.error(("http",), "no process listens on this socket", "add a [[process]]", uses=(("process",),))
-    if given in (["http"], ["node"], ["container"]) and report.is_given(("body_mib_max",)):
+    if given in (["http"], ["node"], ["java"], ["container"]) and report.is_given(("body_mib_max",)):
         report.warning(("body_mib_max",), f"has no effect with [{given[0]}]", "set the limit in the service")
     if service.fixed_addresses:
         message = "weakens diversity: one exploit of a memory error then works on every replica"
@@ -324,7 +326,7 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
     if len(read_prefixes(service)) > READ_PREFIXES_MAX:
         message = f"has more than {READ_PREFIXES_MAX // 2} prefixes; one with a method counts half"
         report.error(("reads",), message, "use shorter prefixes, which cover more paths")
-    for name in ("node", "apache"):
+    for name in ("node", "java", "apache"):
         if getattr(service, name) is not None:
             message = f"cannot be combined with [{name}], because lanes cannot share its TCP port"
             report.error(("reads",), message, "remove `reads`")

@@ -124,7 +124,9 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
         report.error(path, "the path has a segment `.` or `..`", "write the path as the server understands it")
     elif port == _SMTP_PORT:
         report.error(path, f"port {_SMTP_PORT} is for mail", "use [mail]")
-    elif f"127.0.0.1:{port}" in sockets or any(one and one.port == port for one in (service.node, service.container)):
+    elif f"127.0.0.1:{port}" in sockets or any(
+        one and one.port == port for one in (service.node, service.java, service.container)
+    ):
         report.error(path, f"the service itself listens on port {port}", "give the service another port")
     else:
         if is_own and "lookup" in kinds:

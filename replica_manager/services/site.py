@@ -8,12 +8,16 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from exec_wrapper.protocol.description import DESCRIPTION_PATH
 from images.build import build_definition
 from images.catalog import Catalog, Image
 from images.containers.configuration import resolve
 from images.containers.fetch import open_container, source_label
+from images.containers.tree import Tree
 from images.errors import ImageCorrupt, RecipeInvalid
+from images.java_agent.installation import JAVA_SESSIONS, has_jvm
 from images.manifest import ContainerOrigin
 from images.progress import Report
 from images.recipe import ContainerLayer
@@ -66,7 +70,10 @@ class Site:
             image, container, service.environment, [file.path for file in service.file]
         ):
             raise RecipeInvalid(obstacle, container_programs.REMEDY)
-        layer = ContainerLayer(ContainerOrigin(source_label(container), image.digest), image.tree, image.size_mib)
+        origin = ContainerOrigin(source_label(container), image.digest)
+        layer = ContainerLayer(origin, image.tree, image.size_mib, has_jvm(Tree(image.tree)))
+        if layer.has_jvm:
+            service = structs.replace(service, state=[*service.state, JAVA_SESSIONS])
         return resolve(service, image.config), layer
 
     def secret(self, name: str) -> str:
