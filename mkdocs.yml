@@ -48,6 +48,7 @@ nav:
   - Serve:
       - serve/wrap.md
       - serve/java.md
+      - serve/compose.md
       - serve/environment.md
       - serve/databases.md
       - serve/mail-calls-jobs.md

@@ -1,6 +1,5 @@
 """`spare service`: wrap an unmodified HTTP service."""
 
-import shlex
 import shutil
 import sys
 import textwrap
@@ -9,11 +8,11 @@ from pathlib import Path
 
 import click
 
-from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, driver_option, output_option
+from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import check_summary, print_json, print_service_output
 from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
+from replica_manager.cli.service_new import new
 from replica_manager.cli.service_trial import get, rehearse, shell
 from replica_manager.cli.streams import silence
 from replica_manager.system.manual import help_footer
@@ -30,6 +29,7 @@ def service() -> None:
     """
 
 
+service.add_command(new)
 service.add_command(get)
 service.add_command(shell)
 service.add_command(import_command)
@@ -37,29 +37,6 @@ service.add_command(dump)
 service.add_command(migrate)
 service.add_command(upgrade)
 service.add_command(rehearse)
-
-
-@service.command()
-@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--from", "template", type=click.Choice(template_names()), required=True, help="Template to start from.")
-@driver_option("How the cell runs its domains.")
-def new(directory: Path, template: str, driver: str) -> int:
-    """Create a service description, cell file and secrets.
-
-    DIRECTORY is created if it is missing. Existing files are never overwritten.
-    """
-    from replica_manager.services.new_site import create_site, database_steps
-
-    site = create_site(directory, template, driver)
-    for path in site.files:
-        click.echo(f"created {path}")
-    for path in site.missing_secrets:
-        click.echo(f"missing {path}: write the API key or password into this file")
-    steps = [f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up"]
-    connect = database_steps(template)
-    steps += connect or ([] if site.has_gateway else [site.proxy_command])
-    click.echo("\n  ".join(["\nNext, as root:", *steps]) + ("" if connect else f"\nThen open {site.url}/"))
-    return ExitCode.OK
 
 
 @service.command()

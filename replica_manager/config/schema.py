@@ -607,6 +607,9 @@ class GatewaySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     service: str = ""
     """The service description from which the gateway takes its rules and secrets. By default, that is `service.toml`
     next to this file, or else the shipped description with the name of the image."""
+    always: bool = False
+    """Whether `spare cell up` starts a plain proxy at `address` if it starts no gateway, so that clients need no
+    `spare proxy`. It applies only to a one-machine cell."""
 
 
 class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

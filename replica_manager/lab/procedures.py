@@ -18,7 +18,7 @@ from replica_manager.lab.former_state import has_state, hidden_state, kept_until
 from replica_manager.lab.import_state import read_import
 from replica_manager.lab.lock import at_work
 from replica_manager.lab.network.cell_network import network_of
-from replica_manager.lab.proxy_process import gateway_url, is_gateway_current, start_proxy
+from replica_manager.lab.proxy_process import gateway_url, has_plain_proxy, is_gateway_current, start_proxy
 from replica_manager.lab.readiness import require_warm
 from replica_manager.lab.restart_plan import Restart, require_no_outage
 from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
@@ -284,7 +284,7 @@ def _up_lines(config: Config) -> list[str]:
     members += [f"witness {witness.id}" for witness in config.witness]
     if configured_gateway(config):
         members.append("the gateway")
-    elif fault_model(config.cell).has_proxy:
+    elif has_plain_proxy(config):
         members.append("the proxy")
     networks = ["create the cell's network namespaces"] if config.cell.network == "namespaces" else []
     size_mib = config.cell.state_disk_mib
@@ -297,7 +297,7 @@ def _client_addresses(config: Config) -> list[str]:
         return ["`spare proxy --postgres-listen ADDRESS:PORT`"]
     if url := gateway_url(config):
         return [f"the gateway at {url}"]
-    if fault_model(config.cell).has_proxy:
+    if has_plain_proxy(config):
         return [f"the proxy at {proxy_address(config)[0].text}"]
     return [server.publish or server.public_address for server in config.server]
 

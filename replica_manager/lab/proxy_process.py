@@ -1,6 +1,7 @@
 """The proxy of a one-machine cell. It is started, supervised and stopped like a member.
 
-A cell has one with `pbft` and `rebft`, and whenever its service needs a gateway. In that case the proxy is the gateway.
+A cell has one with `pbft` and `rebft`, with `[gateway] always`, and whenever its service needs a gateway. In the last
+case, the proxy is the gateway.
 """
 
 import os
@@ -35,6 +36,11 @@ DEADLINE_ELECTIONS, DEADLINE_S_MIN, DEADLINE_S_MAX = 30, 30.0, 3600.0
 _LISTENING = b"listening for "
 
 
+def has_plain_proxy(config: Config) -> bool:
+    """Return whether the cell has a proxy even if it has no gateway."""
+    return fault_model(config.cell).has_proxy or config.gateway.always
+
+
 def proxy_command(config: Config) -> Sequence[str]:
     """Return the command line. The proxy serves the protocol of `[service] listen`."""
     address, is_inside = proxy_address(config)
@@ -44,6 +50,7 @@ def proxy_command(config: Config) -> Sequence[str]:
     if (settings := CellPaths.of(config).gateway_settings).exists():
         metrics = config.gateway.admin_address
         gateway = ["--outside", str(settings), *(("--metrics-listen", metrics) if metrics else ())]
+    if gateway or config.gateway.always:
         deadline_s = max(deadline_s, min(proxy_deadline_s(config), DEADLINE_S_MAX))
     return (
         *(sys.executable, "-P", "-m", "replica_manager", "proxy", "--config", str(config.path)),
@@ -107,7 +114,7 @@ def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings 
 
             # The supervisor restarts the gateway from this copy, so a half-edited description cannot keep it down.
             write_gateway_settings(gateway, paths.gateway_settings.parent)
-        if gateway is not None or fault_model(config.cell).has_proxy:
+        if gateway is not None or has_plain_proxy(config):
             record = start_member(paths, network, "proxy", 0, proxy_command(config))
             report(f"{name}: process {record.identity.pid}, log {record.log}")
             wait_until_listening(record)

@@ -361,7 +361,7 @@ def _check_files(service: ServiceDescription, directory: Path, report: Report) -
     for index in _repeated([file.path for file in service.file]):
         report.error(("file", index, "path"), f"{service.file[index].path} is used twice")
     for index, file in enumerate(service.file):
-        _check_file(file, ("file", index), directory, report)
+        _check_file(file, ("file", index), directory, report, service.container is not None)
 
 
 def _check_programs(service: ServiceDescription, directory: Path, report: Report) -> None:
@@ -376,8 +376,9 @@ def _check_programs(service: ServiceDescription, directory: Path, report: Report
                 complain(("process", index, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
 
 
-def _check_file(file: File, path: KeyPath, directory: Path, report: Report) -> None:
-    if any(map(PurePosixPath(file.path).is_relative_to, _VOLATILE)):
+def _check_file(file: File, path: KeyPath, directory: Path, report: Report, is_in_container: bool) -> None:
+    is_secret = is_in_container and file.path.startswith("/run/secrets/")
+    if not is_secret and any(map(PurePosixPath(file.path).is_relative_to, _VOLATILE)):
         report.error((*path, "path"), f"{file.path} is in a directory that is empty when a domain starts")
     if (file.content is None) == (file.source is None):
         report.error(path, "needs either `content` or `source`", uses=((*path, "content"), (*path, "source")))

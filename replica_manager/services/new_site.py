@@ -3,7 +3,7 @@
 import os
 import re
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -151,12 +151,11 @@ def create_site(
     """
     source = TEMPLATES / template
     service = load_description(source / DESCRIPTION_FILE)
-    isolation = 'isolation = "none"\n' if driver == "subprocess" else ""
     cell = (_DATABASE_CELL if service.served_database else _CELL).format(
         cell=cell_name(directory, template),
         image=service.name,
         driver=driver,
-        isolation=isolation,
+        isolation=_isolation(driver),
         timeout_s=service.request_timeout_s,
     )
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
@@ -172,10 +171,7 @@ def create_site(
     cell += _DATABASE_CLIENTS if service.served_database and "mode" in given and "kind" not in given else ""
     cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
     contents[directory / CELL_FILE] = locate_pages(cell).encode()
-    existing = [str(path) for path in contents if os.path.lexists(path)]
-    if existing:
-        verb = "exists" if len(existing) == 1 else "exist"
-        raise ServiceError(f"{', '.join(existing)} already {verb}; nothing was written.", "Name another directory.")
+    require_absent(contents)
     for path in contents:
         path.parent.mkdir(parents=True, exist_ok=True)
     for path, content in contents.items():
@@ -190,6 +186,23 @@ def create_site(
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
     return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+
+
+def require_absent(paths: Iterable[Path]) -> None:
+    """Raise `ServiceError` if one of the files of a new site exists."""
+    if existing := [str(path) for path in paths if os.path.lexists(path)]:
+        verb = "exists" if len(existing) == 1 else "exist"
+        raise ServiceError(f"{', '.join(existing)} already {verb}; nothing was written.", "Name another directory.")
+
+
+def container_cell(name: str, driver: str, address: str) -> str:
+    """Return the file of a cell for the image `name`, which `spare cell up` alone serves at `address`."""
+    cell = _CELL.format(cell=name, image=name, driver=driver, isolation=_isolation(driver))
+    return locate_pages(cell + _GATEWAY.format(address=address) + "always = true\n")
+
+
+def _isolation(driver: str) -> str:
+    return 'isolation = "none"\n' if driver == "subprocess" else ""
 
 
 def database_steps(template: str, domain: str = "") -> list[str]:

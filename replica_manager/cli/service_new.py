@@ -1,0 +1,108 @@
+"""`spare service new`: start a site from an example, a compose project or a container image."""
+
+import os
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from images.services.schema import Container, template_names
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import driver_option
+
+if TYPE_CHECKING:
+    from images.containers.cache import ContainerImage
+    from replica_manager.services.new_site import NewSite
+
+
+@click.command()
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option(
+    "--from",
+    "sources",
+    metavar="SOURCE",
+    multiple=True,
+    required=True,
+    help="A compose file, its directory, a container image as NAME:TAG, or one of these examples: "
+    f"{', '.join(template_names())}. Repeat it to add override files.",
+)
+@driver_option("How the cell runs its domains.")
+@click.option("--application", metavar="SERVICE", help="The compose service to wrap, if there are several.")
+@click.option("--without", metavar="SERVICE", multiple=True, help="A compose service to leave out; repeatable.")
+@click.option("--profile", "profiles", metavar="NAME", multiple=True, help="A compose profile to enable; repeatable.")
+@click.option(
+    "--env-file",
+    "env_files",
+    type=click.Path(path_type=Path, dir_okay=False),
+    multiple=True,
+    help="Variables for the compose file, instead of .env; repeatable.",
+)
+@click.option("--port", type=click.IntRange(1, 65535), help="The port on which the container serves plain HTTP.")
+@click.option("--offline", is_flag=True, help="Do not fetch the container image to examine it.")
+def new(
+    directory: Path,
+    sources: tuple[str, ...],
+    driver: str,
+    application: str | None,
+    without: tuple[str, ...],
+    profiles: tuple[str, ...],
+    env_files: tuple[Path, ...],
+    port: int | None,
+    offline: bool,
+) -> int:
+    """Create a service description, cell file and secrets.
+
+    DIRECTORY is created if it is missing. Existing files are never overwritten.
+    """
+    from replica_manager.services.new_site import create_site, database_steps
+
+    if set(sources) <= set(template_names()):
+        if application or without or profiles or env_files or port:
+            raise click.UsageError(
+                f"the example {sources[-1]} takes only --driver; for a directory, write ./{sources[-1]}"
+            )
+        return _announce(directory, create_site(directory, sources[-1], driver), database_steps(sources[-1]))
+    from replica_manager.services.compose.conversion import Choices
+    from replica_manager.services.compose_site import Origin, create_compose_site
+
+    origin = Origin(list(map(Path, sources)), os.environ, env_files, profiles, _image(sources))
+    if origin.image and (profiles or env_files):
+        raise click.UsageError("--profile and --env-file need a compose file; set variables in service.toml instead")
+    choices = Choices(application or "", without, port)
+    site, report = create_compose_site(directory, origin, choices, driver, None if offline else _fetch)
+    click.echo(report, nl=False)
+    return _announce(directory, site, [])
+
+
+def _image(sources: tuple[str, ...]) -> str:
+    """Return the image that --from names, if any. It needs a colon, so that no mistyped word reaches a registry."""
+    for source in sources:
+        if not os.path.exists(source):
+            if len(sources) == 1 and ":" in source and not source.endswith((".yml", ".yaml")):
+                return source
+            message = f"{source!r} is not a file, an image with a tag, or one of {', '.join(template_names())}"
+            raise click.BadParameter(message, param_hint="--from")
+        if source.endswith((".tar", ".tar.gz", ".tgz")):
+            raise click.BadParameter(f"for a saved image, write docker-archive:{source}", param_hint="--from")
+    return ""
+
+
+def _fetch(container: Container) -> "ContainerImage":
+    from images.catalog import Catalog
+    from images.containers.fetch import open_container
+    from replica_manager.cli.image import ProgressLine
+    from replica_manager.system.directories import data_directory
+
+    return open_container(container, Path.cwd(), Catalog(data_directory().absolute() / "images"), ProgressLine().show)
+
+
+def _announce(directory: Path, site: "NewSite", connect: list[str]) -> int:
+    for path in site.files:
+        click.echo(f"created {path}")
+    for path in site.missing_secrets:
+        click.echo(f"missing {path}: write the API key or password into this file")
+    steps = [f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up"]
+    steps += connect or ([] if site.has_gateway else [site.proxy_command])
+    click.echo("\n  ".join(["\nNext, as root:", *steps]) + ("" if connect else f"\nThen open {site.url}/"))
+    return ExitCode.OK

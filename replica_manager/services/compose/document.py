@@ -1,0 +1,126 @@
+"""Turns YAML into dictionaries, lists, text and None.
+
+PyYAML parses the text. Its own values would follow YAML 1.1, in which `no` is false and the ports `22:22` are the
+number 1342. So this module builds the values from the parser's events, and spells each scalar as Compose passes it on.
+"""
+
+import math
+import re
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any, Final, NamedTuple
+
+import yaml
+
+from images.typed_text import character_hint
+from replica_manager.services.compose.notes import Refusal
+
+_DEPTH_MAX: Final = 50
+_VALUES_MAX: Final = 200_000
+"""Counts an alias as all of its values, since nested aliases multiply."""
+_INTEGER: Final = re.compile(r"[-+]?(?:0x[0-9a-f]+|0b[01]+|0o[0-7]+|(0[0-7]*)|[1-9][0-9]{0,20})", re.IGNORECASE)
+_FLOAT: Final = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?")
+
+
+class Tagged(NamedTuple):
+    """A value with the tag `!reset` or `!override`."""
+
+    tag: str
+    value: Any
+
+
+def parse_documents(text: str) -> list[Any]:
+    """Return the documents of a file that are not empty."""
+    # Unlike PyYAML's parser in Python, libyaml accepts tabs wherever Compose does.
+    events = yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))
+    builder = _Builder(events)
+    try:
+        documents = [builder.value(event, 0) for event in events if isinstance(event, yaml.NodeEvent)]
+    except yaml.MarkedYAMLError as error:
+        index = error.problem_mark.line if error.problem_mark else 0
+        line = "".join(text.split("\n")[index : index + 1])
+        hint = "indent with spaces, not tabs" if re.match(r" *\t", line) else character_hint(line)
+        hint = hint or "check the indentation and the quotes, also in the line before"
+        raise Refusal(f"line {index + 1} is not valid YAML ({error.problem}); {hint}") from None
+    except yaml.YAMLError:
+        raise Refusal("contains a control character; delete it") from None
+    return [document for document in documents if document is not None]
+
+
+class _Builder:
+    def __init__(self, events: Iterator[Any]) -> None:
+        self._events = events
+        self._anchors: dict[str, tuple[Any, int]] = {}
+        self._count = 0
+
+    def value(self, event: Any, depth: int) -> Any:
+        if depth > _DEPTH_MAX or self._count > _VALUES_MAX:
+            raise _refusal(event, f"more than {_DEPTH_MAX} levels or {_VALUES_MAX} values; simplify the file")
+        if isinstance(event, yaml.AliasEvent):
+            if event.anchor not in self._anchors:
+                raise _refusal(event, "no anchor precedes this alias; define it first, or put the value in quotes")
+            value, count = self._anchors[event.anchor]
+            self._count += count
+            return value
+        before = self._count
+        self._count += 1
+        if isinstance(event, yaml.MappingStartEvent):
+            value = self._mapping(depth + 1)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            value = [self.value(one, depth + 1) for one in self._children()]
+        elif "\0" in event.value:
+            raise _refusal(event, "a value has a NUL character; delete it")
+        else:
+            is_text = event.style or event.tag in ("tag:yaml.org,2002:str", "!override")
+            value = event.value if is_text else _scalar(event.value)
+        if event.tag in ("!reset", "!override"):
+            value = Tagged(event.tag, value)
+        elif event.tag and not re.fullmatch("tag:yaml.org,2002:(str|int|float|bool|null|map|seq)", event.tag):
+            raise _refusal(event, "unknown tag; put a value that starts with ! in quotes")
+        if event.anchor:
+            self._anchors[event.anchor] = value, self._count - before
+        return value
+
+    def _children(self) -> Iterator[Any]:
+        while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
+            yield event
+
+    def _mapping(self, depth: int) -> dict[str, Any]:
+        own: dict[str, Any] = {}
+        merged: dict[str, Any] = {}
+        for event in self._children():
+            is_scalar = isinstance(event, yaml.ScalarEvent) and not event.anchor
+            key, value = event.value if is_scalar else self.value(event, depth), self.value(next(self._events), depth)
+            if not isinstance(key, str):
+                raise _refusal(event, "a key must be text; if this file is a template, fill it in first")
+            if key in own:
+                raise _refusal(event, f"the key `{key}` is repeated; keep one")
+            if key != "<<":
+                own[key] = value
+                continue
+            for other in value if isinstance(value, list) else [value]:
+                if not isinstance(other, dict):
+                    raise _refusal(event, "<< can merge only mappings; write the anchor's entries as NAME: VALUE")
+                merged = other | merged
+        for key in merged.keys() & own.keys():
+            if isinstance(own[key], Tagged) and own[key].tag == "!reset":  # It resets other files, but not anchors.
+                own[key] = Tagged("!override", merged[key])
+        return merged | own
+
+
+def _refusal(event: Any, text: str) -> Refusal:
+    return Refusal(f"line {event.start_mark.line + 1}: {text}")
+
+
+def _scalar(text: str) -> str | None:
+    if text in ("", "~", "null", "Null", "NULL"):
+        return None
+    if text in ("True", "TRUE", "False", "FALSE", "-0"):
+        return text.lower()
+    digits = text[0] + text[1:].replace("_", "")
+    if (integer := _INTEGER.fullmatch(digits)) and -(2**63) <= (number := int(digits, 8 if integer[1] else 0)) < 2**64:
+        return str(number)
+    if not _FLOAT.fullmatch(digits) or math.isinf(float(digits)):
+        return text
+    exact = Decimal(repr(float(digits))).normalize()
+    return f"{exact:f}" if -4 <= exact.adjusted() < 6 else f"{float(digits):.{len(exact.as_tuple().digits) - 1}e}"

@@ -1,0 +1,212 @@
+"""Converts the volumes, secrets and configs of the application and its jobs into `state` and `[[file]]`."""
+
+import posixpath
+import re
+import shlex
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+from images.services.schema import GuestPath
+from images.services.secrets import SECRETS_DIRECTORY_NAME
+from replica_manager.services.compose.draft import Draft, checked
+from replica_manager.services.compose.forms import is_true, text
+from replica_manager.services.compose.notes import Refusal
+from replica_manager.services.compose.roles import dockerfile_of
+
+Mount = dict[str, Any]
+
+_SCRATCH: Final = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa: S108 - in the guest
+_DATA_FILE: Final = re.compile(r"\.(db3?|sqlite3?)$")
+_CODE_FILE: Final = re.compile(r"\.(py|php|rb|ru|[mc]?js|ts|pl|psgi|jar|war)$|^(package\.json|Gemfile)$")
+_SETTINGS_FILE: Final = re.compile(r"\.(conf|cfg|cnf|ini|toml|ya?ml|json|xml|env|properties|sh|html|pem|crt|key)$")
+_DATA_DIRECTORY: Final = re.compile(r"(?i)upload|media|data|storage|files|attachment|content")
+
+
+def is_within(path: str, *directories: str) -> bool:
+    return any(map(PurePosixPath(path).is_relative_to, directories))
+
+
+def convert_mounts(draft: Draft, names: list[str]) -> None:
+    """Convert the mounts of the services `names`, which share one file system in the cell."""
+    mounts: dict[str, tuple[str, Mount]] = {}
+    for name in names:
+        for mount in _mounts_of(draft, name):
+            owner, other = mounts.setdefault(mount["target"], (name, mount))
+            if other["source"] != mount["source"]:
+                problem = f"{owner} mounts something else at {mount['target']}; mount the same, or use another path"
+                draft.notes.add("refused", name, "volumes", problem)
+            elif other["read_only"] and not mount["read_only"]:
+                mounts[mount["target"]] = name, mount
+    for target, (name, mount) in sorted(mounts.items()):
+        with draft.notes.at(name, f"volumes: {target}"):
+            twins = [one for _, one in mounts.values() if one["source"] and _origin(one) == _origin(mount)]
+            if mount in twins[1:] and not all(one["read_only"] for one in twins):
+                raise Refusal(f"is also mounted at {twins[0]['target']}; use one path everywhere")
+            if reason := _convert(draft, name, mount):
+                draft.notes.add("dropped", name, f"volumes: {target}", reason)
+    for name in names:
+        for key in ("secrets", "configs"):
+            for grant in draft.take(name, key, {}).values():
+                with draft.notes.at(name, f"{key}: {grant['source']}"):
+                    _convert_grant(draft, key, grant)
+
+
+def _origin(mount: Mount) -> tuple[str, str]:
+    return mount["source"], mount.get("subpath", "")
+
+
+def _mounts_of(draft: Draft, name: str) -> list[Mount]:
+    mounts: dict[str, Mount] = {}
+    for other in (one.partition(":")[0] for one in draft.take(name, "volumes_from", [])):
+        if other not in draft.project.services:
+            draft.notes.add("refused", name, "volumes_from", "names no service; list the mounts under `volumes`")
+        mounts |= draft.project.services.get(other, {}).get("volumes", {})
+    for target in (posixpath.normpath(one.partition(":")[0]) for one in draft.take(name, "tmpfs", [])):
+        mounts[target] = {"type": "tmpfs", "source": "", "target": target, "read_only": False}
+    return list((mounts | draft.take(name, "volumes", {})).values())
+
+
+def _convert(draft: Draft, name: str, mount: Mount) -> str:
+    """Convert one mount, or return why it is dropped."""
+    source, target = mount["source"], mount["target"]
+    if target in ("/etc/localtime", "/etc/timezone"):
+        return "replicas do not follow the host; set TZ in [environment]"
+    is_device = is_within(source, "/dev", "/proc", "/sys") and source not in _SCRATCH
+    if is_device or source.endswith(".sock") or source == "/":
+        raise Refusal("a domain cannot use the host's sockets or devices; remove it if the application runs without")
+    if mount["type"] not in ("bind", "volume", "tmpfs"):
+        raise Refusal("only the types bind, volume and tmpfs are supported; copy the files in the Dockerfile")
+    if is_within(target, "/run/secrets") and draft.project.files.is_file(source):
+        _add_file(draft, target, source)
+    elif target in (*_SCRATCH, "/var/log") or (is_within(target, *_SCRATCH) and not source):
+        return "logs and temporary files are not replicated or imported"
+    elif is_within(target, *_SCRATCH):
+        raise Refusal("this directory is empty whenever a domain starts; use a path such as /data, or remove the mount")
+    elif mount["type"] == "volume" and posixpath.basename(target) in ("node_modules", ".venv", "vendor", "bundle"):
+        return "the libraries come from the image"
+    elif posixpath.basename(target) in ("log", "logs") or is_within(target, "/var/log"):
+        if is_within(target, *draft.description.get("state", [])):
+            draft.append("state_exclude", checked(target, GuestPath))
+        else:  # The image may lack the directory.
+            draft.append("step", _directory_step(checked(target, GuestPath)))
+        return "logs are not replicated or imported"
+    elif mount["type"] == "bind":
+        return _convert_bind(draft, name, mount)
+    else:
+        _add_state(draft, name, mount)
+    return ""
+
+
+def _directory_step(path: str) -> dict[str, Any]:
+    return {"name": f"creating {path}", "run": f"mkdir -p -m 1777 {path}", "user": "0", "before_start": True}
+
+
+def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
+    source, target, files = mount["source"], mount["target"], draft.project.files
+    names, key = files.names(source), f"volumes: {target}"
+    context = draft.project.services[draft.application].get("build", {}).get("context")
+    has_code = any(map(_CODE_FILE.search, names)) and not _DATA_DIRECTORY.search(posixpath.basename(target))
+    if source == context or is_within(draft.site, source) or (has_code and context and is_within(source, context)):
+        return _convert_code(draft, name, mount)
+    if files.is_file(source) and (mount["read_only"] or not _DATA_FILE.search(target)):
+        _add_file(draft, target, source)
+        if not mount["read_only"]:
+            draft.notes.add(
+                "check", name, key, "is copied into the image; if the application changes it, add it to `state`"
+            )
+    elif not files.is_directory(source) and (
+        mount["read_only"] or _SETTINGS_FILE.search(target) or _CODE_FILE.search(target)
+    ):
+        raise Refusal(f"there is no {source}; create it, or remove the mount")
+    elif mount["read_only"]:
+        if not names:
+            return f"{source} is empty or cannot be read"
+        _add_file(draft, target, source)
+    else:
+        _add_state(draft, name, mount)
+        if has_code or (names and all(map(_SETTINGS_FILE.search, names))):  # The build's first start needs them.
+            _add_file(draft, target, source)
+            advice = "is state, so a new image does not change its files; if it is only read, remove it from `state`"
+            draft.notes.add("check", name, key, advice)
+    return ""
+
+
+def _convert_code(draft: Draft, name: str, mount: Mount) -> str:
+    """Convert a mount of the application's source, with which developers avoid rebuilding the image."""
+    source, target, service = mount["source"], mount["target"], draft.project.services[draft.application]
+    is_context = source == service.get("build", {}).get("context")
+    copies_all = r"""(?im)^\s*(COPY|ADD)\s+(--(?!from)\S+\s+)*(\[\s*")?\./?["\s]"""
+    is_copied = is_context and re.search(copies_all, dockerfile_of(draft.project, service))
+    if not is_copied:
+        if is_within(draft.site, source):
+            raise Refusal(f"would copy the new site and its secrets into the image; name a directory outside {source}")
+        _add_file(draft, target, source)
+    if not mount["read_only"]:
+        advice = "is taken to be code; add what the application writes there to `state`, and to `spare service import`"
+        draft.notes.add("check", name, f"volumes: {target}", advice)
+        for file in filter(_DATA_FILE.search, draft.project.files.names(source)):
+            _add_state(draft, name, mount | {"source": f"{source}/{file}", "target": f"{target}/{file}"})
+    return "the Dockerfile copies these files" if is_copied else ""
+
+
+def _add_file(draft: Draft, target: str, source: str) -> None:
+    draft.append("file", {"path": checked(target, GuestPath, "the path"), "source": draft.relative(source)})
+
+
+def _add_state(draft: Draft, name: str, mount: Mount) -> None:
+    target = checked(mount["target"], GuestPath, "the path")
+    if is_within(target, *draft.description.get("state", [])):
+        return
+    draft.append("state", target)
+    if mount["type"] != "tmpfs":
+        draft.copies[target] = name
+
+
+def add_image_volumes(draft: Draft, volumes: list[str]) -> None:
+    """Add the volumes that the image declares. Docker has kept their data even if the compose file omits them."""
+    for volume in volumes:
+        if posixpath.basename(volume) in ("log", "logs"):
+            draft.append("state_exclude", volume)
+        else:
+            draft.copies.setdefault(volume, draft.application)
+
+
+def add_file_imports(draft: Draft) -> None:
+    """Name the commands that move the files. A copy of a directory includes the mounts below it."""
+    for target, name in draft.copies.items():
+        if not is_within(target, *draft.copies.keys() - {target}):
+            copy = f"old-data/{target.strip('/').replace('/', '-')}"
+            draft.notes.add("data", name, target, f"cp --archive {shlex.quote(f'{name}:{target}')} {shlex.quote(copy)}")
+            draft.imports.extend(["--files", f"{target}={copy}"])
+
+
+def granted_content(draft: Draft, key: str, source: str) -> bytes:
+    """Return the content of one of the project's `secrets` or `configs`."""
+    resource = draft.project.resources[key].get(source)
+    if resource is None:
+        raise Refusal(f"is not defined; add it to the top-level `{key}`")
+    if "file" in resource and not is_true(resource.get("external")):
+        return draft.project.files.read(resource["file"])
+    if "content" in resource:
+        return text(resource["content"]).encode()
+    if "environment" in resource:
+        raise Refusal(f"needs the variable {resource['environment']}; set it in .env or in the shell")
+    raise Refusal("only Docker has its content; write that into a file, and name it with `file`")
+
+
+def _convert_grant(draft: Draft, key: str, grant: dict[str, Any]) -> None:
+    content = granted_content(draft, key, grant["source"])
+    file = {"path": checked(grant["target"], GuestPath, "the target")}
+    if (file["path"], grant["source"]) in draft.used:
+        return  # A job has it too.
+    draft.used.add((file["path"], grant["source"]))
+    if key == "configs" and (path := draft.project.resources[key][grant["source"]].get("file")):
+        file["source"] = draft.relative(path)
+    else:  # A config's inline content may have passwords in any syntax.
+        file["source"] = f"{SECRETS_DIRECTORY_NAME}/{draft.passwords.add_file(grant['source'], content)}"
+    mode = str(grant.get("mode", ""))
+    if re.fullmatch("0[0-7]*|[1-9][0-9]*", mode) and int(mode, 8 if mode[0] == "0" else 10) & 0o111:
+        file["mode"] = "0755"
+    if grant.keys() & {"uid", "gid", "mode"}:
+        draft.notes.add("dropped", draft.application, f"{key}: uid, gid, mode", "all of its users can read the file")
+    draft.append("file", file)

@@ -1,0 +1,144 @@
+"""Recognizes passwords, and moves them from variables and commands into secret files.
+
+A password is recognized by the name of its variable or option, by its place in a URL, by looking random, or because
+the project uses the same text as a password elsewhere. In doubt, a value becomes a secret, which does no harm.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import unquote
+
+from replica_manager.services.compose.forms import command_of, script_index
+from replica_manager.services.compose.notes import Refusal
+from replica_manager.services.compose.project import Project
+
+_SECRET_NAME: Final = re.compile(
+    r"(?i)passw|passphrase|secret|token|credential|authorization|webhook|cookie$|auth$"
+    r"|(?:(?<!by)pass|pwd|pw|keys?|salt|pepper|dsn|hash|jwt|(?<![a-z])pin)(?![a-z])"
+)
+_CERTAIN_NAME: Final = re.compile(
+    r"(?i)(?!.*public).*(pass(w|phrase|word|wd)?|pwd|secret|token|(secret|api)_?key(_base)?)$"
+)
+"""Unlike a name such as TOKEN_TYPE, these justify a refusal, and a search for their value in other places."""
+_SWITCH: Final = re.compile(r"(?i)|true|false|yes|no|on|off|none|null|[01]")
+_VALUE: Final = r"""(?:"([^"]*)"|'([^']*)'|([^\s;&|"',]+))"""
+_NAMED: Final = re.compile(rf"""(?<![\w./-])(?=(--[\w.-]+ +(?!-)|[\w.-]+(?: ?= ?|["']: *|: +)){_VALUE})""")
+_PLACED: Final = (
+    re.compile(r"://[^\s/:]*:(?![0-9]+/)(\S+)@"),
+    re.compile(r"://(\w{16,})@"),
+    re.compile(r":([^\s:]+)@(?:tcp|unix)\("),
+    re.compile(r"\bBearer +([\w.+/=-]+)"),
+    re.compile(rf"\b(?:(?:mysql|mariadb)[\w-]* (?:[^;&|]* )?-p|(?:redis|valkey)-cli (?:[^;&|]* )?-a +){_VALUE}"),
+    re.compile(r"""\bcurl (?:[^;&|]* )?(?:-u|--user) +["']?[^\s:]+:([^\s"']+)"""),
+)
+_RANDOM: Final = re.compile(r"(?=[A-Za-z+]*[0-9])[A-Za-z0-9+]{24}|PRIVATE KEY")
+_DISTINCTIVE_CHARACTERS_MIN: Final = 6
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Return whether a variable or an option is a password, to judge by its name."""
+    is_path = re.search(r"(?i)(file|path|dir)\W*$", name) and "/" in value
+    return bool(_SECRET_NAME.search(name)) and not is_path and not _SWITCH.fullmatch(value)
+
+
+def _embedded(text: str) -> Iterator[tuple[int, int]]:
+    named = [found for found in _NAMED.finditer(text) if is_secret(found[1], found[found.lastindex or 0])]
+    for found in (*named, *(one for pattern in _PLACED for one in pattern.finditer(text))):
+        if found[found.lastindex or 0]:
+            yield found.span(found.lastindex or 0)
+
+
+class Passwords:
+    """The secrets of the new site."""
+
+    def __init__(self, project: Project) -> None:
+        self.files: dict[str, bytes] = {}
+        self.variables: dict[str, str] = {}
+        """The file of each secret variable."""
+        pairs, names = set(project.substituted), [project.name, *project.services]
+        for service in project.services.values():
+            pairs |= {*service["environment"].items(), ("", " ".join(command_of(service)))}
+            names.append(service.get("image", ""))
+        known = {value for name, value in pairs if _CERTAIN_NAME.match(name) and name not in ("PWD", "OLDPWD")}
+        known |= {unquote(value[start:end]) for _, value in pairs for start, end in _embedded(value)}
+        names += [
+            value for name, value in pairs if re.search("(?i)(user|name|db|database)$", name) and ":" not in value
+        ]
+        # A password such as `postgres` is also the name of other things, so it is recognized only by its place.
+        public = " ".join([*names, "password secrets example"])
+        known = {one for one in known if len(one) >= _DISTINCTIVE_CHARACTERS_MIN and one not in public}
+        self._known = sorted(known, key=lambda one: (-len(one), one))
+
+    def is_in(self, name: str, value: str) -> bool:
+        """Return whether a value has a password."""
+        return bool((_CERTAIN_NAME.match(name) and is_secret(name, value)) or self._spans(value))
+
+    def should_hide(self, name: str, value: str) -> bool:
+        """Return whether a value has a password, or looks like one."""
+        return is_secret(name, value) or bool(self._spans(value) or _RANDOM.search(value))
+
+    def redact(self, text: str) -> str:
+        for password in self._known:
+            text = text.replace(password, "***")
+        return text
+
+    def add_file(self, name: str, content: bytes) -> str:
+        """Add a secret file, and return its name, which resembles `name`."""
+        stem = re.sub(r"[^a-z0-9]+", "_", name.lower()).lstrip("_0123456789")[:32] or "secret"
+        chosen, count = stem, 1
+        while chosen in self.files or chosen == "gateway":
+            count += 1
+            chosen = f"{stem[:26]}_{count}"
+        self.files[chosen] = content
+        return chosen
+
+    def add_variable(self, name: str, value: str) -> None:
+        if not value.isprintable():
+            raise Refusal("a secret variable must be one line of text; pass this one as a file, under `secrets`")
+        self.variables[name] = self.add_file(name, f"{value}\n".encode())
+
+    def hide_in_command(self, words: list[str]) -> list[str]:
+        """Return a command with the same effect, in which a shell takes the passwords from secret variables."""
+        if (index := script_index(words)) == len(words) - 1 and self.hide_in_command(words[:index]) == words[:index]:
+            return [*words[:index], self._hide_in_script(words[index])]
+        quoted = []
+        for before, word in zip(["", *words], words, strict=False):
+            is_value = re.fullmatch(r"--?[\w.-]+", before) and not word.startswith("-") and is_secret(before, word)
+            quoted.append(f'"{self._reference(word)}"' if is_value or self._spans(word) else shlex.quote(word))
+        return words if " ".join(quoted) == shlex.join(words) else ["sh", "-c", f"exec {' '.join(quoted)}"]
+
+    def _hide_in_script(self, script: str) -> str:
+        result, position = "", 0
+        for start, end in self._spans(script):
+            password, quote = script[start:end], _open_quote(script[:start])
+            if re.fullmatch(r"\$\w+|\$\{\w+\}|(\$\(|`).*", password):
+                continue
+            special = {"'": "'", '"': '"$`\\', "": "'\"$`\\ \n;&|<>()"}[quote]
+            if set(password) & set(special) or re.search(r"<<|`|\$\(|(^|\s)#", script[:start]):
+                raise Refusal("has a password that cannot be moved safely; put it into `environment`, and write $$NAME")
+            result += f'{script[position:start]}{quote}"{self._reference(password)}"{quote}'
+            position = end
+        return result + script[position:]
+
+    def _reference(self, value: str) -> str:
+        name = f"COMMAND_SECRET_{sum(one.startswith('COMMAND_SECRET_') for one in self.variables) + 1}"
+        self.add_variable(name, value)
+        return f"${name}"
+
+    def _spans(self, text: str) -> list[tuple[int, int]]:
+        """Return the places of the passwords in `text`, in order and without overlaps."""
+        known = [found.span() for one in self._known for found in re.finditer(re.escape(one), text)]
+        spans: list[tuple[int, int]] = []
+        for start, end in sorted([*known, *_embedded(text)]):
+            if spans and start < spans[-1][1]:
+                spans[-1] = spans[-1][0], max(end, spans[-1][1])
+            else:
+                spans.append((start, end))
+        return spans
+
+
+def _open_quote(script: str) -> str:
+    """Return the quote that is open at the end of a shell script, if any."""
+    return re.sub(r"""(?s)\A(?:\\.?|'[^']*'|"(?:\\.|[^"\\])*"|[^'"\\])*""", "", script)[:1]

@@ -1,0 +1,193 @@
+"""Decides what each service is, by its image and its command, and which one is the application."""
+
+import posixpath
+import re
+from collections.abc import Sequence
+from typing import Final, Literal, NamedTuple
+
+from replica_manager.services.compose.forms import Service, command_of
+from replica_manager.services.compose.jobs import worker_command
+from replica_manager.services.compose.notes import Notes, Refusal
+from replica_manager.services.compose.project import Project, read_text
+from replica_manager.services.compose.variables import interpolate
+
+Role = Literal["postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program"]
+
+AS_DATABASE: Final = (
+    "keep it in Docker, and give it a cell as its PostgreSQL: `spare service new DIRECTORY --from postgresql`; "
+    "see docs/serve/postgresql.md"
+)
+_PRODUCTS: Final[dict[Role, str]] = {
+    "postgresql": "postgres|postgresql|pgautoupgrade|postgis|pgvector|pgvecto-rs|timescaledb(-ha)?",
+    "mariadb": "mariadb|mysql|mysql-server|percona|percona-server",
+    "redis": "redis|valkey|keydb|redict",
+    "proxy": "nginx(-proxy|-proxy-manager|-unprivileged)?|openresty|caddy(-docker-proxy)?|traefik|haproxy|httpd|swag"
+    "|https-portal|cloudflared",
+    "tool": "adminer|phpmyadmin|pgadmin4?|pgweb|redis-commander|redisinsight|flower|rq-dashboard|watchtower|autoheal"
+    "|dozzle|portainer(-ce)?|certbot|.*-companion|.*[-_]exporter|mailhog|mailpit|maildev|mailcatcher",
+    "store": "mongo(db)?(-.*)?|elasticsearch.*|opensearch|meilisearch|typesense|solr|clickhouse.*|cassandra|couchdb"
+    "|influxdb|neo4j|qdrant|memcached|rabbitmq|(cp-)?kafka|(cp-)?zookeeper|nats|minio|etcd|redis-stack.*|pgbouncer",
+}
+_INSTEAD: Final = {
+    "memcached": "use Redis as the cache",
+    "rabbitmq": "use Redis as the broker",
+    "minio": "keep the files in a volume",
+    "pgbouncer": "connect the application directly to the database",
+}
+_WRITTEN_IN_GO: Final = re.compile(
+    r"(?:^|/)(?:golang|gitea/gitea|forgejo/forgejo|gogs/gogs|miniflux/miniflux|listmonk/listmonk|grafana/grafana(-oss)?"
+    r"|prom/prometheus|mattermost/mattermost-\w+-edition|vikunja/vikunja|neosmemo/memos|deluan/navidrome|gotify/server"
+    r"|photoprism/photoprism|authelia/authelia|binwiederhier/ntfy|syncthing/syncthing|filebrowser/filebrowser)$"
+)
+"""Spares the operator a download. For all other images, the inspection or the build finds the language."""
+_EXTENSION: Final = re.compile("postgis|vectorchord|pgvecto-?rs?|timescaledb")
+_SCHEDULER: Final = re.compile(r"\b(crond?|supercronic|(celery.*)beat|rq-?scheduler|schedule:(work|run)|clockwork)\b")
+_MIGRATION: Final = re.compile(r"\b(migrate|db:prepare|(db|alembic) upgrade|collectstatic)\b[^;&|\n]*\s*\Z")
+
+
+class Image(NamedTuple):
+    """The image that a service runs, or on which its Dockerfile builds."""
+
+    repository: str
+    tag: str
+
+    @property
+    def product(self) -> str:
+        return posixpath.basename(self.repository)
+
+
+def dockerfile_of(project: Project, service: Service) -> str:
+    """Return the text of the Dockerfile of a service that has `build`."""
+    build = service["build"]
+    if not build["context"].startswith("/"):
+        raise Refusal("the context is not on this machine; clone it, and name the directory")
+    names = [build["dockerfile"]] if "dockerfile" in build else ["Dockerfile", "Containerfile"]
+    paths = [posixpath.join(build["context"], name) for name in names]
+    path = next(filter(project.files.is_file, paths), paths[0])
+    return build.get("dockerfile_inline") or read_text(project.files, path)
+
+
+def _stages(project: Project, service: Service) -> list[tuple[str, str]]:
+    """Return the base image and the instructions of each stage of a Dockerfile, up to the target."""
+    stages: dict[str, tuple[str, str]] = {}
+    with Notes().at("", ""):  # An unreadable Dockerfile is reported only if the cell needs it.
+        if "build" in service:
+            start = r"(?im)^[ \t]*FROM\s+(?:--\S+\s+)*(\S+)(?:[ \t]+AS\s+(\S+))?[ \t]*$"
+            head, *parts = re.split(start, dockerfile_of(project, service))
+            arguments = dict(re.findall(r"""(?im)^ARG\s+(\w+)=["']?([^\s"']*)""", head)) | service["build"]["args"]
+            for base, name, body in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
+                image, inherited = stages.get(base, (interpolate(base, arguments, lambda *_: None), ""))
+                stages[name or str(len(stages))] = image, inherited + body
+                if name and name == service["build"].get("target"):
+                    break
+    return list(stages.values())
+
+
+def _image(reference: str) -> Image:
+    repository, *tag = re.split(r":(?=[^/]*$)", reference.partition("@")[0], maxsplit=1)
+    return Image(repository, "".join(tag))
+
+
+def image_of(project: Project, service: Service) -> Image:
+    stages = _stages(project, service)
+    return _image(stages[-1][0] if stages else service.get("image", ""))
+
+
+def is_written_in_go(project: Project, service: Service) -> bool:
+    """Return whether the files alone show that. Other applications, too, may compile a helper with Go."""
+    if _WRITTEN_IN_GO.search(image_of(project, service).repository):
+        return True
+    has_compiler = any(_image(base).product == "golang" for base, _ in _stages(project, service))
+    return has_compiler and project.files.is_file(f"{service['build']['context']}/go.mod")
+
+
+def has_same_image(one: Service, other: Service) -> bool:
+    if "build" in one and "build" in other:
+        defaults = {"context": "", "dockerfile": "Dockerfile", "dockerfile_inline": "", "target": "", "args": {}}
+        return all(one["build"].get(key, value) == other["build"].get(key, value) for key, value in defaults.items())
+    return bool(one.get("image", "a").removesuffix(":latest") == other.get("image", "b").removesuffix(":latest"))
+
+
+def _role(project: Project, name: str) -> Role:
+    service, product = project.services[name], image_of(project, project.services[name]).product
+    waits = [other.get("depends_on", {}).get(name, {}).get("condition") for other in project.services.values()]
+    if "service_completed_successfully" in waits:
+        return "once"
+    for role, pattern in _PRODUCTS.items():
+        if re.fullmatch(pattern, product):
+            return role
+    command = " ".join(command_of(service))
+    if re.search(r"\bcelery\b.* flower\b|\brq-dashboard\b", command):
+        return "tool"
+    if worker_command(service):
+        return "worker"
+    if service.get("ports"):
+        return "program"
+    return "schedule" if _SCHEDULER.search(command) else "once" if _MIGRATION.search(command) else "program"
+
+
+def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: Notes) -> tuple[str, dict[str, Role]]:
+    """Return the application, empty if it is unclear, and the other services that need a conversion."""
+    for option, name in (("--application", wanted), *(("--without", one) for one in without)):
+        if name and name not in project.services:
+            notes.add("refused", "", option, f"there is no service {name}; choose from {', '.join(project.services)}")
+    for name in without:
+        has_data = project.services.get(name, {}).get("volumes")
+        notes.leave_out(name, "left out by --without" + ("; its volumes stay where they are" if has_data else ""))
+    roles = {name: _role(project, name) for name in project.services if name not in without}
+    application = wanted if wanted in roles else _application(project, roles, notes)
+    roles.pop(application, None)
+    for name, role in list(roles.items()):
+        service = project.services[name]
+        is_own = bool(application) and has_same_image(service, project.services[application])
+        first = next(one for one in roles if roles[one] == role)
+        if role == "postgresql" and (extension := _EXTENSION.search(":".join(image_of(project, service)))):
+            problem = f"the cell's PostgreSQL lacks {extension[0]}; if the application runs without it, use `postgres`"
+            notes.add("refused", name, "image", problem)
+        if role == "tool":
+            notes.leave_out(name, "a tool for development or administration, which a cell does not run")
+        elif role in ("postgresql", "mariadb", "redis") and first != name:
+            problem = (
+                f"a cell has only one [{role}], which is {first}; use one of them, and pass the other to --without"
+            )
+            notes.add("refused", name, "image", problem)
+        elif role in ("postgresql", "mariadb", "redis", "proxy") or (role in ("worker", "once") and is_own):
+            continue
+        elif application or role in ("store", "schedule"):
+            key, problem = _obstacle(role, image_of(project, service).product, application, is_own)
+            notes.add("refused", name, key, problem.replace("--without", f"--without {name}"))
+        del roles[name]
+    return application, roles
+
+
+def _application(project: Project, roles: dict[str, Role], notes: Notes) -> str:
+    programs = [name for name in roles if roles[name] == "program"] or list(roles if len(roles) == 1 else ())
+    programs = [name for name in programs if roles[name] in ("program", "proxy", "tool")]
+    published = [name for name in programs if project.services[name].get("ports")]
+    candidates = published or [name for name in programs if project.services[name].get("expose")] or programs
+    if len(candidates) == 1 or (candidates and all(is_written_in_go(project, project.services[n]) for n in candidates)):
+        return candidates[0]
+    problem = "none is a web application; name it with --application. For a database alone, use --from postgresql"
+    if candidates:
+        problem = f"a cell runs one application, but there are {', '.join(programs)}; "
+        problem += "choose one with --application NAME, and leave out each other one with --without NAME"
+    notes.add("refused", "", "services", problem)
+    return ""
+
+
+def _obstacle(role: Role, product: str, application: str, is_own: bool) -> tuple[str, str]:
+    if role == "store":
+        instead = _INSTEAD.get(product, "configure the application to run without it, if it can")
+        return (
+            "image",
+            f"a cell has PostgreSQL, MariaDB, Redis and files, but no {product}; {instead}, and add --without",
+        )
+    if role == "schedule":
+        return "command", "a cell runs no scheduler; add --without, and then a [[periodic]] for each of its jobs"
+    if role in ("worker", "once"):
+        return "image", f"a job must have the image of {application}; give both the same one, or add --without"
+    if is_own:
+        problem = "is not a migration or a worker of RQ, Celery or Sidekiq; if a script starts one, write its command "
+        return "command", problem + "here. Otherwise add --without, and describe any jobs as [[worker]] or [[periodic]]"
+    problem = f"a cell runs one application, here {application}; add --without. "
+    return "image", problem + "If the application calls it over HTTP, run it elsewhere and add an [[outside]] rule"

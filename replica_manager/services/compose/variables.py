@@ -1,0 +1,88 @@
+"""Substitutes variables, and reads `.env` files."""
+
+import re
+from collections import ChainMap
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from images.typed_text import character_hint
+from replica_manager.services.compose.notes import Refusal
+
+Observer = Callable[[str, str | None], None]
+"""Is told each variable that is substituted, and its value; None if it has neither a value nor a default."""
+
+_DEPTH_MAX: Final = 30
+_CHARACTERS_MAX: Final = 1 << 20
+_REFERENCE: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{(?:([A-Za-z_]\w*)(\}|:?[-+?]))?)", re.ASCII)
+_BLANK: Final = re.compile(r"(?:\s|#.*)*")
+_KEY: Final = re.compile(r"(?:export[ \t]+)?([\w.\[\]-]+)[^\S\n]*(?:([=:])[^\S\n]*|$)", re.MULTILINE)
+_VALUE: Final = re.compile(r""""((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|(?!["'])([^\n]*)""", re.DOTALL)
+_ESCAPES: Final = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
+
+
+def interpolate(text: str, variables: Mapping[str, str], observe: Observer, depth: int = 0) -> str:
+    """Replace `$NAME`, `${NAME}`, the forms with `-`, `+` and `?`, and `$$`."""
+    result, position = "", 0
+    while found := _REFERENCE.search(text, position):
+        if depth > _DEPTH_MAX or len(result) > _CHARACTERS_MAX:
+            raise Refusal("its variables are nested too deeply or are too long; simplify the value")
+        result, position = result + text[position : found.start()], found.end()
+        if found[1]:
+            result += "$"
+            continue
+        name, operator = found[2] or found[3], found[4] or "}"
+        if not name:
+            raise Refusal("has a malformed ${...}; write ${NAME} or ${NAME:-default}, or $$ for a dollar sign")
+        value = variables.get(name)
+        if operator != "}":
+            end = _closing_brace(text, position)
+            is_set = bool(value) if operator[0] == ":" else value is not None
+            if operator[-1] == "?" and not is_set:
+                raise Refusal(f"needs the variable {name}; set it in .env or in the shell")
+            if is_set == (operator[-1] == "+"):
+                value = interpolate(text[position:end], variables, observe, depth + 1)
+            value, position = value or "", end + 1
+        observe(name, value)
+        result += value or ""
+    return result + text[position:]
+
+
+def _closing_brace(text: str, start: int) -> int:
+    depth = 1
+    for index in range(start, len(text)):
+        depth += (text[index] == "{") - (text[index] == "}")
+        if not depth:
+            return index
+    raise Refusal("has a ${ without its }; add it, or write $$ for a dollar sign")
+
+
+def parse_variables(
+    text: str, outer: Mapping[str, str], earlier: Mapping[str, str], observe: Observer
+) -> dict[str, str]:
+    """Return `earlier` with the variables of an `.env` file. In a reference, `outer` takes precedence over both."""
+    values, position = dict(earlier), 0
+    known = ChainMap(dict(outer), values)
+    while (blank := _BLANK.match(text, position)) and (position := blank.end()) < len(text):
+        line = text.count("\n", 0, position) + 1
+        if not (key := _KEY.match(text, position)):
+            hint = character_hint(text[position:].partition("\n")[0]) or "correct it, or start it with #"
+            raise Refusal(f"line {line} does not have the form NAME=VALUE; {hint}")
+        if not (value := _VALUE.match(text, key.end())):
+            raise Refusal(f"line {line} opens a quote that is never closed; close it")
+        position = value.end()
+        try:
+            if key[2]:
+                values[key[1]] = _value(value, known, observe)
+            elif key[1] in outer:
+                values[key[1]] = outer[key[1]]
+        except Refusal as refusal:
+            raise Refusal(f"line {line} {refusal}") from None
+    return values
+
+
+def _value(found: re.Match[str], variables: Mapping[str, str], observe: Observer) -> str:
+    if found[2] is not None:
+        return found[2].replace("\\'", "'")
+    if found[1] is not None:
+        return interpolate(re.sub(r"\\(.)", lambda one: _ESCAPES.get(one[1], one[0]), found[1]), variables, observe)
+    return interpolate(found[3].partition(" #")[0].rstrip(), variables, observe)

@@ -1,0 +1,201 @@
+"""Creates the files of a new site from a compose project or a container image. `compose` does the conversion."""
+
+import json
+import os
+import shlex
+import stat
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+
+from images.containers.cache import ContainerImage
+from images.containers.configuration import resolve
+from images.errors import ImageError, RecipeInvalid
+from images.services.schema import DESCRIPTION_FILE, Container, ServiceDescription
+from images.services.secrets import SECRETS_DIRECTORY_NAME
+from replica_manager.services import container_programs
+from replica_manager.services.compose.conversion import Choices, convert, render
+from replica_manager.services.compose.draft import Draft
+from replica_manager.services.compose.mounts import add_file_imports, add_image_volumes
+from replica_manager.services.compose.notes import Note, Notes, Refusal
+from replica_manager.services.compose.passwords import Passwords
+from replica_manager.services.compose.project import Project, read_project
+from replica_manager.services.description_check import CELL_FILE, check_description
+from replica_manager.services.errors import ServiceError
+from replica_manager.services.new_site import NewSite, cell_name, container_cell, require_absent
+from replica_manager.system.manual import locate_pages
+
+_FILE_MIB_MAX: Final = 4
+"""Compose files, `.env` files, secrets and scripts are read into memory."""
+
+Inspector = Callable[[Container], ContainerImage]
+"""Fetches an image, whose source has no relative path, or raises `ImageError`."""
+
+
+class HostFiles:
+    """This machine's files, as `compose.project.Files`."""
+
+    def read(self, path: str) -> bytes:
+        try:
+            status = os.stat(path)
+            if path != os.devnull and (not stat.S_ISREG(status.st_mode) or status.st_size > _FILE_MIB_MAX << 20):
+                raise Refusal(f"{path} is not a regular file of at most {_FILE_MIB_MAX} MiB; name another one")
+            return Path(path).read_bytes()
+        except FileNotFoundError:
+            raise Refusal(f"there is no file {path}; create it, or correct the path") from None
+        except OSError as error:
+            raise Refusal(f"{path} cannot be read ({error.strerror}); check the path and its permissions") from None
+
+    def is_file(self, path: str) -> bool:
+        return os.path.isfile(path)
+
+    def is_directory(self, path: str) -> bool:
+        return os.path.isdir(path)
+
+    def names(self, path: str) -> list[str]:
+        return sorted(os.listdir(path)) if os.path.isdir(path) and os.access(path, os.R_OK) else []
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """What is converted: compose files, the directory that has them, or else one image."""
+
+    paths: Sequence[Path]
+    shell: Mapping[str, str]
+    env_files: Sequence[Path] = ()
+    profiles: Sequence[str] = ()
+    image: str = ""
+
+
+def create_compose_site(
+    directory: Path, origin: Origin, choices: Choices, driver: str, inspect: Inspector | None
+) -> tuple[NewSite, str]:
+    """Write a description, a cell file and secrets into `directory`. Return them, and a report for the operator.
+
+    Raises:
+        ServiceError: the project cannot be converted, or a file exists. The message has all causes.
+        OSError: the directory cannot be written. In both cases, nothing is left behind.
+    """
+    require_absent([directory / DESCRIPTION_FILE, directory / CELL_FILE])
+    notes, name = Notes(), cell_name(directory, "site")
+    project = _read(origin, name, notes)
+    draft = convert(project, name, str(directory.resolve()), choices, notes) if project.services else None
+    if draft is not None and "image" in draft.description["container"]:
+        _examine(draft, inspect)
+    _require_no_refusal(project, notes)
+    assert draft is not None
+    add_file_imports(draft)
+    url, secrets = draft.description["url"], directory / SECRETS_DIRECTORY_NAME
+    cell = container_cell(name, driver, f"127.0.0.1:{urlsplit(url).port or 80}")
+    contents = {directory / DESCRIPTION_FILE: render(draft.description).encode(), directory / CELL_FILE: cell.encode()}
+    contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
+    require_absent(contents)
+    ignored = {} if os.path.lexists(secrets / ".gitignore") else {secrets / ".gitignore": b"*\n"}
+    with ExitStack() as undo:
+        _write(contents | ignored, secrets, undo)
+        for finding in check_description(directory / DESCRIPTION_FILE):
+            text = f"{finding.message}; {finding.suggestion or 'change the compose file'}"
+            notes.add("refused" if finding.severity == "error" else "check", draft.application, finding.path, text)
+        _require_no_refusal(project, notes)
+        undo.pop_all()
+    return NewSite(tuple(contents), url, has_gateway=True), _report(draft, origin)
+
+
+def _read(origin: Origin, name: str, notes: Notes) -> Project:
+    if origin.image:
+        return Project(
+            name, os.getcwd(), {name: {"image": origin.image, "environment": {}}}, {}, [], [], set(), HostFiles()
+        )
+    paths, env_files = ([Path(os.path.abspath(one)) for one in given] for given in (origin.paths, origin.env_files))
+    return read_project(paths, HostFiles(), origin.shell, notes, env_files, origin.profiles)
+
+
+def _examine(draft: Draft, inspect: Inspector | None) -> None:
+    """Report now what the build would find in the image, if that can be fetched."""
+    name, notes = draft.application, draft.notes
+    later = "the build examines it. If it declares further volumes, import their data too"
+    if inspect is None:
+        notes.add("check", name, "image", f"was not fetched; {later}")
+        return
+    values = {key: value for key, value in draft.description.items() if key in ("name", "container", "environment")}
+    service = msgspec.convert(values, ServiceDescription)
+    assert service.container is not None
+    try:
+        image = inspect(Container(image=draft.image_source()))
+        replaced = [file["path"] for file in draft.description.get("file", [])]
+        if obstacle := container_programs.obstacle(image, service.container, service.environment, replaced):
+            notes.refuse_alone(name, "image", f"{obstacle} {container_programs.REMEDY}")
+        elif not notes.of("refused"):
+            add_image_volumes(draft, resolve(service, image.config).state)
+    except RecipeInvalid as error:
+        hint = "Name it with --port." if "`port`" in error.hint else error.hint
+        notes.add("check" if hint.startswith("Set ") else "refused", name, "image", f"{error} {hint}")
+    except (ImageError, OSError) as error:
+        notes.add("check", name, "image", f"could not be fetched, so {later}. {error}")
+
+
+def _require_no_refusal(project: Project, notes: Notes) -> None:
+    if refusals := notes.of("refused"):
+        places = {note[1:3] for note in refusals}  # An unset variable often explains a refusal of the same key.
+        lines = _lines([*refusals, *(one for one in notes.of("check") if one[1:3] in places)], Passwords(project))
+        message = "\n".join(["the project cannot be converted; nothing was written.", *lines])
+        raise ServiceError(message, "See docs/serve/compose.md#what-is-refused.")
+
+
+def _write(contents: Mapping[Path, bytes], secrets: Path, undo: ExitStack) -> None:
+    for directory in (*reversed(secrets.parents), secrets):
+        if not directory.is_dir():
+            directory.mkdir(0o700 if directory == secrets else 0o777)
+            undo.callback(directory.rmdir)
+    for path, content in contents.items():
+        mode = 0o600 if path.parent == secrets else 0o666
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            undo.callback(path.unlink)
+            file.write(content)
+
+
+def _lines(notes: list[Note], passwords: Passwords) -> list[str]:
+    return [_printable(locate_pages(f"  {passwords.redact(str(note))}")) for note in notes]
+
+
+def _printable(line: str) -> str:
+    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in line)
+
+
+def _report(draft: Draft, origin: Origin) -> str:
+    notes = draft.notes
+    parts = {
+        "Read:": [f"  {_printable(os.path.relpath(path))}" for path in draft.project.sources],
+        "Converted:": _lines(notes.of("converted"), draft.passwords),
+        "Dropped:": _lines(notes.of("dropped"), draft.passwords),
+        "Check:": _lines(notes.of("check"), draft.passwords),
+        "Existing data is not copied. To move it in, run this instead of the first `spare cell up`:": [
+            f"  {_printable(step)}" for step in _import_steps(draft, origin)
+        ],
+    }
+    return "".join("\n".join([title, *lines, "\n"]) for title, lines in parts.items() if lines)
+
+
+def _import_steps(draft: Draft, origin: Origin) -> list[str]:
+    if not draft.imports:
+        return []
+    load = shlex.join(["spare", "service", "import", *draft.imports])
+    if origin.image:
+        return [f"{load}  # after you have copied the volumes there"]
+    words = ["docker", "compose"]
+    for option, paths in (("-f", draft.project.compose_files), ("--env-file", origin.env_files)):
+        words += [word for path in paths for word in (option, draft.relative(os.path.abspath(path)))]
+    compose = shlex.join([*words, *(f"--profile={profile}" for profile in origin.profiles)])
+    copies = [f"old {note.text}" for note in draft.notes.of("data")]
+    return [
+        f'old() {{ {compose} "$@"; }}',
+        f"old stop {shlex.join(draft.writers)}",
+        "mkdir -m 700 old-data",
+        *copies,
+        load,
+    ]

@@ -1,0 +1,230 @@
+"""`spare service new --from compose.yaml`."""
+
+import json
+import os
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from images.services.secrets import read_secret
+from replica_manager.cli.service_new import new
+from replica_manager.config.loader import load
+from replica_manager.lab.proxy_process import has_plain_proxy
+from replica_manager.services.errors import ServiceError
+
+PASSWORD = "tr0ub4dor"
+SHOP = """
+x-app: &app
+  image: 127.0.0.1:9/shop:${SHOP_TAG:-1}
+  environment:
+    DATABASE_URL: postgres://shop:${SHOP_PASSWORD}@sql/Shop
+    INNOCENT: x${SHOP_PASSWORD}
+    DEBUG: no
+  volumes: [media:/app/media, ./settings.ini:/app/settings.ini:ro]
+  secrets: [signing-key]
+services:
+  web:
+    <<: *app
+    command: gunicorn -w 4 --timeout 90 shop
+    expose: [8000]
+    links: [db:sql]
+    restart: always
+    healthcheck: {test: "curl -f http://localhost:8000/up || exit 1"}
+    depends_on: {seed: {condition: service_completed_successfully}}
+  seed: {<<: *app, command: shop seed, depends_on: [migrate]}
+  migrate: {<<: *app, command: shop migrate}
+  jobs: {<<: *app, command: "rq worker --url redis://:${SHOP_PASSWORD}@cache --with-scheduler high low"}
+  db:
+    image: postgres:16
+    command: -c shared_buffers=8GB -c max_locks_per_transaction=99 -p 5433
+    environment: [POSTGRES_USER=shop, POSTGRES_DB=Shop, POSTGRES_PASSWORD=$SHOP_PASSWORD]
+    volumes: [rows:/var/lib/postgresql/data, ./first.sql:/docker-entrypoint-initdb.d/1.sql]
+  cache: {image: redis:7, command: redis-server --requirepass $SHOP_PASSWORD}
+  front: {image: caddy, ports: ["8090:80", "443:443"]}
+  debugger: {image: other, profiles: [debug], env_file: missing}
+secrets: {signing-key: {file: key}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    files = {".env": f"SHOP_PASSWORD={PASSWORD}", "settings.ini": "", "first.sql": "", "key": "a\nb"}
+    for name, text in files.items():
+        Path(name).write_text(text)
+
+
+def convert(project: str | dict[str, Any], *options: str) -> tuple[dict[str, Any], str]:
+    Path("compose.yaml").write_text(project if isinstance(project, str) else json.dumps({"services": project}))
+    words = ["sites/shop", "--from", "compose.yaml", "--offline", *options]
+    result = CliRunner().invoke(new, words, catch_exceptions=False)
+    description = Path("sites/shop/service.toml").read_text()
+    assert PASSWORD not in description + result.output
+    return tomllib.loads(description), result.output
+
+
+def refusal(project: str | dict[str, Any], *options: str) -> str:
+    with pytest.raises(ServiceError) as caught:
+        convert(project, *options)
+    assert not Path("sites").exists()
+    assert PASSWORD not in str(caught.value)
+    return str(caught.value)
+
+
+def web(**keys: Any) -> dict[str, Any]:
+    return {"web": {"image": "shop", "ports": [8000], **keys}}
+
+
+def test_an_ordinary_project_needs_nothing_else() -> None:
+    description, output = convert(SHOP)
+    assert description == {
+        "name": "shop",
+        "url": "http://127.0.0.1:8090",
+        "release": "trixie",
+        "memory_mib": 1024,
+        "request_timeout_s": 90,
+        "warm_up": ["/up"],
+        "state": ["/app/media"],
+        "container": {
+            "image": "127.0.0.1:9/shop:1",
+            "command": ["gunicorn", "-w", "1", "--timeout", "90", "shop"],
+            "port": 8000,
+            "hosts": ["web", "sql"],
+            "migrate": [["shop", "migrate"], ["shop", "seed"]],
+        },
+        "postgresql": {
+            "host": "db",
+            "port": 5433,
+            "database": "Shop",
+            "user": "shop",
+            "locale": "en_US.UTF-8",
+            "init": ["../../first.sql"],
+            "settings": {"max_locks_per_transaction": "99"},
+        },
+        "redis": {"host": "cache"},
+        "worker": [{"name": "jobs", "preset": "rq", "queues": ["high", "low"]}],
+        "file": [
+            {"path": "/app/settings.ini", "source": "../../settings.ini"},
+            {"path": "/run/secrets/signing-key", "source": "secrets/signing_key"},
+        ],
+        "environment": {"DEBUG": "no"},
+        "secret_environment": {"DATABASE_URL": "database_url", "INNOCENT": "innocent"},
+    }
+    secrets, cell = Path("sites/shop/secrets"), load(Path("sites/shop/spare.toml"))
+    assert read_secret(secrets, "database_url") == f"postgres://shop:{PASSWORD}@sql/Shop"
+    assert (secrets / "signing_key").read_text() == "a\nb"
+    assert not any(path.stat().st_mode & 0o77 for path in (secrets, *secrets.iterdir()))
+    assert (has_plain_proxy(cell), cell.gateway.address) == (True, "127.0.0.1:8090")
+    for words in ("web: restart, depends_on:", "db: command: shared_buffers:", "front:", "--profile debug"):
+        assert words in output.partition("Dropped:")[2]
+    assert "import --sql old-data/postgresql.sql --redis old-data/redis.rdb --files /app/media=old-data/" in output
+
+
+def test_the_override_file_is_read_unless_several_files_are_named() -> None:
+    Path("compose.override.yaml").write_text("services: {web: {privileged: true}}")
+    Path("live.yaml").write_text("services: {web: {image: '$SHOP_IMAGE', ports: !override ['81:82']}}")
+    Path("live.env").write_text("SHOP_IMAGE=docker-archive:key")
+    assert "web: privileged" in refusal(web())
+    container = convert(web(), "--from", "live.yaml", "--env-file", "live.env")[0]["container"]
+    assert (container["image"], container["port"]) == ("docker-archive:../../key", 82)
+
+
+def test_all_refusals_come_at_once() -> None:
+    Path("site.conf").write_text("auth_basic staff;")
+    variables = ["DB=mysql://a:$SHOP_PASSWORD@elsewhere/a", "KEY: $SHOP_PASSWORD="]
+    project = web(ports=[1, 2], devices=["/dev/dri"], volumse=[], volumes=["/a.sock:/a"], environment=variables) | {
+        "search": {"image": "elasticsearch:8"},
+        "beat": {"image": "shop", "command": "celery -A shop beat"},
+        "jobs": {"image": "shop", "command": "celery -A shop worker -b redis://cache/1", "environment": ["DB=b"]},
+        "cache": {"image": "redis", "command": "--port 1"},
+        "second": {"image": "valkey/valkey"},
+        "db": {"image": "postgis/postgis"},
+        "front": {"image": "nginx", "volumes": ["./site.conf:/etc/nginx/nginx.conf"]},
+    }
+    assert {" ".join(line.strip().split(": ")[:2]) for line in refusal(project).splitlines()[1:]} == {
+        *("web ports", "web devices", "web volumse", "web volumes", "web environment.DB", "web environment.KEY"),
+        *("search image", "beat command", "jobs command", "jobs environment", "cache command", "second image"),
+        *("db image", "front configuration"),
+    }
+
+
+def test_a_description_that_fails_its_check_is_removed_again() -> None:
+    assert "/usr/lib" in refusal(web(volumes=["data:/usr/lib"], environment=["SHOP_PASSWORD"]))
+
+
+def test_the_operator_chooses_among_applications() -> None:
+    project = web(environment=["API=http://api:1"]) | {"api": {"image": "api:${SHOP_TAG?}", "ports": [1]}}
+    assert "--application NAME" in refusal(project)
+    assert "--without api" in refusal(project, "--application", "web")
+    assert "there is no service apo" in refusal(project, "--without", "apo")
+    assert "web: environment.API: names the service api" in convert(project, "--without", "api")[1]
+
+
+def test_a_go_application_is_told_only_that() -> None:
+    Path("Dockerfile").write_text("ARG BASE=golang:1\nFROM $BASE AS build\nFROM alpine\n")
+    Path("go.mod").touch()
+    _, line = refusal(web(build=".", privileged=True)).splitlines()
+    assert "written in Go" in line
+    assert "--from postgresql" in line
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["printf", "<%s>", "--password", PASSWORD, "a b", ""],
+        ["printf", "<%s>", f"--db=mysql://a:{PASSWORD}'\"@b/c"],
+        ["sh", "-c", f"printf '<%s>' --token {PASSWORD} 'a {PASSWORD} b' \"redis://:{PASSWORD}@c\" && echo"],
+        ["sh", "-ec", f"DB_PASS='{PASSWORD} *' printenv DB_PASS\necho mysql -p{PASSWORD}"],
+    ],
+)
+def test_a_command_does_the_same_without_its_password(command: list[str]) -> None:
+    description, _ = convert(web(command=command))
+    files = description["secret_environment"]
+    variables = os.environ | {name: read_secret(Path("sites/shop/secrets"), files[name]) for name in files}
+    assert subprocess.check_output(description["container"]["command"], env=variables) == subprocess.check_output(
+        command
+    )
+
+
+@pytest.mark.parametrize(
+    ("command", "worker"),
+    [
+        ("python -m celery --app=a.b worker -l info -Q x,y", {"preset": "celery", "app": "a.b", "queues": ["x", "y"]}),
+        ("sh -c 'cd /a && exec rq worker $$QUEUE'", {"preset": "rq", "queues": ["q"], "directory": "/a"}),
+        ("bundle exec sidekiq -r a.rb -q x,2 -q y", {"preset": "sidekiq", "app": "a.rb", "queues": ["x", "y"]}),
+        ("bin/sidekiq -C jobs.yml", {"preset": "sidekiq", "queues": ["mail", "low"]}),
+    ],
+)
+def test_a_worker_keeps_its_queues(command: str, worker: dict[str, Any]) -> None:
+    Path("Dockerfile").write_text("FROM ruby\n")
+    Path("jobs.yml").write_text(":concurrency: <%= 5 %>\n:queues:\n  - [mail, 2]\n  - low\n")
+    jobs = {"build": {"context": "."}, "command": command, "environment": ["QUEUE=q"]}
+    description, _ = convert(web(build=".") | {"jobs": jobs, "cache": {"image": "redis"}})
+    assert description["worker"] == [{"name": "jobs", **worker}]
+
+
+def test_mounted_source_is_not_state_but_its_database_is() -> None:
+    project = web(build=".", volumes=[".:/app", "/app/node_modules", "./data:/data", "logs:/data/logs"])
+    Path("db.sqlite3").touch()
+    Path("Dockerfile").write_text("FROM node\n")
+    assert "would copy the new site and its secrets" in refusal(project)
+    Path("Dockerfile").write_text("FROM node\nCOPY . /app\n")
+    description, output = convert(project)
+    assert (description["state"], description["state_exclude"]) == (["/app/db.sqlite3", "/data"], ["/data/logs"])
+    assert "--files /app/db.sqlite3=" in output
+
+
+def test_the_database_is_the_one_that_the_application_uses() -> None:
+    variables = {"db__host": "db:3306", "db__user": "blog", "db__database": "posts"}
+    description, _ = convert(web(environment=variables) | {"db": {"image": "mysql:8"}})
+    assert description["mariadb"] == {"host": "db", "user": "blog", "database": "posts"}
+
+
+def test_an_image_is_a_project_of_one_service_but_a_mistyped_word_is_not() -> None:
+    assert "wordpress" in CliRunner().invoke(new, ["a", "--from", "wordpres", "--offline"]).output
+    CliRunner().invoke(new, ["a", "--from", "shop:1", "--port", "81", "--offline"], catch_exceptions=False)
+    assert 'image = "shop:1"\nport = 81' in Path("a/service.toml").read_text()
