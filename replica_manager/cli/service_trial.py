@@ -180,6 +180,9 @@ def _print_stderr(text: str) -> None:
     help="Answer the outside calls that start with URL with this file, instead of {}. May be repeated.",
 )
 @click.option("--state", type=_FILE, help="Start from a file written by `spare state export`.")
+@click.option("--fix", is_flag=True, help="Write the settings that have helped into the description.")
+@click.option("--no-trials", is_flag=True, help="Only report the findings, and try no settings.")
+@click.option("--require-ready", is_flag=True, help="Exit with 1 unless the report ends with `ready`.")
 @directory_option
 @config_option
 @output_option
@@ -196,24 +199,39 @@ def rehearse(
     output: str,
     listen: str | None = None,
     answers: tuple[str, ...] = (),
+    fix: bool = False,
+    no_trials: bool = False,
+    require_ready: bool = False,
 ) -> int:
     """Test a service for nondeterminism.
 
     Replays requests on several instances and reports where they diverge; the exit code is 1 if they do. No cell is
     involved, and the image is built if necessary. Mail and outside calls are listed, and never sent.
 
+    Settings that might cure a finding are tried, and recommended if they help. With --fix, the exit code is about the
+    changed description.
+
     DESCRIPTION is a TOML file, a directory with service.toml (default: the current directory), or the name of an
     example.
     """
+    from images.services.schema import TEMPLATES
+    from images.typed_text import decode_text
+    from replica_manager.hosts.cell_file import encode_like
     from replica_manager.protocol.addresses import parse_address
     from replica_manager.records.state_files.state_disk import OpenStateFile
     from replica_manager.services.instance import Instance
     from replica_manager.services.rehearsal.outside import CannedGateway, read_answers
     from replica_manager.services.rehearsal.report import render_text, to_document
     from replica_manager.services.rehearsal.runner import InitialState, Rehearsal
+    from replica_manager.services.rehearsal.session import Session
+    from replica_manager.services.rehearsal.settings import replace_content, with_settings
     from replica_manager.services.rehearsal.traffic import Traffic
+    from replica_manager.services.rehearsal.trials import Trials
     from replica_manager.services.site import description_path, open_site
+    from replica_manager.system.scratch import disposable_directory
 
+    if fix and no_trials:
+        raise click.UsageError("--fix writes only settings that were tried; leave out --no-trials")
     for path in paths:
         if not path.startswith("/"):
             raise click.UsageError(f"--path must start with a slash, as in /{path}")
@@ -228,15 +246,31 @@ def rehearse(
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
     _require_http(site)
-    gateway = CannedGateway(site, read_answers(answers))
+    if fix and site.directory.parent == TEMPLATES.resolve():
+        copy = f"spare service new DIRECTORY --from {site.directory.name}"
+        raise click.UsageError(f"--fix does not change an example; make your own copy with `{copy}`")
+    file = description_path(place if isinstance(place, Path) else site.directory)
+    content, fixed_file = file.read_bytes(), ""
+    text, gateway = decode_text(content), CannedGateway(site, read_answers(answers))
     with ExitStack() as stack:
-        initial = None if state is None else InitialState.of(stack.enter_context(OpenStateFile(state)).verify())
+        given = None if state is None else stack.enter_context(OpenStateFile(state)).verify()
         image = site.build(catalog, ProgressLine().show)
         if address is not None:
             stop_heartbeat()  # it serves the user's browser until Ctrl-C
-        result = Rehearsal(lambda: Instance(catalog, image), progress(), gateway).run(traffic, initial)
-    if output == "json":
-        print_json(to_document(result))
-    else:
-        click.echo(render_text(result))
-    return ExitCode.ERROR if result.divergences else ExitCode.OK
+        session, report = Session(stack.enter_context(disposable_directory("spare-session-"))), progress()
+        rehearsal = Rehearsal(lambda: Instance(catalog, image), report, gateway, session)
+        first = rehearsal.run(traffic, None if given is None else InitialState.of(given))
+        search = Trials(site, file, text, catalog, image, gateway, session, given).search(first, report)
+        try:
+            if not no_trials:
+                search.run()
+            if fix and search.best.settings:
+                replace_content(file, content, encode_like(content, with_settings(text, search.best.settings)))
+                fixed_file = str(file)
+        finally:  # Neither Ctrl-C nor a file that cannot be written may cost the report.
+            if output == "json":
+                print_json(to_document(first, search, fixed_file))
+            else:
+                click.echo(render_text(first, search, fixed_file))
+    result = search.best.result if fixed_file else search.explained(is_applied=False)
+    return ExitCode.ERROR if result.divergences or (require_ready and not result.is_ready) else ExitCode.OK

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from exec_wrapper.adapters.http.framings import reframe_git
 from replica_manager.services.rehearsal.findings import Cause, Difference
 from replica_manager.services.rehearsal.messages import split_reply
+from replica_manager.services.rehearsal.places import BODY, generalize, is_disposable
 
 _EPOCH: Final = re.compile(rb"(?<!\d)(\d{10})(?:\d{3}|\d{6}|\d{9}|\.\d+)?(?!\d)")
 _TIME_OF_DAY: Final = re.compile(rb"(?:\d\d:(\d\d):(\d\d)|(?<!\d)\d{8}T?\d\d(\d\d)(\d\d))(?:\.\d+)?")
@@ -17,6 +18,7 @@ _DURATION_HEADER: Final = re.compile(
 _HEADER: Final = re.compile(rb"([\w-]+):")
 _WORD: Final = re.compile(rb"\w+")
 _TOKEN_BYTES_MAX: Final = 32
+_CONTEXT_BYTES: Final = 256
 _DAY_S: Final = 86_400
 _ZONE_STEP_S: Final = 15 * 60
 """Time zones differ by multiples of this."""
@@ -54,12 +56,27 @@ def compare_replies(expected: bytes, actual: bytes) -> list[Difference]:
     return [Difference("reply", expected, actual)]
 
 
+def differing_headers(expected: bytes, actual: bytes) -> list[str]:
+    """Return the names of the headers that differ between two replies with the same status."""
+    first, second = (reply.partition(b"\r\n\r\n")[0].split(b"\r\n") for reply in (expected, actual))
+    lines = [line for line in first + second if (line in first) != (line in second) and first[0] == second[0]]
+    names = (found[1].decode() for found in map(_HEADER.match, lines) if found)
+    return [name for name in dict.fromkeys(names) if name.lower() != "content-length"]
+
+
+def context_of(difference: Difference, request: str) -> str:
+    """Return what identifies a difference in a body: the text before it, which many pages may share, or the page."""
+    if difference.place != BODY:
+        return ""
+    before = (difference.expected or b"")[: difference.offset][-_CONTEXT_BYTES:].decode("latin-1")
+    words = re.findall(r"[A-Za-z]+", generalize(re.sub(r"[\w+/.-]+\Z", "", before)))
+    return " ".join(words[-2:]) or generalize(request if "=" in request else request.partition("?")[0])
+
+
 def cause_from_evidence(differences: Sequence[Difference], warm: Observation, other: Observation) -> Diagnosis | None:
     """Return the cause if it is evident from the two executions, without further trials."""
     if programs := warm.static_programs | other.static_programs:
         return Cause.STATIC_BINARY, f"{min(programs)} ran during the request"
-    if files := warm.read | other.read:
-        return Cause.UNLISTED_FILE, f"the request read {min(files)}, which an earlier request wrote"
     if all(map(_is_framing, differences)):
         return Cause.FRAMING, "the replies are equal once git's packets are joined"
     for difference in differences:
@@ -67,6 +84,8 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
             return Cause.DURATION, f"the header {header} differs"
         if token := _real_time_at(difference, other):
             return Cause.CLOCK, f"{token} is the real time of the replay"
+    if files := [path for path in warm.read | other.read if not is_disposable(path)]:
+        return Cause.UNLISTED_FILE, f"the request read {min(files)}, which an earlier request wrote"
     for difference in differences:
         if token := _kept_time(difference, other):
             place = f" in the header {header}" if (header := _header(difference)) else ""
@@ -78,17 +97,23 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
     return None
 
 
-def cause_from_trials(is_repeatable: bool, differences: Sequence[Difference]) -> Diagnosis:
+def cause_from_trials(
+    is_repeatable: bool, differences: Sequence[Difference], is_like_warm: bool | None = None
+) -> Diagnosis:
     """Return the cause, given whether newly started instances agree on the request.
 
     Such instances have equal stores and no history. If they agree, the history caused the difference: earlier requests
-    left something in memory, or their background work overlapped with this request.
+    left something in memory, or their background work overlapped with this request. `is_like_warm` says whether
+    their update is that of the warm instance; it is None if the service is known to do background work.
     """
     named = "".join(f"; the header {header} differs" for header in map(_header, differences) if header)
     if not is_repeatable:
         return Cause.RANDOM, "newly started instances with equal state also differ" + named
     if all(difference.expected is None or difference.actual is None for difference in differences):
-        return Cause.BACKGROUND, "only one instance made this change, and newly started instances agree"
+        if is_like_warm is None:
+            return Cause.BACKGROUND, "only one instance made this change, and newly started instances agree"
+        if all((difference.expected is not None) == is_like_warm for difference in differences):
+            return Cause.FIRST_REQUEST, "every newly started instance makes this change"
     evidence = "newly started instances with equal state agree, so the result depends on earlier requests"
     return Cause.MEMORY, evidence + named
 

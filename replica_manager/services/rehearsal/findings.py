@@ -1,9 +1,16 @@
 """The findings of a rehearsal, and their explanations. No I/O."""
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, NamedTuple
 
+from replica_manager.services.rehearsal.places import is_disposable, is_temporary
+
+DIAGNOSTIC: Final = "diagnostic"
+"""The name of the instance that repeats single requests after restarts."""
+FILES_MAX: Final = 50
+"""The maximum number of files that one finding remembers."""
 ERROR_REQUESTS_MAX: Final = 5
 """The maximum number of requests that are listed for one error status."""
 
@@ -36,6 +43,10 @@ class Cause(Enum):
     UNFINISHED = "unfinished-work"
     WARM_UP = "failed-warm-up"
     START_TIME = "start-time"
+    FIRST_REQUEST = "first-request"
+    ADDRESSES = "address-order"
+    MONOTONIC_CLOCK = "monotonic-clock"
+    WORKERS = "several-workers"
 
     @property
     def explanation(self) -> Explanation:
@@ -57,15 +68,12 @@ _EXPLANATIONS = {
     ),
     Cause.MEMORY: Explanation(
         "the service keeps state in memory between requests",
-        (
-            "Move sessions and caches into the database or a `state` directory. If the service can lose what it keeps, "
-            'write restart_after = "write" or "request".'
-        ),
+        ("Move sessions, counters and caches into the database or a `state` directory, or switch them off."),
     ),
     Cause.ORDER: Explanation(
         "the same items appear in a different order",
         (
-            'If the service has a cache in memory, switch it off or write restart_after = "request". In your own code, '
+            "If the service has a cache in memory, switch it off. In your own code, "
             "add an ORDER BY on a unique key, or sort the set."
         ),
     ),
@@ -110,11 +118,24 @@ _EXPLANATIONS = {
     ),
     Cause.START_TIME: Explanation(
         "the result contains a time that the process keeps in memory, such as that of its start",
-        "If it is in a header, list that in drop_headers under [replies]. Otherwise switch the feature off.",
+        "Switch off the feature that shows this time.",
     ),
     Cause.UNFINISHED: Explanation(
         "the request leaves a process or thread behind that does not finish, so it is undone",
         "Switch the daemon off, start it as a [[process]], or raise request_timeout_s.",
+    ),
+    Cause.FIRST_REQUEST: Explanation(
+        "a newly started process makes a change that an older one does not",
+        "If this is a log, send it to standard error. Otherwise make the change in a [[step]].",
+    ),
+    Cause.ADDRESSES: Explanation(
+        "the result depends on memory addresses, as the order of a set of objects does", "Sort the set."
+    ),
+    Cause.MONOTONIC_CLOCK: Explanation(
+        "the result depends on the monotonic clock, as a measured duration does", "Switch the measurement off."
+    ),
+    Cause.WORKERS: Explanation(
+        "several workers take turns, and each has its own memory", "Start the application with one worker."
     ),
     Cause.WARM_UP: Explanation(
         "a warm-up request fails, and so would `spare cell up`", "`spare service get --full-log` shows the cause."
@@ -174,6 +195,82 @@ class Finding:
     instances: list[str] = field(default_factory=list)
     """The instances that differ from the warm one. The excerpts come from the first of them."""
     excerpts: list[Excerpt] = field(default_factory=list)
+    subjects: list[str] = field(default_factory=list)
+    """The files, tables and parts of the reply that it is about, without their numbers. The main one is first."""
+    detail: str = ""
+    """Tells findings about one subject apart. It is the same in every rehearsal."""
+    files: list[str] = field(default_factory=list)
+    """Paths as the application sees them."""
+    repeats: list[int] = field(default_factory=list)
+    """The numbers of the other requests that have shown it."""
+    sightings: set[tuple[str, int]] = field(default_factory=set)
+    """Each instance and step that has shown it. A *step* is a client's request with its calls and jobs."""
+    cure: str = ""
+    """The settings with which it has disappeared."""
+
+    @property
+    def subject(self) -> str:
+        """The main subject, or an empty text."""
+        return self.subjects[0] if self.subjects else ""
+
+    @property
+    def symptom(self) -> tuple[str, str]:
+        """Equal for the repetitions of a finding, whatever cause is later found for it."""
+        return self.subject, self.detail
+
+    @property
+    def unlisted_data(self) -> list[str]:
+        """The files outside the stores that are not named like logs, caches or temporary files."""
+        files = self.files if self.cause is Cause.UNLISTED_FILE else []
+        return [path for path in files if not (is_disposable(path) or is_temporary(path))]
+
+    def resembles(self, other: "Finding") -> bool:
+        """Return whether a finding of another rehearsal with the same requests may be this one."""
+        shared_steps = {step for _, step in self.sightings} & {step for _, step in other.sightings}
+        is_same_kind = bool(self.instances) == bool(other.instances)
+        return self.symptom == other.symptom or bool(is_same_kind and shared_steps and self.subject in other.subjects)
+
+    def absorb(self, other: "Finding") -> None:
+        """Count another finding as a repetition of this one."""
+        self.instances = list(dict.fromkeys(self.instances + other.instances))
+        self.subjects = list(dict.fromkeys(self.subjects + other.subjects))[:FILES_MAX]
+        self.files = list(dict.fromkeys(self.files + other.files))[:FILES_MAX]
+        self.repeats = sorted({*self.repeats, *other.repeats, other.number} - {self.number})
+        self.sightings = self.sightings | other.sightings
+
+
+def grouped(findings: Iterable[Finding]) -> list[Finding]:
+    """Return one finding for all that have the same cause, subject and cure."""
+    groups: dict[object, Finding] = {}
+    for finding in findings:
+        key = finding.cause, finding.subject or finding.evidence, finding.cure
+        groups.setdefault(key, replace(finding)).absorb(finding)
+    return list(groups.values())
+
+
+class Outcome(NamedTuple):
+    """What a client's request has done on the warm instance."""
+
+    number: int
+    request: str
+    status: int
+    has_written: bool
+    words: bytes = b""
+    """A digest of the reply's body, which ignores generated tokens and the order of the words."""
+    wording: bytes = b""
+    """Like `words`, but it ignores numbers too."""
+    tokens: bytes = b""
+    """A digest of the reply's tokens and cookies."""
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether its method only asks to read (RFC 9110, section 9.2.1)."""
+        return self.request.startswith(("GET ", "HEAD ", "OPTIONS ", "PROPFIND "))
+
+    @property
+    def is_change(self) -> bool:
+        """Whether the client has asked for a change, and the service has accepted it."""
+        return not self.is_safe and self.status < 400
 
 
 @dataclass
@@ -213,17 +310,53 @@ class Result:
     contacts: list[Contact] = field(default_factory=list)
     missing_rules: str = ""
     """The lines of `service.toml` that would allow the contacts that have no rule."""
+    outcomes: list[Outcome] = field(default_factory=list)
+    """One for each step of the traffic. The requests that the rehearsal adds at its end have none."""
+    compared: set[tuple[str, int]] = field(default_factory=set)
+    """Each instance and step that could have shown a finding."""
+    record_count: int = 0
+    """The number of fields in the final snapshot."""
+    disposable_stores: list[str] = field(default_factory=list)
+    """The stores for logs and caches, which the traffic need not write to."""
+
+    @property
+    def problems(self) -> list[Finding]:
+        """The divergences and the warnings."""
+        return self.divergences + self.warnings
+
+    @property
+    def failure_count(self) -> int:
+        """The number of requests that got a server error. 501 only says that the service lacks a feature."""
+        return sum(count for status, count in self.statuses.items() if status >= 500 and status != 501)
 
     @property
     def unwritten_stores(self) -> list[str]:
         """The stores about which the rehearsal has shown nothing."""
-        return [name for name, count in self.store_writes.items() if not count]
+        return [name for name, count in self.store_writes.items() if not count and name not in self.disposable_stores]
+
+    @property
+    def doubts(self) -> list[str]:
+        """Why the service is not shown to be ready, apart from divergences and an early stop."""
+        causes, unsafe = {one.cause for one in self.warnings}, [one for one in self.outcomes if not one.is_safe]
+        has_succeeded = any(one.status < 300 or one.is_change for one in self.outcomes)
+        unwritten = f"No request wrote to {', '.join(self.unwritten_stores)}. Most divergences are in writes"
+        doubts = {
+            f"{self.failure_count} of the requests failed with a server error.": self.failure_count,
+            "SPARE had to undo a request.": not self.failure_count
+            and causes & {Cause.FAILED_REQUEST, Cause.UNFINISHED},
+            "The warm-up failed.": Cause.WARM_UP in causes,
+            "A cell would lose the files outside the stores.": any(one.unlisted_data for one in self.warnings),
+            "The replay got other statuses than the recorded session.": Cause.COVERAGE in causes,
+            "No client's request succeeded.": self.is_complete and not has_succeeded,
+            "The service refused every request for a change.": unsafe and not any(one.is_change for one in unsafe),
+            f"{unwritten}: use the service through --listen.": self.unwritten_stores,
+        }
+        return [text for text, applies in doubts.items() if applies]
 
     @property
     def is_ready(self) -> bool:
-        """Whether every store was written, nothing diverged, and the adapter had to fail no request."""
-        has_failed = any(one.cause in (Cause.FAILED_REQUEST, Cause.UNFINISHED, Cause.WARM_UP) for one in self.warnings)
-        return self.is_complete and not (self.divergences or has_failed or self.unwritten_stores)
+        """Whether the traffic has exercised the service, and nothing has diverged, failed or been lost."""
+        return self.is_complete and not (self.divergences or self.doubts)
 
     def record_status(self, status: int, request: str) -> None:
         """Count a reply of the warm instance."""

@@ -6,6 +6,7 @@ of the instance's network namespace, which has only a loopback interface.
 
 import ctypes
 import os
+import re
 import struct
 import time
 from collections.abc import Iterator
@@ -14,9 +15,11 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
-from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.description import CONTAINER_ROOT, Description
+from exec_wrapper.stores.files.selection import Selection
 from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.services.rehearsal.diagnosis import Observation
+from replica_manager.services.rehearsal.places import inner
 
 _ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
 _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK
@@ -24,7 +27,12 @@ _MARK_FLAGS: Final = 0x1 | 0x10  # FAN_MARK_ADD | FAN_MARK_MOUNT
 _EVENT: Final = struct.Struct("=IBBHQii")
 _EVENTS_PER_READ: Final = 128
 """Kept small, because every event that is read holds an open file descriptor."""
-_MOUNTS: Final = ("", "tmp", "run", "dev/shm")
+_MOUNTS: Final = ("", "tmp", "run", "dev/shm", CONTAINER_ROOT[1:], os.path.join(CONTAINER_ROOT[1:], "dev/shm"))
+_LAUNCHER: Final = re.compile(
+    r".*/(?:gosu|su-exec|fixuid|tini[\w-]*|dumb-init|docker-init|catatonit|dockerize|ldconfig|s6-[\w-]+)|.*/execline.*"
+)
+"""Static programs that only start or supervise others."""
+_DATABASE: Final = re.compile(r"\.(?:db|sqlite)3?(?:-wal)?\Z")
 _LOGS: Final = "/var/log"
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -32,13 +40,19 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 class Observer:
     """Observes one run of an instance. Call `begin` before a request and `end` after it."""
 
-    def __init__(self, init_pid: int, description: Description) -> None:
+    def __init__(self, init_pid: int, description: Description, start_files: frozenset[str] = frozenset()) -> None:
+        """`start_files` are those that the instance has written while it started."""
         self._init_pid = init_pid
         self._process = Path("/proc", str(init_pid))
-        directories = [description.state_directory, description.run_directory, _LOGS]
-        directories += [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        directories = [description.state_directory, description.run_directory, _LOGS, CONTAINER_ROOT + _LOGS]
+        directories += [
+            top for spec in description.stores if spec.kind == "files" for top in Selection(spec.options).tops()
+        ]
         directories += [directory.path for process in description.processes for directory in process.directories]
         self._ignored = tuple(directory.rstrip("/") + "/" for directory in directories)
+        self._root = "" if description.container is None else CONTAINER_ROOT
+        self._start_files = {path for path in start_files if not _DATABASE.search(path)}
+        self._main_pids = self._find_main_pids()
         self._written: set[str] = set()
         self._start_s, self._call_count = 0.0, 0
         self._servers = frozenset(self._static_servers())
@@ -62,19 +76,31 @@ class Observer:
                 programs.add(path)
             if mask & _ACCESS and path in self._written:
                 read.add(path)
-            if mask & _MODIFY and not path.startswith(self._ignored) and self._is_kept(path):
+            if mask & _MODIFY and not f"{path}/".startswith(self._ignored) and self._is_kept(path):
                 written.add(path)
+        if written & self._start_files and self._has_restarted():
+            written -= self._start_files  # An entry point generates its configuration at every start.
         self._written |= written
+        programs = {path for path in programs if path.startswith(self._root) and not _LAUNCHER.fullmatch(path)}
         has_called = self._count_calls() > self._call_count
-        return Observation(self._start_s, end_s, frozenset(programs), frozenset(written), frozenset(read), has_called)
+        return Observation(self._start_s, end_s, _inner(programs), _inner(written), _inner(read), has_called)
 
     def close(self) -> None:
         """Stop observing."""
         if self._events >= 0:
             os.close(self._events)
 
+    def _find_main_pids(self) -> set[int]:
+        """Return the processes that the adapter has started."""
+        children = read_children()
+        return {pid for adapter in children.get(self._init_pid, ()) for pid in children.get(adapter, ())}
+
+    def _has_restarted(self) -> bool:
+        former, self._main_pids = self._main_pids, self._find_main_pids()
+        return not self._main_pids <= former
+
     def _is_kept(self, path: str) -> bool:
-        return path.startswith("/") and os.path.isfile(f"{self._process}/root{path}")
+        return path.startswith(f"{self._root}/") and os.path.isfile(f"{self._process}/root{path}")
 
     def _read_events(self) -> Iterator[tuple[int, str, int]]:
         """Yield the mask, the path in the instance, and a descriptor that is valid until the next event."""
@@ -105,6 +131,10 @@ class Observer:
             return count_outside_calls((self._process / "net/snmp").read_text())
         except OSError:  # The instance has exited.
             return 0
+
+
+def _inner(paths: set[str]) -> frozenset[str]:
+    return frozenset(map(inner, paths))
 
 
 def count_outside_calls(snmp: str) -> int:

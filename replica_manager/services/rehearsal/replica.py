@@ -109,6 +109,7 @@ class Replica:
         self.wrapper = instance.start().connect()
         self.description = read_description(instance.path(str(DESCRIPTION_PATH)))
         self._observer: Observer | None = None
+        self._start_files = frozenset(instance.written_files())
 
     def close(self) -> None:
         """Stop observing."""
@@ -127,7 +128,7 @@ class Replica:
 
     def execute(self, request: Request) -> Execution:
         """Execute the next request."""
-        self._observer = self._observer or Observer(self.instance.init_pid(), self.description)
+        self._observer = self._observer or Observer(self.instance.init_pid(), self.description, self._start_files)
         self._observer.begin()
         executed = self.wrapper.execute(*request)
         return Execution(executed.reply, executed.update, self._observer.end())

@@ -1,31 +1,48 @@
 """Formats the result of a rehearsal as 80-column text or as JSON. No I/O."""
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
-from replica_manager.services.rehearsal.findings import Excerpt, Finding, Result
+from replica_manager.services.rehearsal.cures import TRIALS_MAX, Search
+from replica_manager.services.rehearsal.findings import Excerpt, Finding, Result, grouped
 from replica_manager.services.rehearsal.messages import printable
 
 WIDTH: Final = 80
 _LABEL_WIDTH: Final = 16
 _CONTEXT_WIDTH: Final = 20
 _REQUEST_WIDTH: Final = 3 * WIDTH
-_UNWRITTEN: Final = "No request wrote to {}. Most divergences are in writes: use the service through --listen."
+_LISTED_MAX: Final = 8
 
 
-def render_text(result: Result) -> str:
-    """Return the report as text."""
-    blocks = [list(_finding_lines("Divergence", finding)) for finding in result.divergences]
-    blocks += [list(_finding_lines("Warning", finding)) for finding in result.warnings]
+def render_text(result: Result, search: Search | None = None, fixed_file: str = "") -> str:
+    """Return the report as text. If the settings were written to `fixed_file`, it ends with what remains."""
+    shown = search.explained(bool(fixed_file)) if search else result
+    divergences, warnings = shown.divergences, shown.warnings
+    result = search.best.result if search and fixed_file else shown
+    blocks = [list(_finding_lines("Divergence", finding)) for finding in grouped(divergences)]
+    blocks += [list(_finding_lines("Warning", finding)) for finding in grouped(warnings)]
     blocks += [list(_status_lines(result, status)) for status in sorted(result.error_requests)]
     blocks += [list(_contact_lines(result))] if result.contacts else []
+    blocks += [list(_trial_lines(search))] if search and search.trials else []
+    blocks += [list(_recommendation_lines(search, fixed_file))] if search and search.best.remedies else []
     return "\n\n".join("\n".join(lines) for lines in [*blocks, _summary_lines(result)])
 
 
-def to_document(result: Result) -> dict[str, Any]:
-    """Return the report as a JSON document."""
+def announcement(finding: Finding, *, is_first: bool, is_explained: bool) -> str:
+    """Return the progress message for a new divergence. That of the first has all that is known so far."""
+    place = finding.excerpts[0].place if finding.excerpts else finding.cause.value
+    lines = [*_observed_lines(finding), *(_cause_lines(finding) if is_explained else ())] if is_first else []
+    return "\n".join([f"{finding.number}: DIVERGENCE: {printable(place.encode())}", *lines])
+
+
+def to_document(result: Result, search: Search | None = None, fixed_file: str = "") -> dict[str, Any]:
+    """Return the report as a JSON document. It is about the description as it is now, with any written settings."""
+    shown = search.explained(bool(fixed_file)) if search else result
+    fixed = [one for found in (shown.divergences, shown.warnings) for one in grouped(found) if one.cure]
+    result = search.best.result if search and fixed_file else shown
+    remedies = search.best.remedies if search else ()
     return {
         "service": result.service,
         "complete": result.is_complete,
@@ -36,10 +53,14 @@ def to_document(result: Result) -> dict[str, Any]:
         "store_writes": result.store_writes,
         "statuses": result.statuses,
         "error_requests": dict(sorted(result.error_requests.items())),
-        "divergences": list(map(_finding_document, result.divergences)),
-        "warnings": list(map(_finding_document, result.warnings)),
+        "divergences": list(map(_finding_document, grouped(result.divergences))),
+        "warnings": list(map(_finding_document, grouped(result.warnings))),
         "outside": list(map(asdict, result.contacts)),
         "missing_rules": result.missing_rules,
+        "doubts": result.doubts,
+        "trials": [trial._asdict() for trial in search.trials] if search else [],
+        "recommended": [{**one._asdict(), "cost": remedy.cost} for remedy in remedies for one in remedy.settings],
+        "fixed": list(map(_finding_document, fixed)) if fixed_file else [],
     }
 
 
@@ -62,20 +83,63 @@ def _finding_document(finding: Finding) -> dict[str, Any]:
         "request": finding.request,
         "instances": finding.instances,
         "differences": differences,
+        "repeats": finding.repeats,
+        "files": finding.files,
+        "cure": finding.cure,
     }
 
 
 def _finding_lines(title: str, finding: Finding) -> Iterator[str]:
     yield f"{title} at request {finding.number}" if finding.number else title
+    yield from _observed_lines(finding)
+    yield from _cause_lines(finding)
+    cure = finding.cure and f"In a trial, this was cured by {finding.cure}."
+    yield from _field("next step", cure or finding.cause.explanation.remedy)
+
+
+def _observed_lines(finding: Finding) -> Iterator[str]:
     is_long = len(finding.request) > _REQUEST_WIDTH
     yield from _field("request", finding.request[:_REQUEST_WIDTH] + "..." * is_long)
+    yield from _field("again at", _listed(finding.repeats))
     yield from _field("instances", ", ".join(finding.instances))
+    yield from _field("files", "" if finding.files == [finding.evidence] else _listed(finding.files))
     for excerpt in finding.excerpts:
         yield from _excerpt_lines(excerpt, finding.instances[0])
+
+
+def _cause_lines(finding: Finding) -> Iterator[str]:
     explanation = finding.cause.explanation
     yield from _field("likely cause" if finding.instances else "cause", f"{finding.cause.value}: {explanation.summary}")
     yield from _field("evidence", finding.evidence)
-    yield from _field("next step", explanation.remedy)
+
+
+def _trial_lines(search: Search) -> Iterator[str]:
+    yield "Settings that were tried"
+    for trial in search.trials:
+        yield from _field("tried", f"{trial.settings}: {trial.verdict}")
+    if search.is_cut_short:
+        yield f"The search stopped after {TRIALS_MAX} trials."
+
+
+def _recommendation_lines(search: Search, fixed_file: str) -> Iterator[str]:
+    yield f"Written to {fixed_file}" if fixed_file else "Recommended settings"
+    for remedy in search.best.remedies:
+        yield from _field("setting", str(remedy))
+        yield from _field("cost", remedy.cost)
+    if not fixed_file:
+        yield from _field("would leave", _findings_left(search.best.result))
+    step = "Run `spare image build`." if fixed_file else "Write them into the description, or rehearse with --fix."
+    yield from _field("next step", step)
+
+
+def _findings_left(result: Result) -> str:
+    causes = dict.fromkeys(finding.cause.value for finding in result.problems)
+    return ", ".join(causes) or "no finding"
+
+
+def _listed(items: Sequence[object]) -> str:
+    more = f" and {len(items) - _LISTED_MAX} more" if len(items) > _LISTED_MAX else ""
+    return ", ".join(map(str, items[:_LISTED_MAX])) + more
 
 
 def _excerpt_lines(excerpt: Excerpt, instance: str) -> Iterator[str]:
@@ -117,17 +181,18 @@ def _contact_lines(result: Result) -> Iterator[str]:
 
 
 def _summary_lines(result: Result) -> list[str]:
-    counts = f"{_count(len(result.divergences), 'divergence')}, {_count(len(result.warnings), 'warning')}"
+    divergences, warnings = grouped(result.divergences), grouped(result.warnings)
+    counts = f"{_count(len(divergences), 'divergence')}, {_count(len(warnings), 'warning')}"
     sentences = [
         f"Replayed {_count(result.request_count, 'request')}; {result.write_count} changed the state.",
         f"Methods: {_counted(result.methods)}." if result.methods else "",
         f"Statuses: {_counted(result.statuses)}." if result.statuses else "",
         f"Writes by store: {_counted(result.store_writes)}." if result.store_writes else "",
         "" if result.is_complete else "The rehearsal stopped early. Fix these findings and run it again.",
-        _UNWRITTEN.format(", ".join(result.unwritten_stores)) if result.unwritten_stores else "",
-        f"{result.service}: {counts}; {'ready' if result.is_ready else 'not shown to be ready'}",
+        *result.doubts,
     ]
-    return [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH, break_on_hyphens=False)]
+    lines = [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH, break_on_hyphens=False)]
+    return [*lines, f"{result.service}: {counts}; {'ready' if result.is_ready else 'not shown to be ready'}"]
 
 
 def _counted(counts: dict[Any, int]) -> str:

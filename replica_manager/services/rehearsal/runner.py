@@ -10,13 +10,16 @@ The messages that answer a request's calls, empty the outbox and run jobs are re
 
 An instance that diverges is reset to the warm instance's state, so that one cause is not reported again for every later
 request. If the differing bytes do not reveal the cause, a fourth instance repeats the request after restarts.
+Findings with the same symptom are counted as one, and examined once.
 """
 
+import hashlib
 import re
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -26,32 +29,56 @@ from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, 
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
 from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
 from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, UNLISTED_CALL, WARM_UP_FAILED
+from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.service_encoding import split_update
 from images.services.web_presets import PHP_SESSIONS
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
+from replica_manager.services.rehearsal import places
 from replica_manager.services.rehearsal.diagnosis import (
     Diagnosis,
     Observation,
     cause_from_evidence,
     cause_from_trials,
     compare_replies,
+    context_of,
+    differing_headers,
 )
-from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
+from replica_manager.services.rehearsal.findings import (
+    DIAGNOSTIC,
+    FILES_MAX,
+    Cause,
+    Difference,
+    Excerpt,
+    Finding,
+    Result,
+    grouped,
+)
 from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
 from replica_manager.services.rehearsal.outside import CannedGateway
 from replica_manager.services.rehearsal.replica import Execution, Replica, Request, Transcript
+from replica_manager.services.rehearsal.report import announcement
+from replica_manager.services.rehearsal.session import Session, outcome_of
 
 WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
 DIVERGENCES_MAX: Final = 20
+_ERRATIC: Final = (Cause.RANDOM, Cause.MEMORY, Cause.ORDER, Cause.DURATION, Cause.CLOCK)
+"""A divergence with such a cause may be absent from a rehearsal by chance."""
+_SYMPTOMS_MAX: Final = 200
 _WARNINGS_PER_CAUSE_MAX: Final = 5
+_RESETS_MAX: Final = 4
+"""An instance stops when known findings have made it reload its state this often, because each time takes a restart."""
+_EXPERIMENTS_PER_CAUSE: Final = 2
+"""When this many experiments on one subject have shown the same cause, it is assumed for the other symptoms."""
 _STRETCH_COUNT: Final = 8
 """The requests are split into this many ranges. The woken instance alternately applies and executes a range."""
 _SNAPSHOT_FACTOR: Final = 4
 """Snapshots are taken after 4, 16, 64, ... requests, because the length of a crawl is not known in advance."""
 _TRIAL_COUNT: Final = 3
+_CONFIRMATION_COUNT: Final = 8
+"""A random choice between two values is equal this often in one of 256 cases."""
 _REAL_TIME_GAP_S: Final = 2.0
 """A replay is at least this much later than the first execution, so that a clock in whole seconds differs."""
 _BACKGROUND_WAIT_S: Final = 1.0
@@ -70,6 +97,8 @@ class InitialState(NamedTuple):
     state_format: int
     timestamp_us: int
     """The agreed time of the newest request in the state."""
+    is_loaded: bool = False
+    """The instances already start with it."""
 
     @classmethod
     def of(cls, file: StateFile) -> "InitialState":
@@ -79,6 +108,21 @@ class InitialState(NamedTuple):
 
 class _Stopped(Exception):
     """Raised to stop a rehearsal early when continuing would reveal nothing new. The findings so far are reported."""
+
+
+class _Repetitive(Exception):
+    """Raised to stop one instance that only repeats known findings."""
+
+
+class Retest(NamedTuple):
+    """What a rehearsal knows if it repeats an earlier one with other settings."""
+
+    known: Sequence[Finding] = ()
+    """Their causes are not examined again."""
+    targets: Sequence[Finding] = ()
+    """The rehearsal stops when all of these have recurred."""
+    is_certain: bool = False
+    """The settings remove what the targets are about, so these cannot vanish by chance."""
 
 
 class _Unexplained(NamedTuple):
@@ -98,8 +142,18 @@ class Rehearsal:
         make_instance: Callable[[], Instance],
         report: Callable[[str], None] = lambda _: None,
         gateway: CannedGateway | None = None,
+        session: Session | None = None,
+        retest: Retest | None = None,
     ) -> None:
-        """`make_instance` returns a new instance of the service's image; `report` receives progress lines."""
+        """`make_instance` returns a new instance of the service's image; `report` receives progress lines, and
+        `session` the traffic.
+        """
+        self._session, self._retest = session, retest or Retest()
+        self._step = 0
+        self._steps = [0]
+        """For each number, the step to which it belongs. Settings can change the numbers, but not the steps."""
+        self._seed = secrets.token_bytes(SEED_BYTES)
+        self._resets: Counter[str] = Counter()
         self._make_instance = make_instance
         self._report = report
         self._gateway = gateway or CannedGateway()
@@ -110,6 +164,7 @@ class Rehearsal:
         self._unexplained: list[_Unexplained] = []
         self._timestamp_us = 0
         self._live: Replica | None = None
+        self._is_listening = False
 
     def run(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
@@ -123,9 +178,10 @@ class Rehearsal:
                 self._run_warm(traffic, state)
                 self._run_filled()
                 self._run_woken()
+                self._rule_out_chance()
             except _Stopped:
                 self._result.is_complete = False
-            self._run_trials()
+            self._find_causes()
         self._result.divergences.sort(key=lambda finding: finding.number)
         self._result.contacts = list(self._gateway.contacts.values())
         self._result.missing_rules = self._gateway.missing_rules()
@@ -136,9 +192,15 @@ class Rehearsal:
         cell.
         """
         self._timestamp_us = timestamp_us or max(time.time_ns() // 1000, self._timestamp_us + 1)
-        write_count = self._result.write_count
-        reply = self._serve(request_line(payload), payload, seed)
-        if self.description.workers and self._result.write_count > write_count:
+        write_count, number, line = self._result.write_count, self._transcript.cursor, request_line(payload)
+        self._step, self._seed = self._step + 1, seed or secrets.token_bytes(SEED_BYTES)
+        context = self._timestamp_us, self._seed
+        reply = self._serve(line, payload)
+        has_written = self._result.write_count > write_count
+        self._result.outcomes.append(outcome_of(number, line, reply, has_written))
+        if self._session is not None:
+            self._session.append(payload, *context, reply)
+        if self.description.workers and has_written:
             self._run_jobs()
         return reply
 
@@ -147,36 +209,34 @@ class Rehearsal:
         """During the block, `send` repeats each request on a second instance, and reports the outcome at once."""
         with self._started(LIVE) as replica:
             replica.fill(self._transcript.cursor)
-            self._live = replica
+            self._live, self._is_listening = replica, True
             try:
                 yield
             finally:
-                self._live = None
+                self._live, self._is_listening = None, False
 
     def tell(self, line: str) -> None:
         """Show a line to the operator."""
         self._report(line)
 
     def warn(self, cause: Cause, evidence: str, number: int = 0, request: str = "") -> None:
-        """Add a warning, unless it is a duplicate or its cause already has the maximum number of warnings."""
-        known = [warning.evidence for warning in self._result.warnings if warning.cause is cause]
-        if len(known) < _WARNINGS_PER_CAUSE_MAX and (evidence not in known or not evidence):
-            self._result.warnings.append(Finding(cause, number, request, evidence))
+        """Add a warning, unless it repeats another or its cause already has the maximum number of warnings."""
+        self._add_warning(Finding(cause, number, request, places.inner(evidence)))
 
     # ── the requests of the warm instance ──
 
-    def _serve(self, line: str, payload: bytes, seed: bytes | None = None) -> bytes:
+    def _serve(self, line: str, payload: bytes) -> bytes:
         """Execute a client's request or a job, with its calls."""
         number = self._transcript.cursor
         self._origin = number, line
-        reply = self._gateway.complete(self._order(payload, seed), number, self._order_next)
+        reply = self._gateway.complete(self._order(payload), number, self._order_next)
         names = [OUTSIDE_STORE, *(store.name for store in self.description.stores)]
         updates = map(self._transcript.update, range(number, self._transcript.cursor))
         written = {name for update in updates for name in split_update(update, names)}
         self._record_result(number, line, reply, written - {OUTSIDE_STORE})
         if OUTSIDE_STORE in written:
             self._gateway.empty_outbox(number, self._order_next)
-        if self._live is not None:
+        if self._is_listening:
             half, writes = _LIVE_LINE_CHARACTERS // 2, ", changed the state" if written - {OUTSIDE_STORE} else ""
             line = line if len(line) <= _LIVE_LINE_CHARACTERS else f"{line[:half]}...{line[3 - half :]}"
             self._report(f"{number}: {line}: {split_reply(reply).status}{writes}")
@@ -199,17 +259,23 @@ class Rehearsal:
         self._timestamp_us += 1
         return self._order(make_payload(self._timestamp_us))
 
-    def _order(self, payload: bytes, seed: bytes | None = None) -> bytes:
-        request = Request(payload, self._timestamp_us, seed or secrets.token_bytes(SEED_BYTES))
+    def _order(self, payload: bytes) -> bytes:
+        request = Request(payload, self._timestamp_us, self._seed)
+        self._seed = hashlib.sha256(self._seed).digest()  # So that a repeated step runs its jobs with the same seeds.
         number = self._transcript.cursor
         if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
         self._origins.append(self._origin)
+        self._steps.append(self._step)
         execution = self._execute(self._warm, number, request)
         self._transcript.append(request, execution)
         self._record_limits(*self._origin, execution.observation)
         if self._live is not None:
-            self._replay(self._live, number)
+            try:
+                self._replay(self._live, number)
+            except (_Stopped, _Repetitive):
+                self._live = None
+                self._report("further requests are served, and compared after Ctrl-C")
         return execution.reply
 
     def _clear_outside(self) -> None:
@@ -231,6 +297,8 @@ class Rehearsal:
         with instance, closing(Replica(name, instance, self._transcript)) as replica:
             try:
                 yield replica
+            except _Repetitive:
+                self._result.is_complete = False
             except InstanceFailed as error:
                 if isinstance(error, InstanceStartFailed) or not self._transcript.snapshot_cursors:
                     raise
@@ -243,19 +311,26 @@ class Rehearsal:
             self._result.service = self.description.name
             listed = (store.name for store in self.description.stores if store.options.get("path") != PHP_SESSIONS)
             self._result.store_writes = dict.fromkeys(listed, 0)
+            self._result.disposable_stores = [
+                store.name for store in self.description.stores if places.is_disposable(store.options.get("path", ""))
+            ]
             if state is not None:
-                self._warm.wrapper.set_state(1, state.parts, state.state_format)
+                if not state.is_loaded:
+                    self._warm.wrapper.set_state(1, state.parts, state.state_format)
                 self._timestamp_us = state.timestamp_us
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
             self._read_notices(self._warm, 1)  # Those of the warm-up belong to no request.
             if state is not None:
                 self._clear_outside()
             traffic(self)
+            self._session, step_count = None, self._step
             time.sleep(_BACKGROUND_WAIT_S)  # Let background work run, so that the next request detects its changes.
             for job in self.description.periodic:
                 self.send(OperatorRequest(JOB, job.name).encode())
             self.send(encode_request("GET", "/", [("Host", self.description.host)]))
+            del self._result.outcomes[step_count:]
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
+            self._result.record_count = sum(1 for _ in read_fields(self._transcript.snapshot(self._transcript.cursor)))
 
     def _run_filled(self) -> None:
         cursors = self._transcript.snapshot_cursors
@@ -279,21 +354,38 @@ class Rehearsal:
                     self._apply(replica, number)
             self._compare_state(replica)
 
-    def _run_trials(self) -> None:
-        if not self._unexplained:
+    def _rule_out_chance(self) -> None:
+        """Repeat the request of each known divergence that has vanished, on restarted instances."""
+        known, targets, is_certain = self._retest
+        doubtful = (one for one in known if one.cause in _ERRATIC and not (is_certain and one in targets))
+        gone = grouped(one for one in doubtful if not self._has_recurred(one))
+        if not gone:
             return
-        causes: dict[tuple[str, str], Diagnosis] = {}
-        with self._started("diagnostic") as replica:
-            for finding, differences in self._unexplained:
-                # Rows and files that differ only in their numbers have one cause, and each trial takes restarts.
-                path, place = finding.request.partition("?")[0], differences[0].place
-                key = (re.sub(r"\d+", "", path), re.sub(r"\d+", "", place))
-                with suppress(InstanceFailed):  # The finding keeps its provisional cause.
-                    if key not in causes:
-                        causes[key] = cause_from_trials(self._is_repeatable(replica, finding.number), differences)
-                    finding.cause, finding.evidence = causes[key]
+        with self._started(DIAGNOSTIC) as replica:
+            for finding in gone:
+                number = self._steps.index(min(step for _, step in finding.sightings), 1)
+                replica.fill(number)
+                for _ in range(_CONFIRMATION_COUNT):
+                    replica.restart()
+                    has_reloaded = self._replay(replica, number)
+                    if self._has_recurred(finding):
+                        break
+                    if has_reloaded:
+                        replica.fill(number)
 
-    def _is_repeatable(self, replica: Replica, number: int) -> bool:
+    def _find_causes(self) -> None:
+        if not self._unexplained or self._is_futile():
+            return
+        found: dict[str, list[Diagnosis]] = {}
+        with self._started(DIAGNOSTIC) as replica:
+            for finding, differences in self._unexplained:
+                known = found.setdefault(finding.subject, [])
+                with suppress(InstanceFailed):  # The finding keeps its provisional cause.
+                    if not known or known.count(known[-1]) < _EXPERIMENTS_PER_CAUSE:
+                        known.append(self._experiment(replica, finding.number, differences))
+                    finding.cause, finding.evidence = known[-1]
+
+    def _experiment(self, replica: Replica, number: int, differences: list[Difference]) -> Diagnosis:
         self._report(f"repeating request {number} after restarts")
         if not replica.instance.is_running:
             replica.restart()
@@ -303,8 +395,9 @@ class Rehearsal:
             replica.restart()
             results.add(replica.execute(self._transcript.request(number))[:2])
             if len(results) > 1:
-                return False
-        return True
+                return cause_from_trials(False, differences)
+        is_like_warm = results.pop()[1] == self._transcript.update(number)
+        return cause_from_trials(True, differences, None if self._has_strays(differences) else is_like_warm)
 
     # ── one step ──
 
@@ -318,12 +411,14 @@ class Rehearsal:
         return execution
 
     def _read_notices(self, replica: Replica, number: int) -> None:
+        self._result.compared |= {self._sighting(replica.name, 0), self._sighting(replica.name, number)}
         notices = replica.wrapper.take_notices()
         for notice in notices:
             if notice.kind == STRAY_CHANGE:
                 last = self._origins[number - 1][1]
                 evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
-                self._add_divergence(replica, Finding(Cause.BACKGROUND, number - 1, last, evidence))
+                finding = Finding(Cause.BACKGROUND, number - 1, last, evidence, detail=STRAY_CHANGE)
+                self._add_divergence(replica, self._locate(finding, places.labels_in(notice.text)))
             elif notice.kind == UNLISTED_CALL and replica is self._warm:
                 self._gateway.note_call(notice.text, self._origin[0])
         # A later warm-up, with the state that was given, overrides that of the start.
@@ -333,6 +428,7 @@ class Rehearsal:
     def _apply(self, replica: Replica, number: int) -> None:
         try:
             replica.apply_until(number + 1)
+            self._result.compared.add(self._sighting(replica.name, number))
         except InstanceFailed as error:
             self._recover(replica, number, error)
             replica.fill(number + 1)
@@ -341,11 +437,13 @@ class Rehearsal:
         """Record why an instance failed, restart it, and restore the state before request `number`."""
         if isinstance(error, InstanceStartFailed):
             raise error
-        self._add_divergence(replica, Finding(Cause.FAILURE, number, self._origins[number][1], str(error)))
+        if not self._add_divergence(replica, Finding(Cause.FAILURE, number, self._origins[number][1], str(error))):
+            self._count_reset(replica)
         replica.restart()
         replica.fill(number)
 
-    def _replay(self, replica: Replica, number: int) -> None:
+    def _replay(self, replica: Replica, number: int) -> bool:
+        """Execute and compare a request. Return whether the replica had to load the warm instance's next state."""
         request, expected = self._transcript.request(number), self._transcript.execution(number)
         if replica is not self._live:
             time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
@@ -353,12 +451,17 @@ class Rehearsal:
         differences = compare_replies(expected.reply, actual.reply)
         if actual.update != expected.update:
             differences += replica.compare_update(number, actual.update)
+        is_new = bool(differences) and self._add_difference(replica, number, differences, expected, actual)
+        if actual.update != expected.update:
+            if not is_new:
+                self._count_reset(replica)
             replica.fill(number + 1)
-        if differences:
-            diagnosis = cause_from_evidence(differences, expected.observation, actual.observation)
-            cause, evidence = diagnosis or (Cause.RANDOM, "")
-            finding = Finding(cause, number, self._origins[number][1], evidence)
-            self._add_divergence(replica, finding, differences, is_explained=diagnosis is not None)
+        return actual.update != expected.update
+
+    def _count_reset(self, replica: Replica) -> None:
+        self._resets[replica.name] += 1
+        if self._resets[replica.name] > _RESETS_MAX and replica.name != DIAGNOSTIC:
+            raise _Stopped if replica is self._warm else _Repetitive
 
     def _compare_state(self, replica: Replica) -> None:
         """Compare a replica's state with the warm instance's. All updates were equal, so any difference
@@ -366,37 +469,91 @@ class Rehearsal:
         """
         if differences := replica.compare_state():
             number = replica.wrapper.cursor - 1
-            has_background_work = any(finding.cause is Cause.BACKGROUND for finding in self._result.divergences)
-            cause = Cause.BACKGROUND if has_background_work else Cause.UNCAPTURED
+            cause = Cause.BACKGROUND if self._has_strays(differences) else Cause.UNCAPTURED
             evidence = f"the states differ after {counted(number, 'request')}, although the updates were equal"
-            self._add_divergence(replica, Finding(cause, number, "", evidence), differences)
+            finding = Finding(cause, number, "", evidence, excerpts=list(map(Excerpt.of, differences)), detail="state")
+            self._add_divergence(replica, self._locate(finding, [one.place for one in differences]))
 
     # ── findings ──
 
-    def _add_divergence(
-        self, replica: Replica, finding: Finding, differences: Iterable[Difference] = (), is_explained: bool = True
-    ) -> None:
-        for known in self._result.divergences:
-            is_same_request = (known.number, known.request) == (finding.number, finding.request)
-            is_same_change = not differences and (known.cause, known.evidence) == (finding.cause, finding.evidence)
-            if is_same_change or (is_same_request and bool(known.excerpts) == bool(differences)):
-                known.instances += [] if replica.name in known.instances else [replica.name]
-                return
-        finding.instances, finding.excerpts = [replica.name], list(map(Excerpt.of, differences))
-        self._result.divergences.append(finding)
-        if self._live is not None:
-            place = finding.excerpts[0].place if finding.excerpts else finding.cause.value
-            self._report(f"{finding.number}: DIVERGENCE: {printable(place.encode())}")
-        if not is_explained:
-            self._unexplained.append(_Unexplained(finding, list(differences)))
-        if len(self._result.divergences) >= DIVERGENCES_MAX:
+    def _add_difference(
+        self, replica: Replica, number: int, differences: list[Difference], expected: Execution, actual: Execution
+    ) -> bool:
+        """Record that two executions differ. A log that differs too says nothing about the other differences."""
+        stores, request = self.description.stores, self._origins[number][1]
+        essential = [one for one in differences if not places.is_disposable(places.file_of(one.place, stores))]
+        main = essential or differences
+        diagnosis = cause_from_evidence(main, expected.observation, actual.observation)
+        cause, evidence = diagnosis or (Cause.RANDOM, "")
+        finding = Finding(cause, number, request, evidence, excerpts=list(map(Excerpt.of, differences)))
+        self._locate(finding, [one.place for one in main + differences])
+        headers = [places.HEADER + name for name in differing_headers(expected.reply, actual.reply)]
+        is_head = headers and finding.subject == places.HEAD
+        finding.subjects = headers + finding.subjects[1:] if is_head else finding.subjects + headers
+        finding.files += sorted(expected.observation.read | actual.observation.read)[:FILES_MAX]
+        finding.detail = f"{cause.value} {context_of(main[0], request)}" if essential and not is_head else ""
+        earlier = next((one for one in self._retest.known if one.symptom == finding.symptom), None)
+        if earlier is not None and diagnosis is None:
+            finding.cause, finding.evidence = diagnosis = earlier.cause, earlier.evidence
+        return self._add_divergence(replica, finding, () if diagnosis else main)
+
+    def _locate(self, finding: Finding, labels: Sequence[str]) -> Finding:
+        stores = self.description.stores
+        finding.subjects = list(dict.fromkeys(places.subject_of(label, stores) for label in labels))
+        finding.files = list(dict.fromkeys(filter(None, (places.file_of(label, stores) for label in labels))))
+        return finding
+
+    def _add_divergence(self, replica: Replica, finding: Finding, unexplained: Sequence[Difference] = ()) -> bool:
+        """Record a divergence, and return whether it is new."""
+        divergences = self._result.divergences
+        finding.instances, finding.sightings = [replica.name], {self._sighting(replica.name, finding.number)}
+        finding.evidence = places.inner(finding.evidence)
+        finding.detail = finding.detail if finding.subjects else places.generalize(finding.evidence)
+        known = next((one for one in divergences if _is_repetition(one, finding)), None)
+        if known is not None:
+            known.absorb(finding)
+        else:
+            if not any(one.subject == finding.subject for one in divergences):
+                self._report(announcement(finding, is_first=not divergences, is_explained=not unexplained))
+            divergences.append(finding)
+            self._unexplained += [_Unexplained(finding, list(unexplained))] if unexplained else []
+        is_full = known is None and (len(grouped(divergences)) >= DIVERGENCES_MAX or len(divergences) >= _SYMPTOMS_MAX)
+        if is_full or self._is_futile():
             raise _Stopped
+        return known is None
+
+    def _add_warning(self, finding: Finding) -> None:
+        finding.sightings = {self._sighting(WARM, finding.number)}
+        finding.detail = f"{finding.cause.value} {'' if finding.subjects else places.generalize(finding.evidence)}"
+        kind = finding.cause, bool(finding.unlisted_data)  # Warnings about caches must leave room for those about data.
+        similar = [one for one in self._result.warnings if (one.cause, bool(one.unlisted_data)) == kind]
+        known = next((one for one in similar if one.symptom == finding.symptom), None)
+        if known is not None:
+            known.absorb(finding)
+        elif len(similar) < (DIVERGENCES_MAX if finding.unlisted_data else _WARNINGS_PER_CAUSE_MAX):
+            self._result.warnings.append(finding)
+
+    def _sighting(self, instance: str, number: int) -> tuple[str, int]:
+        """A repeated rehearsal has no live instance, but its state-filled one executes the same requests."""
+        return instance if instance in (WARM, WOKEN) else FILLED, self._steps[min(number, len(self._steps) - 1)]
+
+    def _has_strays(self, differences: Sequence[Difference]) -> bool:
+        subjects = {places.subject_of(one.place, self.description.stores) for one in differences}
+        return any(one.detail == STRAY_CHANGE and subjects & set(one.subjects) for one in self._result.divergences)
+
+    def _has_recurred(self, target: Finding) -> bool:
+        return any(map(target.resembles, self._result.problems))
+
+    def _is_futile(self) -> bool:
+        return bool(self._retest.targets) and all(map(self._has_recurred, self._retest.targets))
 
     def _record_limits(self, number: int, request: str, observation: Observation) -> None:
         for program in sorted(observation.static_programs):
             self.warn(Cause.STATIC_BINARY, program, number, request)
         for path in sorted(observation.written):
-            self.warn(Cause.UNLISTED_FILE, path, number, request)
+            subject = path if places.is_log(path) else places.cache_directory(path) or str(Path(path).parent)
+            subjects = [places.generalize(subject)]
+            self._add_warning(Finding(Cause.UNLISTED_FILE, number, request, path, subjects=subjects, files=[path]))
         if observation.has_called_outside:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)
 
@@ -417,3 +574,8 @@ class Rehearsal:
             evidence += "".join(f"; the service's last output: {printable(line.encode())}" for line in own)
             cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
             self.warn(cause, evidence, number, request)
+
+
+def _is_repetition(known: Finding, finding: Finding) -> bool:
+    is_same_request = (known.number, known.request, known.subject) == (finding.number, finding.request, finding.subject)
+    return known.symptom == finding.symptom or bool(is_same_request and known.excerpts and finding.excerpts)

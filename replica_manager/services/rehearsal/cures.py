@@ -1,0 +1,272 @@
+"""Searches for the settings that cure the findings of a rehearsal. No I/O.
+
+Each *trial* repeats the rehearsal with further settings. They are kept only if a finding is gone, no new one has
+appeared, and the service still does what it did for its clients. Agreement alone proves little: instances that have
+forgotten every login agree too.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from replica_manager.services.errors import ServiceError
+from replica_manager.services.rehearsal.findings import DIAGNOSTIC, Cause, Finding, Outcome, Result
+from replica_manager.services.rehearsal.places import BODY, HEADER
+from replica_manager.services.rehearsal.settings import Setting
+
+TRIALS_MAX: Final = 24
+HELPED, NO_EFFECT = "helped", "did not help"
+_TIMED: Final = (Cause.BACKGROUND, Cause.UNCAPTURED, Cause.FAILURE, Cause.FAILED_REQUEST, Cause.UNFINISHED)
+
+
+class Remedy(NamedTuple):
+    """Settings that belong together, and that might cure some findings."""
+
+    settings: tuple[Setting, ...]
+    rank: int
+    """Remedies with a lower rank do less harm, and are tried first."""
+    cost: str
+    """What the operator gives up."""
+    cause: Cause | None = None
+    """The cause of a divergence that it cures. None if a cure says nothing about the cause."""
+    needs_partner: bool = False
+    """It is tried only in a combination."""
+
+    def __str__(self) -> str:
+        return " and ".join(map(str, self.settings))
+
+
+class Run(NamedTuple):
+    """A rehearsal, and what was added to the description for it."""
+
+    remedies: tuple[Remedy, ...]
+    result: Result
+    cured: tuple[Finding, ...] = ()
+    """Those of the earlier runs, each with its cure."""
+
+    @property
+    def settings(self) -> list[Setting]:
+        """Those of all remedies."""
+        return _settings(self.remedies)
+
+
+class Trial(NamedTuple):
+    """Settings that were tried in addition to those that had helped so far."""
+
+    settings: str
+    verdict: str
+
+
+Propose = Callable[[Finding, Run], list[Remedy]]
+Rehearse = Callable[[Sequence[Setting], Result, Sequence[Finding]], Result]
+"""Rehearses with settings. It gets the result so far, and may stop once all the given findings have recurred."""
+
+
+class Search:
+    """One search. `best` is valid at any time, so an interrupted search has a result too."""
+
+    def __init__(self, first: Result, propose: Propose, rehearse: Rehearse, report: Callable[[str], None]) -> None:
+        self.first = first
+        self.best = Run((), first)
+        self.trials: list[Trial] = []
+        self.is_cut_short = False
+        """Whether a remedy was left untried because of `TRIALS_MAX`."""
+        self._propose, self._rehearse, self._report = propose, rehearse, report
+        self._alone: dict[tuple[tuple[Setting, ...], object], str] = {}
+        """The verdict on each single remedy for each symptom."""
+        self._failed: dict[tuple[frozenset[Setting], object], str] = {}
+        self._is_steady: dict[object, bool] = {}
+        """Whether a symptom has appeared at the same place in a second rehearsal."""
+
+    def run(self) -> None:
+        """Try remedies until none helps any more."""
+        while better := self._improve(self.best, self.best.result.problems):
+            self.best = better
+
+    def explained(self, is_applied: bool) -> Result:
+        """Return the first result with all cures, and with the findings that only a trial has shown.
+
+        If the settings are applied, the findings that remain are those of the last run.
+        """
+        left = self.best.result.problems
+        found = [one for one in self.best.cured if not any(other.symptom == one.symptom for other in left)]
+        found += [one for one in self.first.problems if not (is_applied or any(map(one.resembles, found)))]
+        found += [one for one in left if is_applied or not any(map(one.resembles, found))]
+        found.sort(key=lambda one: one.number)
+        warnings = [one for one in found if not one.instances]
+        return replace(self.first, divergences=[one for one in found if one.instances], warnings=warnings)
+
+    def _improve(self, base: Run, findings: Sequence[Finding]) -> Run | None:
+        proposed = [(finding, sorted(self._propose(finding, base), key=lambda one: one.rank)) for finding in findings]
+        singles: dict[Remedy, list[Finding]] = {}
+        for finding, remedies in proposed:
+            for remedy in remedies:
+                if not remedy.needs_partner and (remedy.settings, finding.symptom) not in self._alone:
+                    singles.setdefault(remedy, []).append(finding)
+        for remedy in sorted(singles, key=lambda one: one.rank):
+            if isinstance(outcome := self._try(base, [remedy], singles[remedy]), Run):
+                return outcome
+            self._alone |= {(remedy.settings, finding.symptom): outcome for finding in singles[remedy]}
+        combinations: dict[tuple[Remedy, ...], list[Finding]] = {}
+        for finding, remedies in proposed:
+            harmless = [
+                one for one in remedies if self._alone.get((one.settings, finding.symptom)) in (None, NO_EFFECT)
+            ]
+            if not all(one.needs_partner for one in harmless):
+                combinations.setdefault(tuple(harmless), []).append(finding)
+        return next(filter(None, (self._combine(base, *item) for item in combinations.items())), None)
+
+    def _combine(self, base: Run, remedies: Sequence[Remedy], targets: Sequence[Finding]) -> Run | None:
+        """Try all remedies at once, and then leave out each that is not needed, the most harmful first."""
+        best = self._try(base, remedies, targets)
+        if not isinstance(best, Run):
+            return self._combine(base, remedies[:-1], targets) if best != NO_EFFECT and remedies[1:] else None
+        for remedy in reversed(remedies):
+            fewer = [one for one in remedies if one != remedy]
+            if fewer and isinstance(outcome := self._try(base, fewer, targets), Run):
+                best, remedies = outcome, fewer
+        return best
+
+    def _try(self, base: Run, added: Sequence[Remedy], targets: Sequence[Finding]) -> Run | str:
+        """Return the run with the added remedies if they help, and otherwise the verdict."""
+        remedies, name = (*base.remedies, *added), " and ".join(map(str, added))
+        keys = [(frozenset(_settings(remedies)), finding.symptom) for finding in targets]
+        if all(key in self._failed for key in keys):
+            return self._failed[keys[0]]
+        if _is_about_history(added) and not any(self._is_steady.get(one.symptom, True) for one in targets):
+            return NO_EFFECT
+        if len(self.trials) >= TRIALS_MAX:
+            self.is_cut_short = True
+            return NO_EFFECT
+        self._report(f"trying {name}")
+        try:
+            run = _next_run(base, added, targets, self._rehearse(_settings(remedies), base.result, targets))
+            verdict = _verdict(base.result, run.result, _settings(added), targets)
+            self._is_steady |= {
+                one.symptom: True for one in targets if one.symptom not in self._is_steady and _recurs(one, run.result)
+            }
+            if verdict == HELPED and _is_about_history(added) and not self._control(base, run, targets):
+                verdict = "proves nothing: the finding comes and goes without it too"
+        except ServiceError as error:
+            run, verdict = base, f"cannot be used: {error}"
+        caused = _caused(base, added, run) if verdict == HELPED else []
+        if caused:
+            verdict = f"helped, but caused a new finding in {caused[0].subject or caused[0].cause.value}"
+        self.trials.append(Trial(name, verdict))
+        self._report(f"that {verdict}")
+        if verdict == HELPED:
+            return run
+        self._failed |= dict.fromkeys(keys, verdict)
+        # A directory that has become state may have a log in it, which another setting excludes.
+        while caused and (better := self._improve(run, caused)):
+            run, caused = better, _caused(base, added, better)
+            if not caused:
+                return run
+        return verdict
+
+    def _control(self, base: Run, run: Run, targets: Sequence[Finding]) -> bool:
+        """Return whether a cured target appears reliably without the cure, as whatever depends on history does."""
+        cured = [one for one in targets if is_cured(one, run.result)]
+        if not any(one.symptom in self._is_steady for one in cured):
+            self._report("repeating the rehearsal without that")
+            result = self._rehearse(base.settings, base.result, cured)
+            self._is_steady |= {one.symptom: _recurs(one, result) for one in cured}
+        return any(self._is_steady.get(one.symptom) for one in cured)
+
+
+def is_cured(finding: Finding, result: Result) -> bool:
+    """Return whether another rehearsal has come to where the finding had appeared, and has not found its like."""
+    return bool(finding.sightings & result.compared) and not any(map(finding.resembles, result.problems))
+
+
+def _is_about_history(remedies: Sequence[Remedy]) -> bool:
+    return all(one.cause in (Cause.MEMORY, Cause.FIRST_REQUEST) for one in remedies)
+
+
+def _recurs(finding: Finding, result: Result) -> bool:
+    similar = (one for one in result.divergences if one is not finding and finding.resembles(one))
+    return any(one.sightings & finding.sightings and one.instances != [DIAGNOSTIC] for one in similar)
+
+
+def _next_run(base: Run, added: Sequence[Remedy], targets: Sequence[Finding], result: Result) -> Run:
+    """A finding that depends on timing is kept, even if a trial that was meant for another one has not seen it."""
+    cured = list(base.cured)
+    for finding in base.result.problems:
+        if is_cured(finding, result) and (finding in targets or finding.cause not in _TIMED):
+            cured.append(_with_cure(finding, added))
+        elif not any(map(finding.resembles, result.problems)):
+            (result.divergences if finding.instances else result.warnings).append(finding)
+    return Run((*base.remedies, *added), result, tuple(cured))
+
+
+def _caused(base: Run, added: Sequence[Remedy], run: Run) -> list[Finding]:
+    """Neither more state nor fewer headers can make replies differ, so the earlier run has missed that by chance."""
+    spares_replies = all(setting.key[0] in ("state", "replies") for setting in _settings(added))
+    found = _new_findings(base.result, run.result)
+    return [one for one in found if not (spares_replies and one.subject.startswith((BODY, HEADER)))]
+
+
+def _new_findings(before: Result, after: Result) -> list[Finding]:
+    """Return the findings at requests that had none. Elsewhere, one difference may have concealed another."""
+    affected = {step for finding in before.divergences for _, step in finding.sightings}
+    clean = {(instance, step) for instance, step in before.compared if step not in affected}
+    return [one for one in after.problems if one.sightings & clean and not any(map(one.resembles, before.problems))]
+
+
+def _verdict(before: Result, after: Result, settings: Sequence[Setting], targets: Sequence[Finding]) -> str:
+    if not any(is_cured(finding, after) for finding in targets):
+        return NO_EFFECT
+    pairs = list(zip(before.outcomes, after.outcomes, strict=False))
+    keys = {setting.key[-1] for setting in settings}
+    loss = _failure(before, after, pairs) or _lost_writes(pairs, "state_exclude" in keys)
+    loss = loss or (_lost_memory(before, after, pairs) if "restart_after" in keys else "")
+    return f"only hides the finding: {loss}" if loss else HELPED
+
+
+def _failure(before: Result, after: Result, pairs: Sequence[tuple[Outcome, Outcome]]) -> str:
+    for old, new in pairs:
+        if old.status < 400 and old.status != new.status and {old.status, new.status} != {200, 304}:
+            return _other_status(old, new)
+    has_failed = len(pairs) < len(before.outcomes) or after.failure_count > before.failure_count
+    return "more requests fail" if has_failed else ""
+
+
+def _lost_writes(pairs: Sequence[tuple[Outcome, Outcome]], excludes_files: bool) -> str:
+    """If reading a page writes to an excluded file too, that file is not where the clients' data goes."""
+    lost = [old for old, new in pairs if old.has_written and not new.has_written]
+    changes = [old for old in lost if old.is_change]
+    is_log = excludes_files and len(changes) < len(lost)
+    return f"request {changes[0].number} no longer stores anything" if changes and not is_log else ""
+
+
+def _lost_memory(before: Result, after: Result, pairs: Sequence[tuple[Outcome, Outcome]]) -> str:
+    """Restarts may reorder a page, and reset a counter that only reading has advanced. Any other change is a loss."""
+    still_varying = {step for finding in after.divergences for _, step in finding.sightings}
+    may_hold_data = False
+    for step, (old, new) in enumerate(pairs, 1):
+        may_hold_data |= old.is_change and not old.has_written
+        if 400 <= old.status < 500 and old.status != new.status:
+            return _other_status(old, new)
+        is_equal = old.words == new.words if may_hold_data or old.is_change else old.wording == new.wording
+        if not is_equal and step not in still_varying and old.status < 500:
+            return f"request {old.number} gets another reply, so the restarts lose data"
+    if len({new.tokens for _, new in pairs}) < len({old.tokens for old, _ in pairs}):
+        return "the service issues the same tokens again"
+    return "the final state has less data" if after.record_count < before.record_count else ""
+
+
+def _other_status(old: Outcome, new: Outcome) -> str:
+    return f"request {old.number} gets status {new.status} instead of {old.status}"
+
+
+def _with_cure(finding: Finding, remedies: Sequence[Remedy]) -> Finding:
+    """A cure is better evidence than the guess that has led to it."""
+    finding = replace(finding, cure=" and ".join(map(str, remedies)))
+    causes = [remedy.cause for remedy in remedies if remedy.cause]
+    if finding.instances and causes and finding.cause not in causes:
+        finding.cause, finding.evidence = causes[0], "the instances agree with the setting below"
+    return finding
+
+
+def _settings(remedies: Sequence[Remedy]) -> list[Setting]:
+    return [setting for remedy in remedies for setting in remedy.settings]

@@ -1,0 +1,243 @@
+"""Proposes the settings that might cure a finding. It reads the image's files, and runs nothing."""
+
+import os
+import re
+from collections.abc import Iterator
+from enum import IntEnum, auto
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from images.services.compiler import state_directories
+from images.services.schema import ServiceDescription
+from images.services.web_presets import WEB_SECTIONS
+from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal.cures import Remedy
+from replica_manager.services.rehearsal.findings import Cause, Finding, Result
+from replica_manager.services.rehearsal.session import TOKEN
+from replica_manager.services.rehearsal.settings import Setting
+
+
+class _Rank(IntEnum):
+    """The order of the trials. Missing state is first, because it loses data and can look like any other cause."""
+
+    STATE = auto()
+    REPLIES = auto()
+    EXCLUDED_LOG = auto()
+    WARM_UP = auto()
+    ONE_WORKER = auto()
+    BARRIER = auto()
+    CACHES = auto()
+    RESTART_ON_REWIND = auto()
+    CLOCK = auto()
+    ADDRESSES = auto()
+    RESTART_AFTER_WRITE = auto()
+    RESTART_AFTER_REQUEST = auto()
+    UNLIKELY = auto()
+
+
+_DIAGNOSTIC_HEADER: Final = re.compile(
+    r"(?i)server-timing|traceparent|traceresponse|(?:x-)?rate-?limit[\w-]*|[\w-]*(?:request|correlation|trace)-?id"
+    r"|x-(?:[\w-]+-)?(?:runtime|timing|duration|elapsed|uptime|served-by|pid|(?:memory|query)-(?:usage|count)"
+    r"|(?:response|process|processing|execution|generation|render|request)-time)(?:-ms)?|x-debug-[\w-]+|x-cache"
+)
+"""Headers that only describe how a reply was made. No other one is dropped, because clients may act on it."""
+_SYSTEM: Final = re.compile(
+    r"/(?:etc|home|media|mnt|opt|root|srv|usr(?:/local)?(?:/(?:bin|etc|lib|share|src))?"
+    r"|var(?:/(?:cache|lib|local|opt|spool|www))?)?"
+)
+_DATA_NAME: Final = re.compile(r"[._]?(?:data|db|uploads?|storage|media|files|attachments|sessions?|caches?|te?mp)")
+_CODE: Final = (".py", ".rb", ".js", ".mjs", ".cjs", ".pl", ".pm", ".cgi", ".sh", ".so", ".jar", ".war", ".class")
+_PAGES: Final = (".php", ".html", ".css", ".sql", ".conf", ".ini", ".toml", ".yml", ".yaml", ".env")
+"""These belong to the application too, except in a directory that is named for data."""
+_WORKER_OPTION: Final = re.compile(
+    r"(?<![^\s\0])((?:--workers|--processes|--max-workers)[= \0]|-w[ \0]?)\d+(?![^\s\0])"
+)
+_WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCESSES|WORKER_COUNT)")
+_HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
+_CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
+_STATE_COST: Final = "These files become data. A cell that already has data needs `spare service upgrade`."
+
+
+def propose(finding: Finding, result: Result, service: ServiceDescription, root: Path) -> list[Remedy]:
+    """Return the remedies for a finding in `result`. `root` has the image's files, as the application sees them."""
+    remedies = list(_more_state(finding, result, service, root))
+    if finding.instances:
+        remedies += [*_replies(finding), *_exclusions(finding, service), *_serial_work(finding, result, service)]
+        remedies += [*_warm_up(finding, result, service), *_restarts(finding, service), *_agreed_values(finding)]
+    return [one for one in remedies if not all(_has(service, setting) for setting in one.settings)]
+
+
+def _has(service: ServiceDescription, setting: Setting) -> bool:
+    value: object = service
+    for part in setting.key:
+        if isinstance(value, list):
+            value = value[int(part)]
+        else:
+            value = value.get(part) if isinstance(value, dict) else getattr(value, str(part))
+    if isinstance(value, list) and isinstance(setting.value, tuple):
+        return set(setting.value) <= set(value) if setting.extends else list(setting.value) == value
+    return value == setting.value
+
+
+# ── files ──
+
+
+def _more_state(finding: Finding, result: Result, service: ServiceDescription, root: Path) -> Iterator[Remedy]:
+    """Data always belongs in `state`. A cache or a temporary file does only if a diverging request has read it."""
+    warned = [one for one in result.warnings if one.cause is Cause.UNLISTED_FILE]
+    data = [path for one in warned for path in one.unlisted_data]
+    read = [path for path in finding.files if finding.instances and not _store_with(path, service)]
+    wanted = [(data if finding.unlisted_data else [], _Rank.STATE), (finding.unlisted_data, _Rank.REPLIES)]
+    wanted.append(([path for path in read if places.cache_directory(path)], _Rank.CACHES))
+    proposed: list[tuple[str, ...]] = [()]
+    for files, rank in wanted:
+        found = {_state_path(PurePosixPath(one), service, root) for one in files if not places.is_temporary(one)} - {""}
+        paths = tuple(sorted(path for path in found if not any(path.startswith(f"{other}/") for other in found)))
+        if paths not in proposed:
+            proposed.append(paths)
+            yield Remedy((Setting(("state",), paths, extends=True),), rank, _STATE_COST, Cause.UNLISTED_FILE)
+    if any(path.startswith("/tmp/") for path in read) and "TMPDIR" not in service.environment:  # noqa: S108
+        path = f"/var/lib/{service.name}-tmp"
+        settings = Setting(("state",), (path,), extends=True), Setting(("environment", "TMPDIR"), path)
+        yield Remedy(settings, _Rank.REPLIES, _STATE_COST, Cause.UNLISTED_FILE)
+
+
+def _state_path(file: PurePosixPath, service: ServiceDescription, root: Path) -> str:
+    """Return the outermost directory around a file that has only data, or else the file itself if its name is fixed.
+
+    Code must not become state: a new image could not replace it, and a recovery would keep a back door in it.
+    """
+    chosen = ""
+    for directory in file.parents:
+        has_store = any(PurePosixPath(store).is_relative_to(directory) for store in _stores(service))
+        if has_store or _SYSTEM.fullmatch(str(directory)) or _has_code(root, directory):
+            break
+        chosen = str(directory)
+        if _DATA_NAME.fullmatch(directory.name) and os.path.isdir(f"{root}{directory}"):
+            break
+    is_fixed = places.generalize(str(file)) == str(file) and not file.name.endswith(_CODE)
+    return chosen or (re.sub(r"-(?:wal|shm|journal)\Z", "", str(file)) if is_fixed else "")
+
+
+def _has_code(root: Path, directory: PurePosixPath) -> bool:
+    top = f"{root}{directory}"
+    if os.path.realpath(top) != top:  # A link in the image may lead anywhere on this host.
+        return True
+    endings = _CODE if any(map(_DATA_NAME.fullmatch, directory.parts)) else _CODE + _PAGES
+    return any(name.endswith(endings) for _, _, names in os.walk(top) for name in names)
+
+
+def _stores(service: ServiceDescription) -> list[str]:
+    return list(map(places.inner, state_directories(service)))
+
+
+def _store_with(path: str, service: ServiceDescription) -> str:
+    return next(filter(PurePosixPath(path).is_relative_to, _stores(service)), "")
+
+
+def _exclusions(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
+    """Excluding a file always ends its divergence, so a trial cannot tell whether the file was data."""
+    subject, store = finding.subject, _store_with(finding.subject, service)
+    is_binary = any(b"\0" in (one.expected or b"") + (one.actual or b"") for one in finding.excerpts)
+    # Of a stray change, nothing is known but the name.
+    is_vague = finding.cause is Cause.BACKGROUND and subject.endswith("/log")
+    if store and store != subject and places.is_log(subject) and not (is_binary or is_vague):
+        cost = "Each replica has its own log, which is lost when the replica is replaced."
+        yield Remedy((Setting(("state_exclude",), (subject,), extends=True),), _Rank.EXCLUDED_LOG, cost)
+    elif store and places.cache_directory(subject):
+        cost = "Each replica has its own cache, which the writes of other replicas do not clear."
+        pattern = subject + "/*" * (subject == store)
+        yield Remedy((Setting(("state_exclude",), (pattern,), extends=True),), _Rank.CACHES, cost)
+
+
+# ── replies and processes ──
+
+
+def _replies(finding: Finding) -> Iterator[Remedy]:
+    if finding.cause is Cause.FRAMING:
+        yield Remedy((Setting(("replies", "framing"), ("git",), extends=True),), _Rank.REPLIES, "")
+    headers = [one.removeprefix(places.HEADER) for one in finding.subjects if one.startswith(places.HEADER)]
+    dropped = tuple(filter(_DIAGNOSTIC_HEADER.fullmatch, headers))
+    if finding.subject.removeprefix(places.HEADER) in dropped:
+        cost = f"Clients no longer get {', '.join(dropped)}."
+        yield Remedy((Setting(("replies", "drop_headers"), dropped, extends=True),), _Rank.REPLIES, cost)
+
+
+def _warm_up(finding: Finding, result: Result, service: ServiceDescription) -> Iterator[Remedy]:
+    if finding.cause not in (Cause.FIRST_REQUEST, Cause.MEMORY):
+        return
+    pages = _pages(result)
+    own = [page for page in pages if finding.request == f"GET {page}"]
+    settings = tuple(Setting(("warm_up",), (page,), extends=True) for page in (own or pages)[:1])
+    settings = tuple(one for one in settings if not _has(service, one))
+    yield Remedy(settings, _Rank.WARM_UP, "A replica takes one request longer to start.", Cause.FIRST_REQUEST)
+    if finding.cause is Cause.FIRST_REQUEST:
+        cost = "The application may remember writes of the warm-up, although they were undone."
+        yield Remedy(
+            (*settings * (not service.warm_up), Setting(("restart_after_warm_up",), False)), _Rank.CACHES, cost
+        )
+
+
+def _pages(result: Result, *, may_write: bool = True) -> list[str]:
+    """Return the pages that can be named in a description. A query or a long name may be a secret."""
+    requests = (one.request for one in result.outcomes if one.status < 400 and (may_write or not one.has_written))
+    found = (re.fullmatch(r"GET (/[\w/.-]*)", request) for request in requests if not TOKEN.search(request.encode()))
+    return list(dict.fromkeys(one[1] for one in found if one))
+
+
+def _serial_work(finding: Finding, result: Result, service: ServiceDescription) -> Iterator[Remedy]:
+    if finding.cause not in (*_HISTORY, *_CHANCE, Cause.BACKGROUND, Cause.UNCAPTURED):
+        return
+    if settings := tuple(_one_worker(service)):
+        yield Remedy(settings, _Rank.ONE_WORKER, "", Cause.WORKERS)
+    section, server = ("container", service.container) if service.container else ("http", service.http)
+    is_about_state = not finding.subject.startswith(("reply", places.HEADER))
+    if server and server.barrier is None and is_about_state and (pages := _pages(result, may_write=False)):
+        page = min(pages, key=lambda page: not re.search(r"health|ping|alive|ready|/up\Z", page))
+        cost = f"Each request is followed by one for {page}."
+        yield Remedy((Setting((section, "barrier"), page),), _Rank.BARRIER, cost, Cause.BACKGROUND)
+
+
+def _one_worker(service: ServiceDescription) -> Iterator[Setting]:
+    lines: dict[tuple[str | int, ...], list[str]] = {
+        ("process", index, "command"): process.command for index, process in enumerate(service.process)
+    }
+    for name in ("entrypoint", "command") if service.container else ():
+        lines["container", name] = getattr(service.container, name) or []
+    single = {key: _WORKER_OPTION.sub(r"\g<1>1", "\0".join(line)).split("\0") for key, line in lines.items() if line}
+    changed = [key for key in single if single[key] != lines[key]]
+    # An entry point in the description overrides the image's command too.
+    changed += [("container", "command")] * (("container", "entrypoint") in changed)
+    yield from (Setting(key, tuple(line)) for key, line in single.items() if key in changed)
+    for name, value in service.environment.items():
+        if _WORKER_VARIABLE.fullmatch(name) and re.fullmatch(r"[2-9]|[1-9][0-9]+|auto", value):
+            yield Setting(("environment", name), "1")
+
+
+def _restarts(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
+    if finding.cause not in (*_HISTORY, *_CHANCE) or service.restart_after == "request":
+        return
+    if finding.cause in (Cause.MEMORY, Cause.ORDER):
+        names = [name for name in WEB_SECTIONS if hasattr(getattr(service, name), "restart_on_rewind")]
+        tables = [*((name,) for name in names), *(("process", index) for index in range(len(service.process)))]
+        if service.restart_after == "never":
+            settings = tuple(Setting((*table, "restart_on_rewind"), True) for table in tables)
+            cost = "The application restarts when a replica becomes active or undoes a request."
+            yield Remedy(settings, _Rank.RESTART_ON_REWIND, cost, Cause.MEMORY)
+        cost = "The application restarts after every write, which is slow and resets its counters."
+        yield Remedy((Setting(("restart_after",), "write"),), _Rank.RESTART_AFTER_WRITE, cost, Cause.MEMORY)
+    cost = "The application restarts after every request, which is slow and resets its counters."
+    cause = Cause.FIRST_REQUEST if finding.cause is Cause.FIRST_REQUEST else Cause.MEMORY
+    setting = Setting(("restart_after",), "request")
+    yield Remedy((setting,), _Rank.RESTART_AFTER_REQUEST, cost, cause, needs_partner=finding.cause not in _HISTORY)
+
+
+def _agreed_values(finding: Finding) -> Iterator[Remedy]:
+    if finding.cause in (Cause.RANDOM, Cause.DURATION, Cause.CLOCK, Cause.START_TIME, Cause.UNLISTED_FILE):
+        cost = "The monotonic clock may step back between requests."
+        yield Remedy((Setting(("agreed_monotonic_clock",), True),), _Rank.CLOCK, cost, Cause.MONOTONIC_CLOCK)
+    if finding.cause in (*_CHANCE, Cause.MEMORY):
+        # A set of few objects often has the same order after several restarts, and then looks like state in memory.
+        rank = _Rank.UNLIKELY if finding.cause is Cause.MEMORY else _Rank.ADDRESSES
+        cost = "This weakens diversity: an exploit that needs addresses works on all replicas at once."
+        yield Remedy((Setting(("fixed_addresses",), True),), rank, cost, Cause.ADDRESSES)

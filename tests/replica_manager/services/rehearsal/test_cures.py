@@ -1,0 +1,248 @@
+"""Which settings are proposed, tried and recommended, for services that are functions of their settings."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from images.services.schema import ServiceDescription
+from replica_manager.services.errors import InstanceFailed
+from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal.cures import Run, Search
+from replica_manager.services.rehearsal.findings import Cause, Excerpt, Finding, Result
+from replica_manager.services.rehearsal.remedies import propose
+from replica_manager.services.rehearsal.report import render_text, to_document
+from replica_manager.services.rehearsal.session import Session, outcome_of
+from replica_manager.services.rehearsal.settings import with_settings
+from replica_manager.services.rehearsal.trials import carry_over
+
+SITE = 'name = "site"\nstate = ["/data"]\n[node]\nscript = "a.js"\ndirectory = "/app"\n'
+NO_FILES = Path("/nonexistent")
+Exchange = tuple[str, int, str, bool]
+"""A request, the status and the body of its reply, and whether it has written."""
+PAGE: Exchange = ("GET /", 200, "hello", False)
+
+
+def described(text: str = SITE) -> ServiceDescription:
+    return msgspec.toml.decode(text, type=ServiceDescription)
+
+
+def divergence(cause: Cause, subject: str = places.BODY, step: int = 1) -> Finding:
+    return Finding(cause, step, "GET /", instances=["woken"], subjects=[subject], sightings={("woken", step)})
+
+
+def unlisted(path: str) -> Finding:
+    return Finding(Cause.UNLISTED_FILE, 1, "POST /", path, subjects=[path], files=[path], sightings={("warm", 1)})
+
+
+def result_of(*findings: Finding | bool, exchanges: Sequence[Exchange] = (PAGE, PAGE)) -> Result:
+    result = Result("site")
+    for step, (request, status, body, has_written) in enumerate(exchanges, 1):
+        result.outcomes.append(outcome_of(step, request, f"HTTP/1.1 {status} \r\n\r\n{body}".encode(), has_written))
+        result.record_status(status, request)
+        result.compared |= {("warm", step), ("woken", step)}
+    for finding in findings:
+        if isinstance(finding, Finding):
+            (result.divergences if finding.instances else result.warnings).append(finding)
+    return result
+
+
+def searched(service: Callable[[ServiceDescription], Result]) -> Search:
+    def remedies(finding: Finding, run: Run) -> list:
+        return propose(finding, run.result, described(with_settings(SITE, run.settings)), NO_FILES)
+
+    first = service(described())
+    search = Search(first, remedies, lambda added, *_: service(described(with_settings(SITE, added))), lambda _: None)
+    search.run()
+    return search
+
+
+def recommended(search: Search) -> list[str]:
+    return list(map(str, search.best.settings))
+
+
+def proposed(finding: Finding, text: str = SITE, root: Path = NO_FILES) -> list[str]:
+    return list(map(str, propose(finding, result_of(finding), described(text), root)))
+
+
+def test_the_mildest_setting_that_helps_is_recommended() -> None:
+    search = searched(lambda one: result_of(one.restart_after == "never" and divergence(Cause.MEMORY)))
+    assert search.trials == [
+        ('"/" in warm_up', "did not help"),
+        ("restart_on_rewind = true under [node]", "did not help"),
+        ('restart_after = "write"', "helped"),
+    ]
+    assert render_text(search.first, search).endswith("\nsite: 1 divergence, no warnings; not shown to be ready")
+    assert render_text(search.first, search, "a.toml").endswith("\nsite: no divergences, no warnings; ready")
+    document = to_document(search.first, search, "a.toml")
+    assert (document["divergences"], document["fixed"][0]["cure"]) == ([], 'restart_after = "write"')
+
+
+def test_a_cure_corrects_the_cause() -> None:
+    search = searched(lambda one: result_of(not one.fixed_addresses and divergence(Cause.MEMORY)))
+    assert (recommended(search), search.best.cured[0].cause) == (["fixed_addresses = true"], Cause.ADDRESSES)
+
+
+def test_restarts_are_not_recommended_for_a_finding_that_comes_and_goes() -> None:
+    once = iter([divergence(Cause.ORDER)])
+    search = searched(lambda _: result_of(next(once, False)))
+    assert search.trials[0].verdict.startswith("proves nothing")
+    assert recommended(search) == ["fixed_addresses = true"]
+
+
+def test_a_combination_is_reduced_to_what_is_needed() -> None:
+    def service(one: ServiceDescription) -> Result:
+        return result_of(not (one.fixed_addresses and one.restart_after == "request") and divergence(Cause.ORDER))
+
+    assert recommended(searched(service)) == ["fixed_addresses = true", 'restart_after = "request"']
+
+
+def test_findings_with_one_cause_share_their_trials_and_nothing_useless_is_recommended() -> None:
+    search = searched(lambda _: result_of(divergence(Cause.RANDOM), divergence(Cause.RANDOM, "/data/db", 2)))
+    assert (recommended(search), len(search.trials)) == ([], 3)
+
+
+@pytest.mark.parametrize(("file", "count"), [("app.log", 2), ("index", 0)])
+def test_a_setting_that_causes_a_finding_needs_another_that_cures_it(file: str, count: int) -> None:
+    def service(one: ServiceDescription) -> Result:
+        if "/var/lib/app" not in one.state:
+            return result_of(unlisted("/var/lib/app/notes"))
+        return result_of(not one.state_exclude and divergence(Cause.RANDOM, f"/var/lib/app/{file}", 2))
+
+    wanted = ['"/var/lib/app" in state', '"/var/lib/app/app.log" in state_exclude']
+    assert recommended(searched(service)) == wanted[:count]
+
+
+def test_an_unrelated_setting_gets_neither_credit_nor_blame_for_chance() -> None:
+    def service(one: ServiceDescription) -> Result:
+        if "/notes" in one.state:
+            return result_of(divergence(Cause.STATIC_BINARY, step=2))
+        return result_of(unlisted("/notes/a"), divergence(Cause.BACKGROUND, "/data/jobs"))
+
+    search = searched(service)
+    assert recommended(search) == ['"/notes" in state']
+    assert {one.cause for one in search.best.result.problems} == {Cause.STATIC_BINARY, Cause.BACKGROUND}
+
+
+def test_a_trial_that_fails_or_stops_before_the_finding_proves_nothing() -> None:
+    def service(one: ServiceDescription) -> Result:
+        if one.fixed_addresses:
+            raise InstanceFailed("The service has exited.")
+        result = result_of(one == described() and divergence(Cause.RANDOM))
+        result.compared.clear()
+        return result
+
+    verdicts = [trial.verdict for trial in searched(service).trials]
+    assert verdicts == ["did not help", "cannot be used: The service has exited.", "did not help"]
+
+
+@pytest.mark.parametrize(
+    ("first", "before", "after", "verdict"),
+    [
+        (PAGE, ("GET /", 200, "a b id-7", False), ("GET /", 200, "b a id-1", False), "helped"),
+        (PAGE, PAGE, ("GET /", 302, "hello", False), "gets status 302 instead of 200"),
+        (PAGE, ("GET /", 429, "hello", False), PAGE, "gets status 200 instead of 429"),
+        (PAGE, ("GET /", 200, "[milk]", False), ("GET /", 200, "[]", False), "lose data"),
+        (("POST /", 200, "", False), ("GET /", 200, "1 item", False), ("GET /", 200, "0 item", False), "lose data"),
+        (PAGE, ("POST /", 201, "id 2", True), ("POST /", 201, "id 1", True), "lose data"),
+        (PAGE, ("POST /", 200, "", True), ("POST /", 200, "", False), "no longer stores anything"),
+        (*(("GET /", 200, token * 8, False) for token in ("a1", "b2", "a1")), "same tokens again"),
+    ],
+)
+def test_restarts_must_not_lose_data(first: Exchange, before: Exchange, after: Exchange, verdict: str) -> None:
+    def service(one: ServiceDescription) -> Result:
+        if one.restart_after == "request":
+            return result_of(exchanges=[first, after])
+        return result_of(divergence(Cause.MEMORY, step=2), exchanges=[first, before])
+
+    search = searched(service)
+    assert dict(search.trials)['restart_after = "request"'].endswith(verdict)
+    assert bool(recommended(search)) == (verdict == "helped")
+
+
+@pytest.mark.parametrize("logs_reads", [False, True])
+def test_a_log_that_only_changes_write_to_is_data(logs_reads: bool) -> None:
+    def service(one: ServiceDescription) -> Result:
+        is_state = not one.state_exclude
+        exchanges = [("POST /", 200, "", is_state), ("GET /", 200, "", is_state and logs_reads)]
+        return result_of(is_state and divergence(Cause.CLOCK, "/data/app.log"), exchanges=exchanges)
+
+    assert bool(recommended(searched(service))) == logs_reads
+
+
+def test_only_logs_caches_and_diagnostic_headers_are_left_out() -> None:
+    def is_left_out(subject: str, content: bytes = b"text") -> bool:
+        finding = divergence(Cause.RANDOM, places.generalize(subject))
+        finding.excerpts = [Excerpt(subject, 0, 0, content, None)]
+        return any(one.endswith(("state_exclude", "[replies]")) for one in proposed(finding))
+
+    files = ["log", "log/trac.log", "app-2027-01-01.log", "error_log", "app.log.1", "cache"]
+    assert all(is_left_out(f"/data/{name}") for name in files)
+    files = ["db.sqlite3", "blog", "catalog.txt", "audit.log", "db/000003.log", "cache/sessions/a", "logs/HEAD"]
+    assert not any(is_left_out(f"/data/{name}") for name in files)
+    assert not is_left_out("/data/app.log", b"\0\1")
+    assert all(is_left_out(f"header {name}") for name in ("X-Process-Time", "x-request-id", "X-RateLimit-Reset"))
+    headers = ("Set-Cookie", "Location", "ETag", "X-CSRF-Token", "Content-Security-Policy", "X-Total-Count")
+    assert not any(is_left_out(f"header {name}") for name in headers)
+
+
+@pytest.mark.parametrize(
+    ("written", "path"),
+    [
+        ("/app/public/uploads/2027/01/a.png", "/app/public/uploads"),
+        ("/app/instance/users/ann/notes", "/app/instance"),
+        ("/var/lib/shop/orders/1", "/var/lib/shop"),
+        ("/app/db.sqlite3-wal", "/app/db.sqlite3"),
+        ("/app/note-17.txt", None),
+        ("/app/main.py", None),
+        ("/app/debug.log", None),
+        ("/app/__pycache__/main.pyc", None),
+    ],
+)
+def test_missing_state_covers_the_data_and_no_code(tmp_path: Path, written: str, path: str | None) -> None:
+    (tmp_path / "app/public/uploads").mkdir(parents=True)
+    for name in ("main.py", "public/site.css", "public/uploads/index.html"):
+        (tmp_path / "app" / name).touch()
+    assert proposed(unlisted(written), root=tmp_path) == ([f'"{path}" in state'] if path else [])
+
+
+def test_a_server_is_tried_with_one_worker_and_with_a_barrier() -> None:
+    text = 'name = "a"\nenvironment.WEB_CONCURRENCY = "4"\nhttp.socket = "/a"\n[[process]]\nname = "a"\nready = "/a"\n'
+    text += 'command = ["sh", "-c", "serve --workers=4 --port 80", "-w", "8"]'
+    worker, barrier = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
+    assert worker.startswith('command = ["sh", "-c", "serve --workers=1 --port 80", "-w", "1"] under [[process]]')
+    assert worker.endswith('WEB_CONCURRENCY = "1" under [environment]')
+    assert barrier == 'barrier = "/" under [http]'
+
+
+def test_readiness_needs_traffic_that_succeeds() -> None:
+    assert result_of(exchanges=[PAGE, ("GET /icon", 404, "", False)]).is_ready
+    assert result_of(unlisted("/app/debug.log")).is_ready
+    assert not result_of(unlisted("/app/notes.json")).is_ready
+    assert not result_of(exchanges=[]).is_ready
+    assert not result_of(exchanges=[("GET /", 301, "", False)]).is_ready
+    for request, status in (("GET /", 500), ("GET /", 504), ("POST /login", 403)):
+        assert not result_of(exchanges=[PAGE, (request, status, "", False)]).is_ready
+
+
+def test_a_repeated_session_uses_the_new_cookies_and_tokens(tmp_path: Path) -> None:
+    def send(payload: bytes, *context: object) -> bytes:
+        sent.append((payload, *context))
+        return form % (b"n/ew==", b"b2" * 8)
+
+    form = b"HTTP/1.1 200 OK\r\nSet-Cookie: id=%s; Path=/\r\n\r\n<input value='%s'>"
+    post, session = b"POST / HTTP/1.1\r\nCookie: a=1; id=%s\r\n\r\ntoken=%s", Session(tmp_path)
+    sent: list[tuple] = []
+    session.append(b"GET", 1, b"first", form % (b"old", b"a1" * 8))
+    session.append(post % (b"old", b"a1" * 8), 2, b"second", b"")
+    session.replay(send)
+    assert sent == [(b"GET", 1, b"first"), (post % (b"n/ew==", b"b2" * 8), 2, b"second")]
+
+
+def test_a_trial_keeps_what_the_setup_has_added_to_the_description() -> None:
+    old = {"keys": [], "stores": [{"name": "a", "path": "/link"}]}
+    new = {"keys": [], "stores": [{"name": "b"}, {"name": "a", "path": "/link", "exclude": ["/log"]}]}
+    built = {"keys": ["k"], "stores": [{"name": "a", "path": "/real", "is_file": False}]}
+    stores = [{"name": "b"}, {"name": "a", "path": "/real", "is_file": False, "exclude": ["/log"]}]
+    assert carry_over(old, new, built) == {"keys": ["k"], "stores": stores}

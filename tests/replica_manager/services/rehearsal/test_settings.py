@@ -1,0 +1,84 @@
+"""Writing settings into a description."""
+
+import difflib
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from images.services.schema import TEMPLATES, template_names
+from replica_manager.services.errors import ServiceError
+from replica_manager.services.rehearsal.settings import Setting, replace_content, with_settings
+
+DROP = Setting(("replies", "drop_headers"), ("X-Runtime",), extends=True)
+RESTART = Setting(("restart_after",), "write")
+FIXED = """\
+# The shop.
+name   = 'shop'  # short
+state = [
+  "/data",  # orders
++  "/uploads",
+]
++restart_after = "write"
+
+# The first server.
+[[process]]
+name = "a"
+
+[[process]]
+name = "b"
++restart_on_rewind = true
+
+# Its code.
+[[file]]
+content = '''
+[replies]
+restart_after = 1
+'''
++
++[replies]
++drop_headers = ["X-Runtime"]
+"""
+
+
+def test_only_the_lines_of_the_settings_are_added() -> None:
+    text = "".join(line for line in FIXED.splitlines(keepends=True) if not line.startswith("+"))
+    state = Setting(("state",), ("/data", "/uploads"), extends=True)
+    settings = [state, RESTART, Setting(("process", 1, "restart_on_rewind"), True), DROP]
+    assert with_settings(text, settings) == with_settings(text, settings * 2) == FIXED.replace("+", "")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'replies = { framing = ["git"] }\n',
+        'replies.framing = ["git"]\nrestart_after = "never"  # why\n',
+        '[ "replies" ]\nframing = ["git"]',
+        '[replies]\ndrop_headers = []\nframing = ["git"]',
+    ],
+)
+def test_every_spelling_of_a_table_can_be_edited(text: str) -> None:
+    edited = with_settings(f'name = "a"\n{text}', [DROP, RESTART])
+    replies = {"framing": ["git"], "drop_headers": ["X-Runtime"]}
+    assert tomllib.loads(edited) == {"name": "a", "restart_after": "write", "replies": replies}
+    assert edited.count("# why") == text.count("# why")
+
+
+@pytest.mark.parametrize("name", template_names())
+def test_an_example_keeps_its_lines(name: str) -> None:
+    text = (TEMPLATES / name / "service.toml").read_text()
+    edited = with_settings(text, [Setting(("new",), True)])
+    changes = [line for line in difflib.ndiff(text.split("\n"), edited.split("\n")) if line[0] != " "]
+    assert changes == ["+ new = true"]
+
+
+def test_a_file_keeps_its_mode_and_its_link_and_a_concurrent_edit(tmp_path: Path) -> None:
+    file, link = tmp_path / "file", tmp_path / "link"
+    file.write_bytes(b"old")
+    file.chmod(0o660)
+    link.symlink_to(file)
+    replace_content(link, b"old", b"new")
+    with pytest.raises(ServiceError, match="was edited during the rehearsal"):
+        replace_content(link, b"old", b"newer")
+    assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (b"new", 0o660, True)
+    assert sorted(tmp_path.iterdir()) == [file, link]
