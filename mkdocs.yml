@@ -47,6 +47,7 @@ nav:
       - install.md
   - Serve:
       - serve/wrap.md
+      - serve/containers.md
       - serve/java.md
       - serve/compose.md
       - serve/environment.md
