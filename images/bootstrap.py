@@ -141,12 +141,20 @@ def compile_shim(compiler: Path, source: bytes, target: Path, workshop: Workshop
         BuildFailed: the compiler failed.
         DiskFull: no space left.
     """
+    run_compiler(compiler, {"shim.c": source}, _COMPILE_SHIM, "shim.so", target, workshop)
+
+
+def run_compiler(
+    compiler: Path, files: Mapping[str, bytes], command: str, result: str, target: Path, workshop: Workshop
+) -> None:
+    """Like `compile_shim`, for any shell command that makes the file `result` from `files`."""
     root = workshop.directory / "compiler"
     root.mkdir()
-    (root / "shim.c").write_bytes(source)
-    script = f'{_unpack(compiler)} && {_CLEAN_ENVIRONMENT} chroot "$1" {_COMPILE_SHIM}'
+    for name, content in files.items():
+        (root / name).write_bytes(content)
+    script = f'{_unpack(compiler)} && {_CLEAN_ENVIRONMENT} chroot "$1" sh -ec {shlex.quote(command)}'
     run(["sh", "-c", script, "sh", str(root)], workshop.progress, workshop.log, workshop.environment())
-    (root / "shim.so").rename(target)
+    (root / result).rename(target)
     shutil.rmtree(root)
 
 

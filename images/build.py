@@ -31,7 +31,7 @@ from typing import Final
 
 import msgspec
 
-from exec_wrapper.adapters.shim import whole_source
+from exec_wrapper.adapters.shim import portable, whole_source
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
@@ -227,9 +227,13 @@ def _adapter_files(
     if definition.service is None:
         return ()
     contents = {file.path: file.content for file in inputs.files}
+    marks = [OverlayFile(mark, b"") for mark in MARKS]
+    if definition.container is not None:
+        programs = layers.portable_programs(portable.build_files(lambda path: contents[f"{_SHIM}/{path}"]), workshop)
+        return (*(OverlayFile(path, content, 0o755) for path, content in programs.items()), *marks)
     source = whole_source(lambda path: contents[f"{_SHIM}/{path}"])
     shim = layers.shim(definition.recipe.release, source, workshop)
-    return (OverlayFile(Description.shim_path, shim.read_bytes()), *(OverlayFile(mark, b"") for mark in MARKS))
+    return (OverlayFile(Description.shim_path, shim.read_bytes()), *marks)
 
 
 def _java_agent(inputs: BuildInputs, layers: LayerStore, workshop: Workshop) -> tuple[OverlayFile, ...]:

@@ -11,6 +11,7 @@ import fcntl
 import hashlib
 import os
 import shutil
+import tarfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -18,8 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.adapters.shim import portable
 from images import java_agent
-from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim
+from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim, run_compiler
 from images.java_agent.layer import compile_agent, unpack_compiler
 from images.manifest import file_digest
 from images.progress import ProgressLog
@@ -87,10 +89,23 @@ class LayerStore:
 
         return self._get("shim", (release, hashlib.sha256(source).hexdigest()), make, workshop, suffix=".so")
 
-    def compiler(self, release: str, workshop: Workshop) -> Path:
+    def portable_programs(self, files: dict[str, bytes], workshop: Workshop) -> dict[str, bytes]:
+        """Return the content of `portable.RESULTS` by path, given `portable.build_files`; errors as for `shim`."""
+        paths = {Path(path).name: path for path in portable.RESULTS}
+
+        def make(target: Path) -> None:
+            compiler = self.compiler(portable.RELEASE, workshop, portable.PACKAGES)
+            command = f"sh -e {portable.SCRIPT}; tar --create --file results.tar {' '.join(paths)}"
+            run_compiler(compiler, files, command, "results.tar", target, workshop)
+
+        digests = tuple(hashlib.sha256(content).hexdigest() for content in files.values())
+        with tarfile.open(self._get("shim", digests, make, workshop)) as tar:
+            return {paths[entry.name]: file.read() for entry in tar if (file := tar.extractfile(entry))}
+
+    def compiler(self, release: str, workshop: Workshop, packages: tuple[str, ...] = _COMPILER_PACKAGES) -> Path:
         """Return a root file system with the C compiler of `release`; errors as for `shim`."""
-        make = partial(bootstrap_base, release, _COMPILER_PACKAGES, workshop=workshop)
-        return self._get("compiler", (release, *_COMPILER_PACKAGES), make, workshop)
+        make = partial(bootstrap_base, release, packages, workshop=workshop)
+        return self._get("compiler", (release, *packages), make, workshop)
 
     def java_agent(self, sources: dict[str, bytes], workshop: Workshop) -> Path:
         """Return the jar that is compiled from `sources`; errors as for `shim`."""
