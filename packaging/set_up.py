@@ -51,6 +51,7 @@ TESTS = (
     *("python3-rq", "python3-celery", "ruby-sidekiq", "ruby-activejob", "ruby-railties"),  # job queues
     *("curl", "procps", "iproute2"),
     "restic",  # backups to a repository
+    *("musl-tools", "bzip2", "xz-utils"),  # build the shim and an interpreter for musl
     "spin",  # the model checker
     *(() if shutil.which("javac") else ("default-jdk-headless",)),  # runs the test of the JDBC driver
     *("libasm-java", "tomcat10-user", "libjakarta-mail-java"),  # the Java agent, and what its tests run
