@@ -85,7 +85,7 @@ def create_compose_site(
     notes, name = Notes(), cell_name(directory, "site")
     project = _read(origin, name, notes)
     draft = convert(project, name, str(directory.resolve()), choices, notes) if project.services else None
-    if draft is not None and "image" in draft.description["container"]:
+    if draft is not None:
         _examine(draft, inspect)
     _require_no_refusal(project, notes)
     assert draft is not None
@@ -118,9 +118,9 @@ def _read(origin: Origin, name: str, notes: Notes) -> Project:
 def _examine(draft: Draft, inspect: Inspector | None) -> None:
     """Report now what the build would find in the image, if that can be fetched."""
     name, notes = draft.application, draft.notes
-    later = "the build examines it. If it declares further volumes, import their data too"
-    if inspect is None:
-        notes.add("check", name, "image", f"was not fetched; {later}")
+    later = "was not examined; if it declares volumes that the project does not mount, import their data too"
+    if inspect is None or "image" not in draft.description["container"]:
+        notes.add("check", name, "image", later)
         return
     values = {key: value for key, value in draft.description.items() if key in ("name", "container", "environment")}
     service = msgspec.convert(values, ServiceDescription)
@@ -136,7 +136,7 @@ def _examine(draft: Draft, inspect: Inspector | None) -> None:
         hint = "Name it with --port." if "`port`" in error.hint else error.hint
         notes.add("check" if hint.startswith("Set ") else "refused", name, "image", f"{error} {hint}")
     except (ImageError, OSError) as error:
-        notes.add("check", name, "image", f"could not be fetched, so {later}. {error}")
+        notes.add("check", name, "image", f"{later}. {' '.join(str(error).split())}")
 
 
 def _require_no_refusal(project: Project, notes: Notes) -> None:

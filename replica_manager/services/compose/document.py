@@ -38,8 +38,10 @@ def parse_documents(text: str) -> list[Any]:
         documents = [builder.value(event, 0) for event in events if isinstance(event, yaml.NodeEvent)]
     except yaml.MarkedYAMLError as error:
         index = error.problem_mark.line if error.problem_mark else 0
-        line = "".join(text.split("\n")[index : index + 1])
+        before, line = ["", *text.split("\n")][index : index + 2] if index <= text.count("\n") else ("", "")
         hint = "indent with spaces, not tabs" if re.match(r" *\t", line) else character_hint(line)
+        if not hint and (earlier := character_hint(before)):
+            index, hint = index - 1, earlier
         hint = hint or "check the indentation and the quotes, also in the line before"
         raise Refusal(f"line {index + 1} is not valid YAML ({error.problem}); {hint}") from None
     except yaml.YAMLError:

@@ -95,8 +95,8 @@ def read_project(
     for profile in sorted(set(profiles) - offered):
         notes.add("refused", "", "--profile", f"no service has the profile {profile}; correct the name")
     if not services and not notes.of("refused"):
-        hint = "choose one with --profile" if len(offered) > 1 else "list them under `services`"
-        notes.add("refused", "", chosen[0], f"has no services outside a profile; {hint}")
+        hint = "enable them with --profile" if len(offered) > 1 else "list them under `services`"
+        notes.add("refused", "", chosen[0], f"has no services; {hint}")
     resources = {key: model.get(key, {}) for key in _RESOURCES}
     return Project(name, str(directory), services, resources, chosen, list(reader.sources), reader.substituted, files)
 

@@ -14,7 +14,7 @@ from replica_manager.services.compose.variables import interpolate
 Role = Literal["postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program"]
 
 AS_DATABASE: Final = (
-    "keep it in Docker, and give it a cell as its PostgreSQL: `spare service new DIRECTORY --from postgresql`; "
+    "keep it in Docker, and give it a cell as its PostgreSQL: `spare init DIRECTORY --service postgresql`; "
     "see docs/serve/postgresql.md"
 )
 _PRODUCTS: Final[dict[Role, str]] = {

@@ -252,8 +252,8 @@ class _Server:
 
 def _options(words: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the settings in a server's arguments: `-c NAME=VALUE`, `--name=VALUE`, `--name VALUE` or `--name`."""
-    for word, following in zip(words, [*words[1:], "-"], strict=False):
-        if word.startswith("-"):
+    for before, word, following in zip(["", *words], words, [*words[1:], "-"], strict=False):
+        if word.startswith("-") and before not in ("--requirepass", "--masterauth"):
             name, sign, value = (following if word == "-c" else word.removeprefix("-c").lstrip("- ")).partition("=")
             name, _, attached = name.partition(" ")
             value = value if sign else attached or ("ON" if following.startswith("-") else following)

@@ -169,7 +169,7 @@ def test_a_go_application_is_told_only_that() -> None:
     Path("go.mod").touch()
     _, line = refusal(web(build=".", privileged=True)).splitlines()
     assert "written in Go" in line
-    assert "--from postgresql" in line
+    assert "--service postgresql" in line
 
 
 @pytest.mark.parametrize(
