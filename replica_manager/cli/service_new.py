@@ -16,11 +16,22 @@ if TYPE_CHECKING:
     from replica_manager.services.new_site import NewSite
 
 
+class _Source(click.Choice[str]):
+    """Offers the examples, but accepts any text."""
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        return str(value)
+
+    def get_missing_message(self, param: click.Parameter, ctx: click.Context | None) -> str:
+        return f"Name a compose file, a container image, or one of {', '.join(self.choices)}."
+
+
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option(
     "--from",
-    "sources",
+    "template",
+    type=_Source(template_names()),
     metavar="SOURCE",
     multiple=True,
     required=True,
@@ -42,7 +53,7 @@ if TYPE_CHECKING:
 @click.option("--offline", is_flag=True, help="Do not fetch the container image to examine it.")
 def new(
     directory: Path,
-    sources: tuple[str, ...],
+    template: tuple[str, ...],
     driver: str,
     application: str | None,
     without: tuple[str, ...],
@@ -57,6 +68,7 @@ def new(
     """
     from replica_manager.services.new_site import create_site, database_steps
 
+    sources = template  # The parameter's name is part of the Python interface.
     if set(sources) <= set(template_names()):
         if application or without or profiles or env_files or port:
             raise click.UsageError(
