@@ -38,6 +38,12 @@ pid_t getpid(void) {
     return agreed_pid();
 }
 
+/* Before coreutils 9, these two mix their parent's id into their random bytes. Other programs watch or signal it. */
+pid_t getppid(void) {
+    const char *name = program_invocation_short_name;
+    return in_application() && (!strcmp(name, "mktemp") || !strcmp(name, "shuf")) ? PID_BASE : REAL(getppid)();
+}
+
 int kill(pid_t pid, int number) {
     return REAL(kill)(in_application() && pid == agreed_pid() ? REAL(getpid)() : pid, number);
 }
