@@ -132,8 +132,10 @@ public final class Agent {
         in("org/apache/catalina/connector/Request", "recycle(").atExit(call(hooks, "save"));
 
         Patch.Code refuse = call(hooks, "refuse");
-        in("org/eclipse/jetty/server/session/NullSessionDataStore", "newSessionData(").optional().atEntry(refuse);
-        in("org/eclipse/jetty/session/NullSessionDataStore", "newSessionData(").optional().atEntry(refuse);
+        for (String jetty : List.of("org/eclipse/jetty/server/session/", "org/eclipse/jetty/session/")) {
+            in(jetty + "NullSessionDataStore", "newSessionData(").optional().atEntry(refuse);
+            in(jetty + "AbstractSessionDataStore", "newSessionData(").atEntry(call(hooks, "refuseNullStore", THIS));
+        }
         in("io/undertow/server/session/InMemorySessionManager", "createSession(").atEntry(refuse);
     }
 

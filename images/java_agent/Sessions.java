@@ -93,6 +93,10 @@ public final class Sessions {
                 + " keep them in a database, or use Tomcat");
     }
 
+    public static void refuseNullStore(Object store) {
+        if (store.getClass().getSimpleName().equals("NullSessionDataStore")) refuse();
+    }
+
     public static void save() {
         for (Sessions sessions : BY_MANAGER.values()) {
             try {

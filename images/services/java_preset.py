@@ -9,13 +9,18 @@ TOMCAT_HOME: Final = "/usr/share/tomcat10"
 TOMCAT_BASE: Final = "/etc/spare/tomcat"
 TOMCAT_WORK: Final = "/var/tmp/spare-tomcat"  # noqa: S108 - in the guest
 """Has the unpacked application and the compiled JSP pages."""
+_OPENED: Final = (
+    *(f"java.base/java.{name}" for name in ("io", "lang", "util", "util.concurrent")),
+    "java.rmi/sun.rmi.transport",
+)
+"""Tomcat's own start script opens these packages, so applications rely on it."""
 
 _SERVER: Final = f"""\
 <Server port="-1">
   <Service name="Catalina">
     <!-- The adapter enforces the request timeout, and the cell the size of a request. -->
     <Connector address="127.0.0.1" port="{{port}}" minSpareThreads="4" connectionTimeout="-1" maxSwallowSize="-1"
-               maxPostSize="67108864" maxHttpHeaderSize="65536" throwOnFailure="true"/>
+               maxPostSize="67108864" maxHttpHeaderSize="65536" bindOnInit="false" throwOnFailure="true"/>
     <Engine name="Catalina" defaultHost="localhost">
       <Host name="localhost" appBase="{TOMCAT_WORK}/webapps" workDir="{TOMCAT_WORK}/work"
             autoDeploy="false" createDirs="false" failCtxIfServletStartFails="true">
@@ -65,6 +70,7 @@ def files(java: Java, url: str) -> dict[str, str]:
 def process(java: Java, memory_mib: int) -> Process:
     """Return the JVM, whose heap may take half of a domain's memory."""
     tomcat = [
+        *(f"--add-opens={name}=ALL-UNNAMED" for name in _OPENED),
         *(f"-Dcatalina.home={TOMCAT_HOME}", f"-Dcatalina.base={TOMCAT_BASE}", "-Dspare.requireStart=true"),
         *("-cp", f"{TOMCAT_HOME}/bin/bootstrap.jar:{TOMCAT_HOME}/bin/tomcat-juli.jar"),
         "org.apache.catalina.startup.Bootstrap",
