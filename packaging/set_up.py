@@ -54,7 +54,7 @@ TESTS = (
     *("musl-tools", "bzip2", "xz-utils"),  # build the shim and an interpreter for musl
     "spin",  # the model checker
     *(() if shutil.which("javac") else ("default-jdk-headless",)),  # runs the test of the JDBC driver
-    *("libasm-java", "tomcat10-user", "libjakarta-mail-java", "libjetty9-java"),  # the Java agent, and what its tests run
+    *("libasm-java", "tomcat10-user", "libjakarta-mail-java", "libjetty9-java"),  # tests of the Java agent
 )
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
