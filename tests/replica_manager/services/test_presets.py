@@ -1,4 +1,4 @@
-"""The presets for Rack, Node.js and Apache: a new and a used instance give the same result for a request."""
+"""The web presets: a new and a used instance give the same result for a request."""
 
 from pathlib import Path
 
@@ -58,6 +58,25 @@ echo "$(date +%s) $$ $(od -An -N8 -tx8 /dev/urandom)" | tee /var/lib/probe/last
 '''
 """,
 }
+LOOP_PACKAGES = """
+packages = [
+  "libmojolicious-perl", "nginx-light", "postgresql", "python3-asyncpg", "python3-fastapi", "python3-psycopg2",
+  "python3-uvloop", "starman", "uvicorn",
+]
+"""
+"""These sites share a second layer with tests/vm/test_background_tasks.py."""
+CLIENT_SITES = {
+    "psgi": """
+sub { [200, [], [join " ", @{$_[0]}{qw(REMOTE_ADDR psgi.url_scheme)}, $ENV{PLACK_ENV}, time, rand]] }
+""",
+    "mojolicious": """
+use Mojolicious::Lite -signatures;
+get "/page" => sub ($c) {
+  $c->render(text => join " ", $c->tx->remote_address, $c->req->url->base->scheme, app->mode, time, $c->csrf_token);
+};
+app->start;
+""",
+}
 REQUEST = b"GET /page HTTP/1.1\r\nHost: localhost\r\n\r\n"
 TIME_S = 1_900_000_000
 
@@ -72,3 +91,16 @@ def test_the_result_depends_only_on_the_request(tmp_path: Path, preset: str) -> 
     assert (text.split()[0], text in first.update) == (b"%d" % TIME_S, True), first.reply
     assert (again.reply, again.update) == (first.reply, first.update)
     assert other.reply.split()[-1] != first.reply.split()[-1]
+
+
+@pytest.mark.parametrize("preset", CLIENT_SITES)
+def test_a_perl_site_sees_its_client_and_the_agreed_inputs(tmp_path: Path, preset: str) -> None:
+    (tmp_path / "app.pl").write_text(CLIENT_SITES[preset])
+    sections = f'[{preset}]\ndirectory = "/srv"\nscript = "app.pl"\n[[file]]\npath = "/srv/app.pl"\nsource = "app.pl"'
+    site = written_site(tmp_path, f'name = "{preset}-probe"{LOOP_PACKAGES}{sections}')
+    request = REQUEST[:-2] + b"X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\n\r\n"
+    with Instance(CATALOG, site.build(CATALOG)) as instance:
+        wrapper = instance.start().connect()
+        first, other, again = (wrapper.execute(request, TIME_S * 10**6, bytes([seed]) * 32).reply for seed in (1, 2, 1))
+    assert first.split()[-5:-1] == [b"192.0.2.7", b"https", b"production", b"%d" % TIME_S], first
+    assert again == first != other
