@@ -1,5 +1,7 @@
 package spare;
 
+import java.io.IOException;
+import java.nio.channels.Selector;
 import java.util.Queue;
 import java.util.TimerTask;
 import java.util.concurrent.ConcurrentLinkedQueue;
@@ -55,6 +57,7 @@ public final class Tasks {
         if (work == null) return;
         if (task instanceof Delayed || task instanceof TimerTask) {
             if (!work.timers.remove(task)) return;
+            markAsWoken();
         } else {
             Page.countTasks(work.generation, 1);
         }
@@ -95,6 +98,18 @@ public final class Tasks {
         if (parent != null && parent.work != work && (parent.task instanceof Delayed || parent.task instanceof TimerTask)) return;
         Page.countTasks(work.generation, 1);
         work.timers.add(timer);
+    }
+
+    /**
+     * The shim reports the writes of a thread whose last wait has expired, unless this request began that wait. A
+     * scheduler's thread may have waited for an older timer, so give it a wait that an event ends.
+     */
+    private static void markAsWoken() {
+        try (Selector selector = Selector.open()) {
+            selector.wakeup().select(1);
+        } catch (IOException error) {
+            Agent.halt("cannot open a selector: " + error);
+        }
     }
 
     /** A virtual thread counts as one task, however often it is scheduled. */

@@ -3,6 +3,7 @@
 SPARE_TEST_JAVA names another `java` program, to test another version.
 """
 
+import logging
 import os
 import subprocess
 from collections.abc import Iterator
@@ -52,8 +53,10 @@ def shared_cell(agent: str) -> Iterator[Cell]:
 
 
 @pytest.fixture
-def cell(shared_cell: Cell) -> Iterator[Cell]:
+def cell(shared_cell: Cell, caplog: pytest.LogCaptureFixture) -> Iterator[Cell]:
+    caplog.set_level(logging.INFO)
     yield shared_cell
+    assert "repeating request" not in "".join(record.message for record in caplog.get_records("call"))
     assert shared_cell.active[0].state() == shared_cell.active[1].state()
     assert shared_cell.notices(STRAY_CHANGE) == []
 
