@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Optional, Sequence
 
 from exec_wrapper.adapters import offline
+from exec_wrapper.adapters.container.preparation import prepare_tree
 from exec_wrapper.adapters.factory import start_adapter
 from exec_wrapper.errors import UpdateNotApplied, UsageError, WrapperError
 from exec_wrapper.host_link import HostLink, report_failed_start
@@ -41,9 +42,9 @@ def _serve(description: Description, options: argparse.Namespace) -> int:
 
 
 def _set_up(description: Description, options: argparse.Namespace) -> None:
-    description = with_single_files(description)
+    description = with_single_files(prepare_tree(description) if description.container else description)
     options.description.write_text(description.to_json(), encoding="utf-8")
-    offline.set_up(description)
+    options.description.write_text(offline.set_up(description).to_json(), encoding="utf-8")
 
 
 def _parser() -> argparse.ArgumentParser:

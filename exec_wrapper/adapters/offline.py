@@ -8,12 +8,13 @@ import hashlib
 import logging
 import shutil
 import sys
+import time
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Iterator, Mapping, Sequence, Tuple, cast
 
+from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.adapters.http.processes import spawn
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
@@ -39,8 +40,12 @@ _logger = logging.getLogger(__name__)
 _notes = logging.getLogger(NOTES_LOGGER)
 
 
-def set_up(description: Description) -> None:
-    """Run the setup steps, and save the resulting content of the stores as the initial state."""
+def set_up(description: Description) -> Description:
+    """Run the setup steps, and save the resulting content of the stores as the initial state.
+
+    Returns the description with what the setup has learned about its container.
+    """
+    started_s = time.time()
     with (
         _discarding_mail(description),
         closing(Service(description)) as service,
@@ -55,17 +60,22 @@ def set_up(description: Description) -> None:
                 state.stores[spec.name].open()
         for step in description.steps_before_application:
             service.run_step(step)
+        service.migrate()
         service.start_application()
         service.require_supported_server(is_running=True)
         for step in description.steps_after_start:
             service.run_step(step)
+        leftovers = find_leftovers(service.container, started_s) if service.container else []
         service.stop_application()
+        if service.container:
+            description = finish_tree(service.container, description, leftovers)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
     if has_database:
         # Domains resume from these files. Rebuilding them drops whatever the steps have left that is not in the state.
         with closing(Service(description)) as service, closing(make_state(description, is_resumable=True)) as state:
             state.start(service)
+    return description
 
 
 def set_state(description: Description, file: Path, point: int) -> None:
@@ -184,9 +194,7 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
         for store in state.stores.values():
             store.close()
         service.start_application()
-        environment = {**description.environment, **command.environment}
-        line = [*command.command, *arguments]
-        status = spawn(line, command.user, environment, command.working_directory, stdin=None, stdout=None).wait()
+        status = service.spawn(command, arguments, stdin=None, stdout=None).wait()
         service.stop_application()
         for store in state.stores.values():
             store.open()

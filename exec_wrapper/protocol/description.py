@@ -181,6 +181,8 @@ class Container:
     """Further names for 127.0.0.1."""
     migrations: List[Command] = field(default_factory=list)
     """Run while only the databases are running: during the setup, and in an upgrade."""
+    leftovers: List[str] = field(default_factory=list)
+    """The pid files and sockets that are removed before each start. The setup finds them."""
 
 
 @dataclass(frozen=True)

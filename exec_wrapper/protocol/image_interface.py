@@ -17,3 +17,8 @@ LIVE_COPIES_MARK = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"
 """This file exists if the image can dump the disk of a domain."""
 MARKS = (DUMP_READER_MARK, LIVE_COPIES_MARK)
 """In release 0.3.0, these are modules. The image builder creates them as empty files."""
+
+AUTHORITY_PATH = "/usr/local/share/ca-certificates/spare-outside.crt"
+"""The authority that has signed the adapter's certificate for outside hosts."""
+AUTHORITY_LISTS = ("cacert.pem", "cacerts.pem", "cacerts.txt", "ca-bundle.crt", "ca-certificates.crt")
+"""What libraries call their own lists of authorities: certifi, botocore, httplib2, Excon, WordPress, Stripe."""

@@ -4,7 +4,7 @@ import re
 import select
 import socket
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
@@ -163,8 +163,25 @@ def _connect(address: str, timeout_s: float) -> socket.socket:
     if kind != "tcp":
         return connect_unix(place, timeout_s)
     host, _, port = place.rpartition(":")
-    connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+    if host == "127.0.0.1":
+        connection = _connect_loopback(int(port), timeout_s)
+    else:
+        connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+def _connect_loopback(port: int, timeout_s: float) -> socket.socket:
+    """Avoids the cost of resolving the address. A server on `[::]` or `localhost` may accept only IPv6."""
+    connection = socket.socket()
+    try:
+        connection.settimeout(timeout_s)
+        connection.connect(("127.0.0.1", port))
+    except OSError:
+        connection.close()
+        with suppress(OSError):
+            return socket.create_connection(("::1", port), min(timeout_s, WAIT_STEP_S))
+        raise
     return connection
 
 

@@ -285,6 +285,7 @@ class Lanes:
         failure: Optional[Exception] = None
         try:
             _require_memory()
+            lane.service.copy_server(self._service)
             self._mount(lane)
             lane.service.shim.take_refusal()
             lane.service.start_application()
@@ -310,12 +311,16 @@ class Lanes:
     def _mount(self, lane: _Lane) -> None:
         if lane.is_mounted:
             return
-        directories = self._description.lane_directories
+        container = self._service.container
+        directories = [] if container else self._description.lane_directories
         application = [process for process in self._description.processes if not process.is_database]
         for address in filter(None, [self._description.http_address, *(one.ready_address for one in application)]):
-            if not any(map(Path(address.removeprefix("unix:")).is_relative_to, directories)):
+            is_moved = container is not None and address == self._description.http_address
+            if not is_moved and not any(map(Path(address.removeprefix("unix:")).is_relative_to, directories)):
                 raise StartFailed("all lanes would share the address %s" % address)
         mounts.enter_private_namespace()
+        if container:
+            container.view.separate_lane(map(os.path.dirname, container.spec.leftovers))
         for path in directories:
             mounts.mount_empty(path)
         for path in self._paths:

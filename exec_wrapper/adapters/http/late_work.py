@@ -89,8 +89,9 @@ class LateWork:
 
     def _is_synchronous(self) -> bool:
         """An event loop, like another thread, answers the barrier while the request's work waits for something."""
-        shim = self._shim
-        return self._has_one_worker and not shim.may_have_loop and not any(map(table.has_threads, shim.members()))
+        members = self._shim.members()
+        has_answered = self._has_one_worker or len(members) == 1
+        return has_answered and not self._shim.may_have_loop and not any(map(table.has_threads, members))
 
     def _kill_daemons(self, children: Dict[int, table.ProcessInfo]) -> List[str]:
         """A helper stays, because the worker that has started it may use it again."""

@@ -1,4 +1,4 @@
-"""The mounts of lanes. Every function needs root and raises `OSError`.
+"""The mounts of lanes and containers. Every function needs root and raises `OSError`.
 
 Source: mount(2), mount_namespaces(7).
 """
@@ -21,10 +21,22 @@ def enter_private_namespace() -> None:
     _mount("none", "/", _MS_REC | _MS_PRIVATE)
 
 
-def mount_empty(path: str) -> None:
+def mount_empty(path: str, options: bytes = b"mode=1777,size=25%") -> None:
     """Cover a directory with an empty one in memory."""
     os.makedirs(path, exist_ok=True)
-    _mount("tmpfs", path, 0, b"mode=1777,size=25%")
+    _mount("tmpfs", path, 0, options)
+
+
+def mount_terminals(path: str) -> None:
+    """Create a directory with a new set of pseudo-terminals."""
+    os.mkdir(path)
+    _mount("devpts", path, 0, b"newinstance,ptmxmode=666,mode=620")
+
+
+def bind(source: str, path: str, flags: int = 0) -> None:
+    """Show `source` at `path`, without the mounts below it. `flags`, such as `os.ST_RDONLY`, add to its own."""
+    _mount_view(path, flags | os.statvfs(source).f_flag & _MS_RDONLY, source)
+    _mount("none", path, _MS_PRIVATE)
 
 
 def mount_read_only(path: str) -> None:
@@ -37,8 +49,8 @@ def mount_writable(path: str) -> None:
     _mount_view(path, 0)
 
 
-def _mount_view(path: str, flags: int) -> None:
-    _mount(path, path, _MS_BIND)
+def _mount_view(path: str, flags: int, source: str = "") -> None:
+    _mount(source or path, path, _MS_BIND)
     try:
         _mount(path, path, _MS_REMOUNT | _MS_BIND | flags | os.statvfs(path).f_flag & _LOCKED_FLAGS)
     except OSError:
@@ -52,7 +64,8 @@ def unmount(path: str, even_if_busy: bool = False) -> None:
 
 
 def _mount(source: str, path: str, flags: int, options: bytes = b"") -> None:
-    _check(_libc.mount(os.fsencode(source), os.fsencode(path), b"tmpfs", ctypes.c_ulong(flags), options or None), path)
+    name = os.fsencode(source)  # Also the type of a new file system.
+    _check(_libc.mount(name, os.fsencode(path), name, ctypes.c_ulong(flags), options or None), path)
 
 
 def _check(result: int, path: str) -> None:

@@ -123,6 +123,25 @@ def descendants(ancestor: int) -> List[int]:
     return found[1:]
 
 
+def open_paths(process_id: int) -> Dict[str, str]:
+    """Return the working directory and the open files of a process, by their links in /proc."""
+    paths = {}
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for name in ["cwd", *("fd/" + number for number in os.listdir("/proc/%d/fd" % process_id))]:
+            link = "/proc/%d/%s" % (process_id, name)
+            with suppress(FileNotFoundError, ProcessLookupError):
+                paths[link] = os.readlink(link)
+    return paths
+
+
+def has_root(process_id: int, root: str) -> bool:
+    """Return whether a process runs in that directory's chroot. Its first thread may have exited."""
+    for thread in threads(process_id):
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            return os.path.samefile("/proc/%d/task/%d/root" % (process_id, thread), root)
+    return False
+
+
 def send_signal(targets: Iterable[int], number: int) -> None:
     """Send a signal to those of the processes that still exist."""
     for process_id in targets:

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Collection, Dict, Iterator, List, Optional, Protocol, Sequence
 
+from exec_wrapper.adapters.container.preparation import check_processes
+from exec_wrapper.adapters.container.runtime import RunningContainer, lane_description
 from exec_wrapper.adapters.errors import (
     BarrierRejected,
     DiskFull,
@@ -25,10 +27,11 @@ from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import WAIT_STEP_S, OnWait, await_close, exchange
 from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.http.late_work import LateWork
-from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree, spawn
+from exec_wrapper.adapters.http.launcher import Launcher
+from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.shim import READ_WRITE, REMEDY, UNSUPPORTED, Shim, is_unsupported
-from exec_wrapper.protocol.description import Command, Description, Process, Request, Step
+from exec_wrapper.protocol.description import Command, Description, Request, Step
 from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, parse_request
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
 from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
@@ -40,6 +43,7 @@ _logger = logging.getLogger(SERVICE_LOGGER)
 
 _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
+_UPSTREAM_RETRY_S = 300.0
 _POLL_S = 0.02
 
 
@@ -76,9 +80,16 @@ class Service:
 
     def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
         """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
+        if lane and description.container:
+            description = lane_description(description, lane)
         self._description = description
+        # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
+        if any(spec.preload for spec in description.processes) and not os.path.exists(description.shim_path):
+            raise StartFailed("the shim %s is missing; rebuild the image" % description.shim_path)
         self._stores = selections(description)
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, shim_patterns(self._stores))
+        root = description.container.root if description.container else ""
+        patterns = [pattern.removeprefix(root) for pattern in shim_patterns(self._stores)]
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns)
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
         if description.agreed_monotonic_clock:
@@ -89,20 +100,18 @@ class Service:
         """`kill_callers` was called, and `start_application` not yet."""
         self._tag = process_table.new_tag()
         self._paused: List[int] = []
-        processes = [self._make_process(spec) for spec in description.processes]
+        self.container: Optional[RunningContainer] = None
+        if description.container:
+            self.container = first.container if first else RunningContainer(description)
+        self._launcher = Launcher(description, self.shim, self.container)
+        processes = [
+            ServiceProcess(spec, self._launcher, 0 if spec.is_database else self._tag) for spec in description.processes
+        ]
         databases = [process for process in processes if process.spec.is_database]
         self._databases: List[ServiceProcess] = databases if first is None else first._databases
         self._application = [process for process in processes if not process.spec.is_database]
         barrier = description.barrier
         self._probe = own_request(Request(barrier.path), description) if barrier and barrier.path else None
-
-    def _make_process(self, spec: Process) -> ServiceProcess:
-        plain = {**self._description.environment, **spec.environment}
-        # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
-        if spec.preload and not os.path.exists(self._description.shim_path):
-            raise StartFailed("the shim %s is missing; rebuild the image" % self._description.shim_path)
-        environment = self.shim.preloaded(plain, spec.is_database) if spec.preload else plain
-        return ServiceProcess(spec, environment, plain, 0 if spec.is_database else self._tag)
 
     # ── processes ──
 
@@ -130,12 +139,29 @@ class Service:
         while True:
             try:
                 self._await_barrier(started_s + timeout_s)
+                if self.container and not self._application[0].launch and self.container.may_be_proxy(self._tag):
+                    self._await_upstream(started_s + timeout_s)
                 return
             except RequestFailed as error:
                 is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
                 if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
                     raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
             time.sleep(_POLL_S)
+
+    def _await_upstream(self, deadline_s: float) -> None:
+        """A web server in a container listens before the application behind it does."""
+        description = self._description
+        request = own_request(next(iter(description.warm_up), Request("/")), description)
+        late_s = time.monotonic() + _UPSTREAM_RETRY_S
+        while exchange(description.http_address, request, deadline_s, 0).status == 502:
+            if time.monotonic() > late_s:
+                raise StartFailed("the container's web server cannot reach its application; see its output above")
+            time.sleep(WAIT_STEP_S)
+
+    def copy_server(self, first: "Service") -> None:
+        """Have an additional lane start a container's server as the entry point has done in the `first`."""
+        if self.container:
+            self._application[0].launch = self.container.sole_server(first._tag)
 
     def are_databases_running(self) -> bool:
         """Return whether every database is running."""
@@ -199,6 +225,8 @@ class Service:
                 or (stale_files and any(path in stale_files for path in process.open_paths().values()))
             ):
                 process.kill()
+                if process.spec.root:  # Its entry point may have started daemons.
+                    self.kill_application()
         has_started = _start_missing(self._application) or any(one.spec.replace_workers for one in self._application)
         if has_started:
             self._await_worker()
@@ -234,6 +262,8 @@ class Service:
         self.stop_application()
         for process in self._databases:
             process.stop()
+        if self.container:
+            self.container.close()
         self.shim.close()
 
     def require_supported_server(self, is_running: bool) -> None:
@@ -241,9 +271,13 @@ class Service:
 
         Once it is running, the program that a script has executed is examined.
         """
+        if self.container and is_running:
+            with self.shim.request(time.time_ns() // 1000, os.urandom(32)):
+                self._await_barrier(time.monotonic() + _BARRIER_RETRY_S)
+            check_processes(self.container, bool(self.shim.acceptors()), self._tag)
         for process in self._application:
             spec = process.spec
-            if spec.preload and spec.ready_address == self._description.http_address:
+            if spec.preload and not spec.root and spec.ready_address == self._description.http_address:
                 path = process.program(is_running)
                 if is_unsupported(path):
                     cause = "process %r runs %s, which %s" % (spec.name, path, UNSUPPORTED)
@@ -256,10 +290,28 @@ class Service:
             StartFailed: the step failed.
         """
         _logger.info("set-up step: %s", step.name)  # The image builder matches this text.
-        environment = {**self._description.environment, **step.environment}
-        status = spawn(["/bin/sh", "-ec", step.run], step.user, environment, step.working_directory).wait()
+        status = self._launcher.spawn(step, ["/bin/sh", "-ec", step.run]).wait()
         if status != 0:
             raise StartFailed("the setup step %r failed with status %d; see its output above" % (step.name, status))
+
+    def migrate(self) -> None:
+        """Run the container's migrations with the real clock. The databases must be running.
+
+        Raises:
+            StartFailed: one has failed.
+        """
+        for number, command in enumerate(self.container.spec.migrations if self.container else (), 1):
+            _logger.info("set-up step: migration %d", number)
+            status = self.spawn(command, tag=self._tag).wait()
+            self.kill_application()  # The entry point may have started daemons.
+            if status != 0:
+                raise StartFailed(
+                    "command %d of `migrate` failed with status %d; see its output above" % (number, status)
+                )
+
+    def spawn(self, command: Command, arguments: Sequence[str] = (), **options: Any) -> "subprocess.Popen[bytes]":
+        """Start a command, by default without the shim. See `Launcher.spawn`."""
+        return self._launcher.spawn(command, [*command.command, *arguments], **options)
 
     # ── requests ──
 
@@ -292,14 +344,12 @@ class Service:
             RequestFailed: as `request` does.
         """
         deadline_s = time.monotonic() + command.timeout_ms / 1000
-        environment = self.shim.preloaded({**self._description.environment, **command.environment})
         with tempfile.TemporaryFile() as stdin, self._working(context, deadline_s) as check:
             stdin.write(text.encode())
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
-                line = [*command.command, *arguments]
-                child = spawn(line, command.user, environment, command.working_directory, tag=self._tag, **streams)
+                child = self.spawn(command, arguments, preload=True, tag=self._tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
             output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
@@ -312,7 +362,7 @@ class Service:
     def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
         """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
         disk, exits = DiskGuard(self._description), self.exits
-        late_work = LateWork(self.shim, self._tag, self._database_ids, exits.serve)
+        late_work = LateWork(self.shim, self._tag, self._database_ids, exits.serve, self.container is None)
 
         def check() -> None:
             exits.check()

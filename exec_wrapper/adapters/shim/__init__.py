@@ -33,7 +33,7 @@ _WORKER_WAIT_S = 0.0005
 """About the cost of a barrier probe."""
 
 FIXED_ADDRESSES_VARIABLE = "SPARE_FIXED_ADDRESSES"
-"""`processes.spawn` starts a program that has this variable without address randomization."""
+"""`http.launcher` starts a program that has this variable without address randomization."""
 LANES_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
@@ -219,7 +219,7 @@ class Shim:
         self._page = _Page.from_buffer(self._memory)
         self._generation = 0
         self._page.lane, self._page.adapter_pid = lane, os.getpid()
-        stores = b"".join(os.fsencode(os.path.realpath(path)) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
+        stores = b"".join(os.fsencode(path) + b"\0" for path in store_paths)[: _Page.stores.size - 2]
         self._memory[_Page.stores.offset : _Page.stores.offset + len(stores)] = stores
 
     def preloaded(self, environment: Dict[str, str], is_database: bool = False) -> Dict[str, str]:

@@ -79,6 +79,7 @@
 #include "preload/appending.c"
 #include "preload/ties.c"
 #include "preload/catalogs.c"
+#include "preload/container.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

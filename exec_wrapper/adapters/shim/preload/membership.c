@@ -128,6 +128,7 @@ __attribute__((constructor)) static void start_shim(void) {
     process.is_synchronous = is_synchronous_program(program_invocation_short_name);
     process.needs_steady_clock = mapped->monotonic_offset_ns && EXPORTED("node_module_register");
     if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
+    enter_container();
     number_process();
     pthread_atfork(NULL, NULL, number_process);
 }
@@ -148,6 +149,7 @@ static size_t count_of(char *const environment[]) {
 
 /* The environment of a new program, with the shim's settings; `extended` must have space for them and a NULL. */
 static char *const *with_shim(char *const environment[], char *extended[]) {
+    if (container.kept_count) return with_kept(environment, extended);
     if (!in_application() || !environment) return environment;
     size_t size = 0;
     for (; environment[size]; size++) {
@@ -161,14 +163,24 @@ static char *const *with_shim(char *const environment[], char *extended[]) {
 }
 
 int execve(const char *path, char *const arguments[], char *const environment[]) {
-    char *extended[count_of(environment) + SETTING_COUNT + 1];
+    char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(environment)];
     return REAL(execve)(path, arguments, with_shim(environment, extended));
+}
+
+/* Within the C library, these do not pass through the function above. */
+int execv(const char *path, char *const arguments[]) {
+    return container.kept_count ? execve(path, arguments, environ) : REAL(execv)(path, arguments);
+}
+int execvp(const char *name, char *const arguments[]) {
+    if (!container.kept_count) return REAL(execvp)(name, arguments);
+    char *extended[count_of(environ) + kept_space(environ)];
+    return execvpe(name, arguments, with_kept(environ, extended));
 }
 
 #define SPAWN(name)                                                                                           \
     int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \
              const posix_spawnattr_t *attributes, char *const arguments[], char *const environment[]) {       \
-        char *extended[count_of(environment) + SETTING_COUNT + 1];                                            \
+        char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(environment)];                  \
         return REAL(name)(pid, path, actions, attributes, arguments, with_shim(environment, extended));       \
     }
 SPAWN(posix_spawn)

@@ -15,6 +15,7 @@ static bool is_terminator(const struct sockaddr *to, socklen_t size) {
 
 /* Between the requests of the first lane, the adapter refuses the mail or the call, and tells the operator. */
 static bool admit_connection(const struct sockaddr *to, socklen_t size) {
+    if (leaves_lane(to, size)) return note_refusal(), false;
     if (!is_application() || !(page->lane || open_generation()) || !is_terminator(to, size)) return true;
     if (is_restricted()) return note_refusal(), false;
     if (is_stray()) report_stray();

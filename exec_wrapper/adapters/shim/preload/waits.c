@@ -33,8 +33,10 @@ struct wait {
 static bool continues_request(const struct wait *wait) {
     if (process.born_generation == wait->generation) return true;
     if (self.is_timer) return false;
-    /* The thread that accepts may be waiting for the next connection, but these two kinds never sleep for that. */
-    if (has_accepted() && !(wait->kind == FOR_TIME && (self.runs_loop || process.is_synchronous))) return false;
+    /* The thread that accepts may be waiting for the next connection, but these two kinds never sleep for that. In a
+     * container, any sleep counts, because another worker may answer the barrier. */
+    bool sleeps_for_request = self.runs_loop || process.is_synchronous || container.kept_count;
+    if (has_accepted() && !(wait->kind == FOR_TIME && sleeps_for_request)) return false;
     if (wait->kind == FOR_TIME && self.has_written) return true;
     if (wait->kind != FOR_TIME && self.born_generation != wait->generation) return false;
     int64_t now_ns = real_ns(CLOCK_MONOTONIC);

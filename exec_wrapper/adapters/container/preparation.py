@@ -1,0 +1,181 @@
+"""What the setup of an image changes in a container's tree, and what it checks once the application runs."""
+
+import logging
+import os
+import re
+import stat
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import List
+
+from exec_wrapper.adapters.container.runtime import RunningContainer
+from exec_wrapper.adapters.container.server import listeners
+from exec_wrapper.adapters.container.tree import Account, Tree, is_below
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
+from exec_wrapper.protocol.description import Description, StoreSpec
+from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER
+from exec_wrapper.stores.files.selection import FILE_ENDINGS
+
+_notes = logging.getLogger(NOTES_LOGGER)
+
+_SCHEDULERS = ("cron", "crond", "anacron", "fcron", "supercronic", "go-crond", "yacron")
+_SENDMAIL_PATHS = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
+_PID_BYTES_MAX = 16
+_FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
+_FPM_SETTINGS = {b"pm": b"static", b"pm.max_children": b"1", b"pm.max_requests": b"0"}
+_APACHE_FILES = (
+    "/etc/apache2/apache2.conf",
+    "/etc/apache2/httpd.conf",
+    "/etc/httpd/conf/httpd.conf",
+    "/usr/local/apache2/conf/httpd.conf",
+)
+_APACHE_SETTINGS = b"""
+# Added by SPARE: one worker, which is never recycled, and no reply with a boundary that is chosen at the start.
+MaxConnectionsPerChild 0
+MaxRanges 1
+<IfModule mpm_prefork_module>
+  StartServers 1
+  MinSpareServers 1
+  MaxSpareServers 2
+  ServerLimit 1
+  MaxRequestWorkers 1
+  LogLevel mpm_prefork:crit
+</IfModule>
+"""
+
+
+def prepare_tree(description: Description) -> Description:
+    """Adapt the tree before any of its programs has run. Return the description with the real paths of the volumes."""
+    container = description.container
+    assert container is not None
+    tree = Tree(container.root)
+    account = tree.account(container.user)
+    tree.make_directory("/tmp", mode=0o1777)  # noqa: S108 - in the container
+    names = "".join("127.0.0.1 %s\n" % name for name in ("localhost", *container.hosts))
+    tree.write("/etc/hosts", names.encode() + Path("/etc/hosts").read_bytes(), 0o644)
+    tree.write("/etc/hostname", b"localhost\n", 0o644)
+    tree.write("/etc/resolv.conf", b"nameserver 127.0.0.1\noptions timeout:1 attempts:1\n", 0o644)
+    sendmail = Path(description.shim_path).with_name("spare-sendmail")
+    for inner in _SENDMAIL_PATHS if sendmail.exists() else ():
+        tree.write(inner, sendmail.read_bytes(), 0o755)
+    stores = [_volume(tree, spec, account) for spec in description.stores]
+    paths = [spec.options["path"] for spec in stores if spec.kind == "files"]
+    for index, path in enumerate(paths):
+        for other in paths[:index]:
+            if is_below(path, other) or is_below(other, path):
+                pair = (tree.inner(path), tree.inner(other))
+                raise StartFailed("links make the volumes %s and %s overlap; remove one from `state`" % pair)
+    _move_files(tree, paths, account)
+    _configure_one_worker(tree)
+    scratch = [tree.resolve(one) for one in description.scratch_directories if not tree.contains(one)]
+    return replace(description, stores=stores, scratch_directories=scratch)
+
+
+def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
+    """Add the description's files. In a volume, they and their new directories belong to the container's user."""
+    for inner, entry in list(Tree(tree.root + ".files").files()):
+        is_state = any(is_below(tree.resolve(inner), volume) for volume in volumes)
+        for parent in reversed(Path(inner).parents) if is_state else ():
+            tree.make_directory(str(parent), account)
+        path = tree.write(inner, Path(entry.path).read_bytes(), stat.S_IMODE(entry.stat().st_mode))
+        if is_state or not entry.stat().st_mode & stat.S_IROTH:
+            os.chown(path, account.user_id, account.group_id)
+        os.unlink(entry.path)
+
+
+def _volume(tree: Tree, spec: StoreSpec, account: Account) -> StoreSpec:
+    if spec.kind != "files" or not tree.contains(spec.options["path"]):
+        return spec
+    inner = tree.inner(spec.options["path"])
+    path = tree.resolve(inner)
+    is_file = os.path.isfile(path) if os.path.exists(path) else path.endswith(FILE_ENDINGS)
+    tree.make_directory(tree.inner(os.path.dirname(path) if is_file else path), account)
+    return replace(spec, options={**spec.options, "path": path})
+
+
+def _configure_one_worker(tree: Tree) -> None:
+    """Both servers start and stop workers as they see fit, and a worker that vanishes counts as a crash."""
+    for inner in _APACHE_FILES:
+        if text := tree.read(inner):
+            tree.write(inner, text + _APACHE_SETTINGS)
+    for inner, _ in [*tree.files("/etc"), *tree.files("/usr/local/etc")]:
+        if _FPM_POOL.fullmatch(inner) and (text := tree.read(inner)):
+            for key, value in _FPM_SETTINGS.items():
+                text = re.sub(rb"(?m)^[ \t]*%s[ \t]*=.*" % re.escape(key), b"%s = %s" % (key, value), text)
+            tree.write(inner, text)
+
+
+def check_processes(container: RunningContainer, is_accepted: bool, tag: int) -> None:
+    """Report schedulers, and raise `StartFailed` if a server bypasses the shim.
+
+    `is_accepted` tells whether the shim has seen a process accept a connection to the HTTP port.
+    """
+    process_ids = [one for one in container.process_ids() if process_table.has_tag(one, tag)]
+    for name in sorted({info.name for info in map(process_table.inspect, process_ids) if info} & set(_SCHEDULERS)):
+        _notes.warning("warning: the container runs %s, whose writes are undone; use [[periodic]] instead", name)
+    programs = []
+    for port, owners in sorted(listeners(process_ids).items()):
+        link = "/proc/%d/exe" % max(owners)
+        programs.append(container.tree.inner(os.path.realpath(link)))
+        if is_unsupported(link):
+            cause = "%s listens on port %d and %s" % (programs[-1], port, UNSUPPORTED)
+            if not is_accepted:
+                raise StartFailed(
+                    "%s. If it is only a proxy, set command and port under [container] to those of the application "
+                    "behind it; otherwise run it outside, with the cell as its PostgreSQL" % cause
+                )
+            _notes.warning("warning: %s", cause)
+    if not is_accepted:
+        raise StartFailed(
+            "the container's server (%s) has not loaded the shim, for example because sudo or a static program has "
+            "removed LD_PRELOAD; set entrypoint, command and user under [container] to start it directly"
+            % ", ".join(sorted(set(programs)))
+        )
+
+
+def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
+    """Return the sockets of the running container, and the files that hold the id of one of its processes."""
+    ids = {b"%d" % one for one in container.process_ids()}
+    found = []
+    for inner, entry in container.tree.files(skipped=container.view.points):
+        with suppress(FileNotFoundError):
+            status = entry.stat(follow_symlinks=False)
+            is_small = stat.S_ISREG(status.st_mode) and status.st_size <= _PID_BYTES_MAX
+            is_candidate = is_small and status.st_mtime >= int(since_s) - 1 and re.search("pid|lock|/run/", inner, re.I)
+            if stat.S_ISSOCK(status.st_mode) or (is_candidate and container.tree.read(inner).strip() in ids):
+                found.append(inner)
+    return sorted(found)
+
+
+def finish_tree(container: RunningContainer, description: Description, leftovers: List[str]) -> Description:
+    """Clean up after the application has stopped. Return the description with what a later start must remove."""
+    tree, volumes = container.tree, container.view.volumes
+    container.kill_all()
+    for path in volumes:
+        if os.path.realpath(path) != path:
+            inner = tree.inner(path)
+            pair = (inner, tree.inner(tree.resolve(inner)))
+            raise StartFailed("the container has turned %s into a link; name its target, %s, in `state`" % pair)
+    for inner in leftovers:
+        tree.remove(inner)
+    if description.outside_certificate:
+        trust_authority(container, Path(AUTHORITY_PATH).read_bytes())
+    # In a volume, they are undone together with all that a start writes.
+    kept = [one for one in leftovers if not any(is_below(tree.root + one, path) for path in volumes)]
+    return replace(description, container=replace(container.spec, leftovers=kept))
+
+
+def trust_authority(container: RunningContainer, certificate: bytes) -> None:
+    """Add a certificate to the lists of the system and of libraries, except those in the state."""
+    tree, skipped = container.tree, {*container.view.points, *container.view.volumes}
+    lists = {tree.resolve(inner) for inner, entry in tree.files(skipped=skipped) if entry.name in AUTHORITY_LISTS}
+    lists.update(filter(os.path.isfile, map(tree.resolve, ("/etc/ssl/cert.pem", "/usr/lib/ssl/cert.pem"))))
+    # Before Debian 12, OpenSSL has no list, only a directory with a file for each authority.
+    if not os.path.lexists(tree.resolve("/usr/lib/ssl/cert.pem")):
+        lists.add(tree.resolve("/usr/lib/ssl/cert.pem"))
+    for inner in (tree.inner(path) for path in lists if not any(is_below(path, other) for other in skipped)):
+        tree.write(inner, tree.read(inner) + b"\n" + certificate)
+    tree.write(AUTHORITY_PATH, certificate)

@@ -1,0 +1,81 @@
+"""Keeps the processes of a container in its tree, although they may run as the real root user during a build.
+
+    way out                               what closes it
+    a second chroot, a mount, a device    the capabilities for them are dropped
+    a new user namespace                  the kernel refuses one in a chroot
+    /proc/PID/root or ptrace              each process of the guest has a capability that the container lacks
+    a set-user-ID file for a database     the processes of the guest cannot gain privileges
+    /proc/sys, the hooks, the shim        read-only mounts; see `view`
+
+Both functions run between fork and exec.
+
+Source: capabilities(7); ptrace(2), "Ptrace access mode checking".
+"""
+
+import ctypes
+import errno
+import os
+
+from exec_wrapper.adapters.container.tree import Account
+
+_KEPT = {
+    "CHOWN": 0,
+    "DAC_OVERRIDE": 1,
+    "FOWNER": 3,
+    "FSETID": 4,
+    "KILL": 5,
+    "SETGID": 6,
+    "SETUID": 7,
+    "SETPCAP": 8,
+    "NET_BIND_SERVICE": 10,
+    "AUDIT_WRITE": 29,
+}
+"""Those of Docker, without MKNOD, NET_RAW, SETFCAP and SYS_CHROOT."""
+_CAP_LEASE = 28
+_PR_SET_KEEPCAPS, _PR_CAPBSET_DROP, _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT = 8, 24, 38, 47
+_PR_CAP_AMBIENT_RAISE = 2
+_CAPABILITY_VERSION = 0x20080522
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_prctl, _capget, _capset = _libc.prctl, _libc.capget, _libc.capset
+_prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+
+
+def enter_tree(root: str, account: Account, directory: str) -> None:
+    """Become a process of the container. The capabilities end with the exec, which also closes our descriptors."""
+    os.chroot(root)
+    os.chdir("/")
+    os.chdir(directory)
+    os.getcwd()  # Fails if a link into /proc has led out of the tree.
+    for capability in set(range(64)).difference(_KEPT.values()):
+        if _prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0) and ctypes.get_errno() != errno.EINVAL:
+            _check(-1)
+    _set_inheritable(0)
+    _become(account)
+
+
+def stay_out_of_reach(account: Account) -> None:
+    """Become a process of the guest that the container cannot inspect, even after it has taken the same user id."""
+    _check(_prctl(_PR_SET_KEEPCAPS, 1, 0, 0, 0))
+    _become(account)
+    _set_inheritable(1 << _CAP_LEASE)
+    _check(_prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_LEASE, 0, 0))
+    _check(_prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+
+
+def _become(account: Account) -> None:
+    os.setgroups(account.groups)
+    os.setgid(account.group_id)
+    os.setuid(account.user_id)
+
+
+def _set_inheritable(mask: int) -> None:
+    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
+    _check(_capget(header, sets))
+    sets[2], sets[5] = mask, 0
+    _check(_capset(header, sets))
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,0 +1,147 @@
+"""A container while the adapter runs: its mounts, its output, and how a process enters it."""
+
+import os
+import signal
+import stat
+import subprocess
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Callable, Dict, List, Optional
+
+from exec_wrapper.adapters.container import privileges
+from exec_wrapper.adapters.container.server import Launch, companions, parse_launch
+from exec_wrapper.adapters.container.tree import Account, Tree
+from exec_wrapper.adapters.container.view import CONSOLE, View
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.protocol.description import Description, Process
+
+_LANE_PORT_BASE = 61000
+"""As in preload/container.c."""
+_LAUNCH_BYTES_MAX = 4 << 20
+_WEB_SERVERS = ("nginx", "openresty", "haproxy", "lighttpd")
+_GUNICORN_OPTIONS = "--workers=1 --max-requests=0 --timeout=0"
+"""They override a configuration file. A worker that is recycled, or killed after a pause, would count as a crash."""
+
+
+class RunningContainer:
+    """The container of a service. All lanes share it."""
+
+    def __init__(self, description: Description) -> None:
+        """Make the mounts. The description must have a container, and its run directory must exist."""
+        assert description.container is not None
+        self.spec = description.container
+        self.tree = Tree(self.spec.root)
+        self._description = description
+        self._launch_path = Path(description.run_directory, "launch")
+        if description.has_own_network:  # As in Docker, any user may listen on port 80.
+            Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0", encoding="ascii")
+        with ExitStack() as resources:
+            self._launch_path.unlink(missing_ok=True)
+            self._launch = resources.enter_context(self._launch_path.open("x+b")).fileno()
+            os.fchmod(self._launch, 0o622)
+            self.view = View(self.tree, description)
+            resources.callback(self.view.close)
+            self.output = self._forward_output(resources)
+            resources.callback(self.kill_all)
+            self._resources = resources.pop_all()
+
+    def close(self) -> None:
+        """Kill all processes in the tree, and remove its mounts."""
+        self._resources.close()
+
+    def _forward_output(self, resources: ExitStack) -> int:
+        console = self.tree.resolve(CONSOLE)
+        with open(os.open(console, os.O_RDONLY | os.O_NONBLOCK), "rb") as source:
+            os.set_blocking(source.fileno(), True)
+            output = os.open(console, os.O_WRONLY)
+            resources.enter_context(subprocess.Popen(["/bin/cat"], stdin=source, stdout=2))
+        resources.callback(os.close, output)
+        return output
+
+    def process_ids(self) -> List[int]:
+        """Return all processes in the tree. Unlike its tag, a process cannot change its root."""
+        return [one for one in process_table.process_ids() if process_table.has_root(one, self.tree.root)]
+
+    def kill_all(self) -> None:
+        """Kill all processes in the tree, including the daemons of steps."""
+        while found := self.process_ids():
+            process_table.send_signal(found, signal.SIGSTOP)
+            process_table.kill_all(found)
+
+    def remove_leftovers(self) -> None:
+        """Remove the pid files and sockets of an earlier start, which many servers take for a running instance."""
+        for inner in self.spec.leftovers:
+            self.tree.remove(inner)
+
+    def entrance(self, account: Account, directory: str, has_terminal: bool) -> Callable[[], None]:
+        """Return the function with which a new process enters the container."""
+        self.tree.make_directory(directory)
+
+        def enter() -> None:
+            if not has_terminal:
+                os.setsid()  # Apache, and scripts with `kill 0`, signal their whole process group.
+            for stream in (1, 2):
+                if stat.S_ISFIFO(os.fstat(stream).st_mode):
+                    with suppress(PermissionError):
+                        os.fchmod(stream, 0o622)
+            privileges.enter_tree(self.tree.root, account, directory)
+
+        return enter
+
+    def shim_settings(self, environment: Dict[str, str], needed: Dict[str, str]) -> Dict[str, str]:
+        """Return the variables that preload/container.c reads, and those that make servers start one worker.
+
+        `needed` has what the shim adds to an empty environment.
+        """
+        kind, _, port = self._description.http_address.rpartition(":")
+        settings = {"SPARE_SHIM_PORT": port if kind.startswith("tcp:") else "0"}
+        settings["SPARE_SHIM_LAUNCH"] = str(self._launch_path)
+        options = "%s %s" % (environment.get("GUNICORN_CMD_ARGS", ""), _GUNICORN_OPTIONS)
+        kept = "\t".join("%s=%s" % item for item in {**needed, **settings}.items())
+        workers = {"WEB_CONCURRENCY": "1"} if environment.get("WEB_CONCURRENCY", "0") != "0" else {}
+        return {**settings, **workers, "GUNICORN_CMD_ARGS": options.strip(), "SPARE_SHIM_KEEPS": kept}
+
+    # ── the server ──
+
+    def launch(self) -> Optional[Launch]:
+        """Return how the server of the first lane was started, if it has loaded the shim."""
+        return parse_launch(os.pread(self._launch, min(os.fstat(self._launch).st_size, _LAUNCH_BYTES_MAX), 0))
+
+    def may_be_proxy(self, tag: int) -> bool:
+        """Return whether the server may pass requests to a process that is not ready yet."""
+        launch = self.launch()
+        return launch is not None and (
+            os.path.basename(launch.program) in _WEB_SERVERS or bool(companions(launch.process_id, tag))
+        )
+
+    def sole_server(self, tag: int) -> Launch:
+        """Return what an additional lane starts. It cannot run the entry point, which may write to the stores.
+
+        Raises:
+            StartFailed: a copy of the server would not be a copy of the whole application.
+        """
+        launch = self.launch()
+        if launch is None:
+            raise StartFailed("the container does not listen on the HTTP port itself")
+        others = companions(launch.process_id, tag)
+        if others:
+            raise StartFailed("the container runs %s beside its server" % ", ".join(others))
+        return launch
+
+    def is_main(self, process: Process) -> bool:
+        """Return whether a process runs the image's entry point."""
+        inside = [one for one in self._description.processes if one.root]
+        serving = [one for one in inside if one.ready_address == self._description.http_address]
+        return any(one.name == process.name for one in (serving or inside)[-1:])
+
+
+def lane_description(description: Description, lane: int) -> Description:
+    """Return the description with the port to which the shim moves the server of an additional lane."""
+    first, own = description.http_address, "tcp:127.0.0.1:%d" % (_LANE_PORT_BASE + lane)
+    processes = [
+        replace(one, ready_address=own) if one.ready_address == first else one for one in description.processes
+    ]
+    barrier = description.barrier and replace(description.barrier, address=own)
+    return replace(description, http_address=own, processes=processes, barrier=barrier)

@@ -1,0 +1,59 @@
+"""Finds out what a container's entry point has started. The *server* is the program that has bound the HTTP port."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Collection, Dict, List, NamedTuple, Optional, Set
+
+from exec_wrapper.adapters.container.tree import Account
+from exec_wrapper.adapters.http import process_table
+
+_LISTENING = "0A"
+
+
+class Launch(NamedTuple):
+    """How the server was started, after the entry point had done its work."""
+
+    process_id: int
+    account: Account
+    program: str
+    directory: str
+    command: List[str]
+    environment: Dict[str, str]
+
+
+def parse_launch(record: bytes) -> Optional[Launch]:
+    """Parse what `record_launch` in preload/container.c has written. Return None if it is incomplete."""
+    try:
+        numbers, program, directory, *rest, end = os.fsdecode(record).split("\0")
+        process_id, argument_count, user_id, group_id, *groups = map(int, numbers.split())
+    except ValueError:
+        return None
+    environment = dict(one.partition("=")[::2] for one in rest[argument_count:])
+    account = Account(user_id, group_id, groups, "/")
+    return Launch(process_id, account, program, directory, rest[:argument_count], environment) if end == "." else None
+
+
+def companions(server_id: int, tag: int) -> List[str]:
+    """Return the names of the application's processes that are neither above nor below the server."""
+    found = {one: info for one in process_table.tagged(tag) if (info := process_table.inspect(one))}
+    for one in process_table.descendants(server_id):
+        found.pop(one, None)
+    while server_id in found:
+        server_id = found.pop(server_id).parent
+    return sorted({info.name for info in found.values()})
+
+
+def listeners(process_ids: Collection[int]) -> Dict[int, Set[int]]:
+    """Return those of the processes that listen on each TCP port."""
+    ports = {}
+    for table in ("tcp", "tcp6"):
+        with suppress(FileNotFoundError):
+            for fields in map(str.split, Path("/proc/thread-self/net", table).read_text(encoding="ascii").splitlines()):
+                if fields[3] == _LISTENING:
+                    ports["socket:[%s]" % fields[9]] = int(fields[1].rpartition(":")[2], 16)
+    found: Dict[int, Set[int]] = {}
+    for process_id in process_ids:
+        for target in ports.keys() & process_table.open_paths(process_id).values():
+            found.setdefault(ports[target], set()).add(process_id)
+    return found

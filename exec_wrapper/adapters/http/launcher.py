@@ -1,0 +1,183 @@
+"""Starts the programs of a service, in the guest or in its container, with their user and environment."""
+
+import ctypes
+import os
+import pwd
+import signal
+import subprocess
+from functools import partial
+from pathlib import Path
+from typing import Any, Callable, Dict, Optional, Sequence, Union
+
+from exec_wrapper.adapters.container.privileges import stay_out_of_reach
+from exec_wrapper.adapters.container.runtime import RunningContainer
+from exec_wrapper.adapters.container.server import Launch
+from exec_wrapper.adapters.container.tree import Account
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http.process_table import set_tag
+from exec_wrapper.adapters.shim import FIXED_ADDRESSES_VARIABLE, Shim, library_for
+from exec_wrapper.protocol.description import Command, Description, Directory, Process, Step
+
+Spec = Union[Process, Command, Step]
+_PR_SET_PDEATHSIG = 1
+_ADDR_NO_RANDOMIZE = 0x40000
+_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_GUEST_ENVIRONMENT = {"PATH": _PATH, "LANG": "C.UTF-8", "TZ": "UTC"}
+_CONTAINER_ENVIRONMENT = {"PATH": _PATH, "HOSTNAME": "localhost"}
+
+
+class Launcher:
+    """Starts the programs of one lane."""
+
+    def __init__(self, description: Description, shim: Shim, container: Optional[RunningContainer]) -> None:
+        self._description = description
+        self._shim = shim
+        self.container = container
+
+    def environment(self, spec: Spec, preload: bool = False) -> Dict[str, str]:
+        """Return the variables of a program, except those that follow from its user."""
+        description, container = self._description, self._container_of(spec)
+        is_database = isinstance(spec, Process) and spec.is_database
+        secrets = {} if is_database else description.secret_environment
+        plain = {
+            **(_CONTAINER_ENVIRONMENT if container else _GUEST_ENVIRONMENT),
+            **description.environment,
+            **(container.spec.environment if container else {}),
+            **{name: _read_secret(Path(description.secrets_directory, file)) for name, file in secrets.items()},
+            **spec.environment,
+        }
+        if not preload:
+            return plain
+        if container is None:
+            return self._shim.preloaded(plain, is_database)
+        shell = container.tree.resolve("/bin/sh")
+        library = library_for(shell if os.path.exists(shell) else self.program(spec), description.shim_path)
+        loaded, needed = self._shim.preloaded(plain), self._shim.preloaded({})
+        for variables in (loaded, needed):
+            variables["LD_PRELOAD"] = variables["LD_PRELOAD"].replace(description.shim_path, library, 1)
+        return {**loaded, **container.shim_settings(plain, needed)}
+
+    def program(self, spec: Spec) -> str:
+        """Return the guest's path of the program that a command names."""
+        name, container = "/bin/sh" if isinstance(spec, Step) else spec.command[0], self._container_of(spec)
+        directories = [""] if "/" in name else self.environment(spec)["PATH"].split(":")
+        paths = [os.path.join(spec.working_directory, directory, name) for directory in directories]
+        paths = list(map(container.tree.resolve, paths)) if container else paths
+        return next(filter(os.path.isfile, paths), paths[0])
+
+    def make_directory(self, spec: Process, directory: Directory) -> None:
+        """Create a directory that a process needs. One that a container image has keeps its owner."""
+        container = self._container_of(spec)
+        if container:
+            container.tree.make_directory(directory.path, container.tree.account(directory.user), directory.mode)
+            return
+        os.makedirs(directory.path, exist_ok=True)
+        os.chown(directory.path, *_account(directory.user)[:2])
+        os.chmod(directory.path, directory.mode)
+
+    def spawn(
+        self,
+        spec: Spec,
+        command: Sequence[str],
+        preload: bool = False,
+        tag: int = 0,
+        orphan_signal: int = signal.SIGKILL,
+        **options: Any,
+    ) -> "subprocess.Popen[bytes]":
+        """Start `command` with the root, user, directory and environment of `spec`.
+
+        Args:
+            preload: whether it loads the shim.
+            tag: if not 0, marks the process and its descendants; see `process_table`.
+            orphan_signal: is sent to it when the calling thread ends.
+            options: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
+
+        Raises:
+            StartFailed: the user, the program or the directory does not exist.
+        """
+        container, environment = self._container_of(spec), self.environment(spec, preload)
+        if container is None:
+            place = (spec.user, environment, spec.working_directory)
+            return spawn(command, *place, orphan_signal, tag, is_beside_container=bool(self.container), **options)
+        account = container.tree.account(spec.user)
+        has_terminal = "stdin" in options and options["stdin"] is None and os.isatty(0)
+        enter = container.entrance(account, spec.working_directory, has_terminal)
+        options = {"stdout": container.output, "stderr": None if "stdout" in options else container.output, **options}
+        try:
+            return _start(command, enter, tag, orphan_signal, env={"HOME": account.home, **environment}, **options)
+        except OSError as error:
+            raise StartFailed(
+                "cannot start %s as %s: %s; the container image must have this program and its interpreter"
+                % (command[0], spec.user, error.strerror)
+            ) from error
+
+    def repeat(self, spec: Process, launch: Launch, tag: int) -> "subprocess.Popen[bytes]":
+        """Start a copy of the container's server, with the page of this lane."""
+        assert self.container is not None
+        own = {name: value for name, value in self.environment(spec, True).items() if name.startswith("SPARE_SHIM_")}
+        enter, output = self.container.entrance(launch.account, launch.directory, False), self.container.output
+        options = {"executable": launch.program, "env": {**launch.environment, **own}}
+        return _start(launch.command, enter, tag, signal.SIGKILL, stdout=output, stderr=output, **options)
+
+    def _container_of(self, spec: Spec) -> Optional[RunningContainer]:
+        assert not spec.root or self.container, "a description with a root has a container"
+        return self.container if spec.root else None
+
+
+def spawn(
+    command: Sequence[str],
+    user: str,
+    environment: Dict[str, str],
+    working_directory: str,
+    orphan_signal: int = signal.SIGKILL,
+    tag: int = 0,
+    is_beside_container: bool = False,
+    **options: Any,
+) -> "subprocess.Popen[bytes]":
+    """Start a program of the guest; see `Launcher.spawn`."""
+    account = _account(user)
+    enter = partial(stay_out_of_reach, account) if is_beside_container else None
+    if enter is None and account.user_id != os.getuid():
+        options.update(user=account.user_id, group=account.group_id, extra_groups=account.groups)
+    environment = {**_GUEST_ENVIRONMENT, "HOME": account.home, "USER": user, **environment}
+    try:
+        return _start(command, enter, tag, orphan_signal, env=environment, cwd=working_directory, **options)
+    except OSError as error:
+        raise StartFailed("cannot start %s as %s: %s" % (command[0], user, error)) from error
+
+
+def _start(
+    command: Sequence[str], enter: Optional[Callable[[], None]], tag: int, orphan_signal: int, **options: Any
+) -> "subprocess.Popen[bytes]":
+    libc = ctypes.CDLL(None)
+    prctl, personality = libc.prctl, libc.personality
+
+    def prepare() -> None:
+        if enter:
+            enter()
+        prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
+        if options["env"].get(FIXED_ADDRESSES_VARIABLE):
+            personality(_ADDR_NO_RANDOMIZE)
+        if tag:
+            set_tag(tag)
+
+    options = {"stdin": subprocess.DEVNULL, "stdout": 2, **options}
+    try:
+        return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
+    except subprocess.SubprocessError as error:
+        raise StartFailed("cannot confine %s; a container needs root with all capabilities" % command[0]) from error
+
+
+def _account(user: str) -> Account:
+    try:
+        found = pwd.getpwnam(user)
+    except KeyError:
+        raise StartFailed("there is no user %r in the image" % user) from None
+    return Account(found.pw_uid, found.pw_gid, os.getgrouplist(user, found.pw_gid), found.pw_dir)
+
+
+def _read_secret(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError as error:
+        raise StartFailed("cannot read the secret %s: %s; rebuild the image" % (path, error.strerror)) from error

@@ -1,0 +1,66 @@
+"""Paths and users mean what they mean in the container."""
+
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.adapters.container.tree import Account, Tree
+from exec_wrapper.adapters.errors import StartFailed
+
+pytestmark = pytest.mark.needs("root")
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Tree:
+    (tmp_path / "root").mkdir()
+    tree = Tree(str(tmp_path / "root"))
+    tree.write("/etc/passwd", b"# users\n\nbroken\napp:x:1000:1001::/app:/bin/sh\n")
+    tree.write("/etc/group", b"app:x:1001:\nmail:x:8:other,app\nstaff:x:50:\n")
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("user", "account"),
+    [
+        ("", Account(0, 0, [0], "/")),
+        ("root", Account(0, 0, [0], "/")),
+        ("app", Account(1000, 1001, [8, 1001], "/app")),
+        ("1000", Account(1000, 1001, [8, 1001], "/app")),
+        ("app:staff", Account(1000, 50, [50], "/app")),
+        ("77", Account(77, 0, [0], "/")),
+        ("77:78", Account(77, 78, [78], "/")),
+    ],
+)
+def test_a_user_is_resolved_as_in_docker(tree: Tree, user: str, account: Account) -> None:
+    assert tree.account(user) == account
+
+
+@pytest.mark.parametrize(("user", "cause"), [("daemon", "no user"), ("app:tty", "no group"), ("70000", "above 65535")])
+def test_an_unusable_user_is_refused(tree: Tree, user: str, cause: str) -> None:
+    with pytest.raises(StartFailed, match=cause):
+        tree.account(user)
+
+
+@pytest.mark.parametrize("target", ["{outside}", "../outside", "/../outside"])
+def test_a_link_is_followed_within_the_tree(tree: Tree, tmp_path: Path, target: str) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "kept").write_text("text")
+    Path(tree.root, "link").symlink_to(target.format(outside=outside))
+    tree.make_directory("/link/directory")
+    tree.write("/link/file", b"new")
+    tree.remove("/link/kept")
+    assert (tree.read("/link/file"), tree.read("/link/kept")) == (b"new", b"")
+    assert [path.name for path in outside.iterdir()] == ["kept"]
+
+
+def test_a_loop_of_links_is_refused(tree: Tree) -> None:
+    Path(tree.root, "loop").symlink_to("/loop")
+    with pytest.raises(StartFailed, match="loop of links"):
+        tree.resolve("/loop/file")
+
+
+def test_writing_a_file_leaves_its_other_names_alone(tree: Tree) -> None:
+    Path(tree.root, "sendmail").hardlink_to(tree.write("/busybox", b"all"))
+    tree.write("/sendmail", b"one")
+    assert tree.read("/busybox") == b"all"
