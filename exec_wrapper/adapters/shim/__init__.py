@@ -25,6 +25,8 @@ PYTHON_HOOK = Path(__file__).parents[1] / "python_hook"
 _HOOKS = Path(__file__).parents[1] / "hooks"
 STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
 """In an image with a container: a `sendmail` that needs nothing from the container."""
+_JAVA_OPTIONS = _HOOKS / "java.options"
+"""The builder adds this file, and the agent that it loads, to an image with a JVM."""
 _PAGE_BYTES = 12288
 _IDS_MAX = 64
 _MONOTONIC_EPOCH_NS = 10**18
@@ -231,6 +233,7 @@ class Shim:
             ("NODE_OPTIONS", '--require "%s"' % (_HOOKS / "node.cjs"), " "),
             ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
             ("PERL5OPT", "-I%s -MSpareHook" % _HOOKS, " "),
+            *([("JAVA_TOOL_OPTIONS", _JAVA_OPTIONS.read_text("ascii"), " ")] if _JAVA_OPTIONS.exists() else ()),
             # libm rounds differently on a processor with fused multiply-add.
             ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
         ):
