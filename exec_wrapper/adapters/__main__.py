@@ -10,6 +10,7 @@ from typing import Optional, Sequence
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.container.preparation import prepare_tree
 from exec_wrapper.adapters.factory import start_adapter
+from exec_wrapper.adapters.shell import run_shell
 from exec_wrapper.errors import UpdateNotApplied, UsageError, WrapperError
 from exec_wrapper.host_link import HostLink, report_failed_start
 from exec_wrapper.links import open_link
@@ -92,6 +93,15 @@ def _parser() -> argparse.ArgumentParser:
     action.add_argument("name")
     action.add_argument("arguments", nargs=argparse.REMAINDER)
     action.set_defaults(action=lambda description, args: offline.run_command(description, args.name, args.arguments))
+
+    action = actions.add_parser("migrate", help="run a container's migrations and its entry point, then save the state")
+    action.set_defaults(action=lambda description, _: offline.migrate(description))
+
+    action = actions.add_parser("shell", help="run a command or a shell with the service's environment")
+    action.add_argument("--user", default="")
+    action.add_argument("--guest", action="store_true", help="stay outside the container")
+    action.add_argument("command", nargs=argparse.REMAINDER)
+    action.set_defaults(action=lambda description, args: run_shell(description, args.command, args.user, args.guest))
     return parser
 
 

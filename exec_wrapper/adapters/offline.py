@@ -28,6 +28,7 @@ from exec_wrapper.protocol.outside_messages import ITEM_BYTES_MAX
 from exec_wrapper.stores.fields import pack_fields
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.live_copies import LATEST_MARK_FILE
+from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.service_encoding import state_fields
 from exec_wrapper.stores.service_state import JOURNAL, ServiceState
 from exec_wrapper.stores.sql_records import OutdatedDatabase
@@ -112,6 +113,7 @@ def rescue(description: Description, found: Path, directory: Path) -> None:
     """
     directory.mkdir(parents=True, exist_ok=True)
     with closing(Service(description)) as service, closing(make_state(description)) as state:
+        _name_writer(service, state)
         if (found / JOURNAL).exists():
             shutil.copyfile(found / JOURNAL, Path(description.state_directory, JOURNAL))
             service.start_databases()
@@ -170,7 +172,8 @@ def _complete_dump(state: ServiceState, directory: Path) -> None:
 
 def load(description: Description, directory: Path) -> None:
     """Replace each store for which `directory` has an entry, as `dump` writes it."""
-    with _opened(description) as (_, state):
+    with _opened(description) as (service, state):
+        _name_writer(service, state)
         names = sorted(path.name for path in directory.iterdir())
         if not names or not set(names) <= set(state.stores):
             raise UsageError(
@@ -189,18 +192,49 @@ def run_command(description: Description, name: str, arguments: Sequence[str]) -
     command = next((command for command in description.commands if command.name == name), None)
     if command is None:
         raise UsageError("the service has no command %r" % name)
+    with _without_capture(description) as (service, _):
+        service.start_application()
+        status = service.spawn(command, arguments, stdin=None, stdout=None).wait()
+        if status != 0:
+            raise StartFailed("command %r failed with status %d; the state is unchanged" % (name, status))
+
+
+def migrate(description: Description) -> None:
+    """Run a container's `migrate` commands, start its entry point, and save what they have written."""
+    if description.container is None:
+        raise UsageError("the service has no container; use the action `run`")
+    with _without_capture(description) as (service, state):
+        service.migrate()
+        service.start_application()
+        cast(MigrationMark, state.stores[MigrationMark.name]).renew()
+
+
+@contextmanager
+def _without_capture(description: Description) -> Iterator[Tuple[Service, ServiceState]]:
+    """If the block succeeds, stop the application, and make the content of the stores the state."""
     with _discarding_mail(description), _opened(description) as (service, state):
         _abandon_parked(state)
         for store in state.stores.values():
             store.close()
-        service.start_application()
-        status = service.spawn(command, arguments, stdin=None, stdout=None).wait()
+        container, started_s = service.container, time.time()
+        yield service, state
+        leftovers = find_leftovers(container, started_s) if container else []
         service.stop_application()
+        if container:
+            container.kill_all()
+            for inner in leftovers:
+                container.tree.remove(inner)
         for store in state.stores.values():
             store.open()
-        if status != 0:
-            raise StartFailed("command %r failed with status %d; the state is unchanged" % (name, status))
         state.adopt(state.cursor())
+
+
+def _name_writer(service: Service, state: ServiceState) -> None:
+    """A volume may belong to root and be writable for all. Its files must still belong to the container's user."""
+    for name, store in state.stores.items():
+        if service.container and isinstance(store, FileStore) and name != OUTSIDE_STORE:
+            account = service.container.tree.account(service.container.spec.user)
+            store.writer = (account.user_id, account.group_id) if account.user_id else None
 
 
 def _abandon_parked(state: ServiceState) -> bool:

@@ -7,6 +7,7 @@ from typing import Any, List, Mapping
 from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.protocol.description import Description, live_directories
 from exec_wrapper.stores.files import store as files
+from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.redis import store as redis
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import Store, StoreError
@@ -21,9 +22,10 @@ def make_state(description: Description, is_resumable: bool = False) -> ServiceS
 
 
 def make_stores(description: Description) -> List[Store]:
-    """Return the described stores and the store of the outbox, none of them open."""
+    """Return the described stores and the adapter's own, none of them open."""
     directory = Path(description.state_directory)
     stores = [make_store(spec.kind, spec.name, spec.options, directory) for spec in description.stores]
+    stores += [MigrationMark(description.container)] if description.container else []
     return [*stores, OutsideStore(description)]
 
 

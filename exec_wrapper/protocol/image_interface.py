@@ -11,6 +11,8 @@ NOTES_LOGGER = "exec_wrapper.adapters.dumps"
 SERVICE_LOGGER = "exec_wrapper.adapters.service"
 """The image builder shows the setup steps that this logger announces."""
 
+CONTAINER_DIGEST_PATH = "/etc/spare/container-digest"
+"""Holds the digest of the image of `[container]`."""
 DUMP_READER_MARK = "/opt/spare/exec_wrapper/adapters/dumps/sources.py"
 """This file exists if the image has `stores.dumps`. A host of release 0.3.0 looks for its directory."""
 LIVE_COPIES_MARK = "/opt/spare/exec_wrapper/adapters/stores/live_copies.py"

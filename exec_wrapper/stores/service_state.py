@@ -44,6 +44,7 @@ from exec_wrapper.state_parts import cut_into_parts
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.journal import Journal, JournalError, Span, remove_file, sync_directory
 from exec_wrapper.stores.live_copies import CURSOR_FILE, LiveCopies, decode_cursor
+from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.pending import PendingChanges
 from exec_wrapper.stores.resume_point import RESUME_FILE, Marks, ResumePoint, locate, read_point, write_point
 from exec_wrapper.stores.service_encoding import (
@@ -543,7 +544,7 @@ class ServiceState:
         for name, store in self.stores.items():
             if isinstance(store, CheckedStore) and name in self._copies.directories:
                 yield from store.check_disk(self._copies.directories[name])
-            else:
+            elif not isinstance(store, MigrationMark):
                 yield Uncovered("the store %s was not checked" % name)
 
     # ── snapshots ──

@@ -12,6 +12,7 @@ from msgspec import structs
 
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol import groups
+from exec_wrapper.protocol.image_interface import CONTAINER_DIGEST_PATH
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.stores.files.selection import FILE_ENDINGS
 from exec_wrapper.stores.redis import server as redis
@@ -127,7 +128,8 @@ def define_service(
     certificate = outside.certificate_for(hosts, secrets_directory).read_text(encoding="ascii") if hosts else ""
     recipe = compile_recipe(service, directory, keys, certificate)
     if container is not None:
-        recipe = structs.replace(recipe, disk_mib=recipe.disk_mib + container.size_mib)
+        files = (*recipe.files, RecipeFile(CONTAINER_DIGEST_PATH, container.origin.digest))
+        recipe = structs.replace(recipe, files=files, disk_mib=recipe.disk_mib + container.size_mib)
     if service.java or (container and container.has_jvm):
         recipe = with_agent(recipe, certificate and outside.authority_of(certificate), container is not None)
     lock = _npm_lock(service)

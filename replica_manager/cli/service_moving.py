@@ -51,7 +51,7 @@ _image_option = click.option("--image", metavar="NAME", default="", help="Image 
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
 @click.option("--sql", multiple=True, metavar="FILE", help="SQL dump to import. It may be compressed or archived.")
 @click.option(
-    "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the content of the state directory PATH."
+    "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the state directory or state file PATH."
 )
 @click.option("--redis", multiple=True, metavar="FILE", help="RDB file to import as the content of Redis.")
 @_run_option

@@ -72,27 +72,40 @@ def get(settings: Settings, path: str, full_log: bool, place: Path, directory: P
         _print_stderr(head.decode(errors="replace") + "\n")
         print_service_output(body)
         _print_log(instance.console(), len(start_log), full_log)
-        _print_stray_files(site, instance)
+        _print_stray_files(instance)
     return ExitCode.OK if int(head.split()[1]) < 400 else ExitCode.ERROR
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1)
 @click.option("--no-start", is_flag=True, help="Do not start the service.")
+@click.option("--user", default="", metavar="USER", help="Run as this user instead of root or the container's user.")
+@click.option("--guest", is_flag=True, help="With [container]: run outside the container, beside the databases.")
 @site_option
 @directory_option
 @config_option
 @click.pass_obj
-def shell(settings: Settings, command: tuple[str, ...], no_start: bool, place: Path, directory: Path | None) -> int:
-    """Open a root shell in a temporary service instance.
+def shell(
+    settings: Settings,
+    command: tuple[str, ...],
+    no_start: bool,
+    place: Path,
+    directory: Path | None,
+    user: str = "",
+    guest: bool = False,
+) -> int:
+    """Open a shell in a temporary service instance.
 
     With COMMAND, run that instead. Changes affect neither the image nor a cell. The image is built if necessary.
     """
+    from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND
+
+    line = [*ADAPTER_COMMAND, "shell", f"--user={user}", *["--guest"] * guest, *command]
     with _instance(settings, place, directory, needs_http=False) as (_, instance):
         if not no_start:
             instance.start().connect()
         stop_heartbeat()
-        done = instance.run(command or ["bash"], check=False, timeout_s=None, stdin=None, stdout=None, stderr=None)
+        done = instance.run(line, check=False, timeout_s=None, stdin=None, stdout=None, stderr=None)
     return done.returncode
 
 
@@ -140,15 +153,20 @@ def _print_log(console: str, request_offset: int, is_full: bool) -> None:
     _print_stderr(f"\n{title}\n" + "".join(f"  {line}\n" for line in lines))
 
 
-def _print_stray_files(site: "Site", instance: "Instance") -> None:
-    from images.services.compiler import state_directories
+def _print_stray_files(instance: "Instance") -> None:
+    from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
+    from exec_wrapper.stores.files.selection import Selection
 
-    expected = (*_SCRATCH, *state_directories(site.description))
-    stray = [path for path in instance.written_files() if not any(map(PurePosixPath(path).is_relative_to, expected))]
+    description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
+    root = description.container.root if description.container else ""
+    stores = (path for one in description.stores if one.kind == "files" for path in Selection(one.options).tops())
+    expected = (*_SCRATCH, *description.scratch_directories, f"{root}/run", *stores)
+    written = map(PurePosixPath, instance.written_files())
+    stray = [str(path).removeprefix(root) for path in written if not any(map(path.is_relative_to, expected))]
     if not stray:
         _print_stderr("No file was written outside the stores.")
         return
-    _print_stderr("Written outside the stores; add their directories to `state`:")
+    _print_stderr("Written outside the stores; add them or their directories to `state`:")
     for path in stray[:_LISTED_FILES_MAX]:
         _print_stderr(f"  {path}")
     if len(stray) > _LISTED_FILES_MAX:

@@ -13,7 +13,7 @@ from replica_manager.records.processes import Reporter
 from replica_manager.services.cell_gateway import configured_gateway, confirmed_images
 from replica_manager.state.export import export_state
 from replica_manager.state.loading import running_images
-from replica_manager.state.moving import Commands, Mover, Target
+from replica_manager.state.moving import CONTAINER_MIGRATION, Commands, Mover, Target
 
 
 class Migration:
@@ -43,9 +43,11 @@ class Migration:
 
     def plan(self) -> list[str]:
         """Describe the steps of `run`."""
+        names = [CONTAINER_MIGRATION] if self._mover.description.container else []
+        names += [command[0] for command in self._commands]
         return [
             f"refuse new requests, and export the state to {self.old}",
-            f"run {', '.join(command[0] for command in self._commands) or 'no command'} on a copy, with {self.image}",
+            f"run {', '.join(names) or 'no command'} on a copy, with {self.image}",
         ]
 
     def run(self) -> str:

@@ -38,6 +38,7 @@ from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.state.loading import require_loads
 
 DEFAULT_MIGRATION: Final = "migrate"
+CONTAINER_MIGRATION: Final = "the container's migrations and entry point"
 _MOUNT: Final = "/run/spare-moving"
 _FOUND: Final = "/run/spare-found"
 _LENT_STORES: Final = "/opt/spare/exec_wrapper/stores"
@@ -192,6 +193,9 @@ class Mover:
         self, instance: Instance, commands: Commands, writer: StateFileWriter, target: Target, service_time_us: int
     ) -> str:
         """Run the commands, start the service, and write its snapshot exactly as a replica would send it."""
+        if self.description.container:
+            self._tell(f"running {CONTAINER_MIGRATION}")
+            _run(instance, "The migration", "migrate", tell=self._tell)
         for command in commands:
             self._tell(f"running {command[0]}")
             for line in _run(instance, f"The command {command[0]}", "run", *command, tell=self._tell).splitlines():
@@ -359,11 +363,11 @@ def _run(
     done = instance.run([*program, *arguments], check=False, timeout_s=None)
     output, log = (_printable(stream) for stream in (done.stdout, done.stderr))
     for note in _lines_after(f"{NOTES_LOGGER}: ", log):
-        tell(f"  note: {note}")
+        tell(f"  note: {note.replace(f' {CONTAINER_ROOT}/', ' /')}")
     if done.returncode:
         causes, hints = _lines_after("E: ", log), _lines_after("hint: ", log)
         cause = causes[-1] if causes else f"exit code {done.returncode}"
-        shows_output = arguments[0] == "run" or not causes
+        shows_output = arguments[0] in ("run", "migrate") or not causes
         hint = hints[-1] if hints else "docs/serve/databases.md lists what a state can hold."
         raise ServiceError(
             f"{what} failed: {cause}", f"The output ends:\n{_tail(output + log)}" if shows_output else hint

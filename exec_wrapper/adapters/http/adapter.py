@@ -22,6 +22,7 @@ from exec_wrapper.adapters.errors import (
     Parked,
     RequestFailed,
     RequestTimeout,
+    StartFailed,
     WorkerCrashed,
     WorkNotFinished,
 )
@@ -52,6 +53,7 @@ from exec_wrapper.protocol.wire import REQUESTS_FAILING, WARM_UP_FAILED, Notice
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot, configured_lanes
 from exec_wrapper.stores.files.store import FileStore
+from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.redis.protocol import CommandFailed
 from exec_wrapper.stores.redis.server import NAME as REDIS
@@ -115,8 +117,9 @@ class GenericAdapter:
         self._service.exits = self._exits
         try:
             self._state.start(self._service)
+            unmigrated = self._try_migration()
             self._start_application()
-            self._warm_up()
+            self._warm_up(unmigrated)
         except BaseException:
             self.close()
             raise
@@ -389,15 +392,35 @@ class GenericAdapter:
         if self._service.start_application():
             self._undo_start()
 
-    def _undo_start(self) -> None:
-        """What an application writes while it starts belongs to no request either."""
-        self._is_cold = True
+    def _try_migration(self) -> Optional[str]:
+        """If the state is from another container image, do what an upgrade would do, and undo it.
+
+        Returns why the state needs that upgrade, or an empty string; None if the application was not restarted.
+        """
+        mark = self._state.stores.get(MigrationMark.name)
+        if not (isinstance(mark, MigrationMark) and mark.is_foreign):
+            return None
+        self._service.kill_application()
+        cause = ""
+        try:
+            self._service.migrate()
+        except StartFailed as error:
+            cause = str(error)
+        self._service.start_application()
+        if places := self._undo_start():
+            cause = cause or "its start changes %s" % places
+        return cause and "the data needs `spare service upgrade` for this container image: %s" % cause
+
+    def _undo_start(self) -> str:
+        """What an application writes while it starts belongs to no request either. Return where it has written."""
+        self._is_cold, places = True, ""
         self._service.shim.take_stray_writer()
         temporary = self._service.deleted_files()
         try:
             self._state.check_unchanged()
         except StrayChange as error:
-            _logger.warning("undoing what the service wrote while it started: %s", error.places)
+            places = error.places
+            _logger.warning("undoing what the service wrote while it started: %s", places)
             with self._paused():
                 self._discard()
                 self._service.shim.take_stray_writer()
@@ -405,6 +428,7 @@ class GenericAdapter:
         self._undone_files = {
             link: None if link in temporary else _version(link) for link in self._service.deleted_files()
         }
+        return places
 
     def _require_no_lost_write(self) -> None:
         for link, known in self._undone_files.items():
@@ -509,7 +533,7 @@ class GenericAdapter:
         self._state.start_databases(self._service.start_databases)
         self._state.reopen()
 
-    def _warm_up(self) -> None:
+    def _warm_up(self, failure: Optional[str]) -> None:
         """Warm up for a new state. Even if processes are replaced afterwards, the page cache stays warm."""
         description = self._description
         replaces_workers = description.restart_after_warm_up and any(
@@ -519,7 +543,7 @@ class GenericAdapter:
             bool(description.warm_up) and description.restart_after == "never" and not replaces_workers
         )
         # After a failure, the domain still serves: the cause may be in the state, which only a running cell can repair.
-        self._notices.append(Notice(WARM_UP_FAILED, self._request_warm_up()))
+        self._notices.append(Notice(WARM_UP_FAILED, failure or self._request_warm_up()))
 
     def _request_warm_up(self) -> str:
         """Execute the warm-up requests and undo them. Return the last failure, if there is one."""
@@ -701,9 +725,10 @@ class GenericAdapter:
             self._state.set_state(point, parts)
         # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
         # new state.
-        if self._service.drop_caches(everywhere=True):
+        unmigrated = self._try_migration()
+        if unmigrated is None and self._service.drop_caches(everywhere=True):
             self._undo_start()
-        self._warm_up()
+        self._warm_up(unmigrated)
 
     def cursor(self) -> int:
         """See `ServiceAdapter`."""

@@ -89,6 +89,8 @@ class FileStore:
         self.exclusions = Exclusions(exclude, only)
         self.drops_excluded = False
         """Whether a snapshot's excluded paths are left out with a note to the operator, instead of being refused."""
+        self.writer: Optional[Tuple[int, int]] = None
+        """The user and group that get the paths which `load` adds to a directory of root."""
         self._tree = FileTree(path, self.exclusions)
         self._shadow_directory = shadow_directory
         self._change_bytes_max = change_bytes_max
@@ -402,7 +404,8 @@ class FileStore:
         owners = {b"": (status.st_uid, status.st_gid)}
         owners.update((path, (entry.uid, entry.gid)) for path, entry in self._tree.walk() if entry.kind != UNSUPPORTED)
         for edit in edits:
-            uid, gid = owners.setdefault(edit.path, owners[parent_of(edit.path)])
+            inherited = owners[parent_of(edit.path)]
+            uid, gid = owners.setdefault(edit.path, self.writer if self.writer and not inherited[0] else inherited)
             yield edit._replace(entry=edit.entry._replace(uid=uid, gid=gid))
 
     # ── internals ──

@@ -1,5 +1,6 @@
 """The generic adapter over a real gunicorn with a directory of files."""
 
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -228,3 +229,9 @@ def test_a_description_survives_its_json_form(sites: Sites) -> None:
     assert parse_description(description.to_json()) == description
     with pytest.raises(UsageError, match=r"service.processes\[0\].command must be of type list"):
         parse_description('{"name": "a", "http_address": "b", "processes": [{"name": "c", "command": "d"}]}')
+
+
+def test_a_shell_has_the_environment_of_a_service_that_is_not_running(sites: Sites) -> None:
+    (sites.root / "shell.json").write_text(sites.describe(environment={"CODE": "7"}).to_json())
+    line = [sys.executable, "-m", "exec_wrapper.adapters", "--description", sites.root / "shell.json", "shell"]
+    assert subprocess.run([*line, "--user", USER, "sh", "-c", "exit $CODE"], check=False).returncode == 7
