@@ -55,7 +55,7 @@ _WORKER_OPTION: Final = re.compile(
 _WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCESSES|WORKER_COUNT)")
 _HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
 _CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
-_STATE_COST: Final = "These files become data. A cell that already has data needs `spare service upgrade`."
+_STATE_COST: Final = "These files become data. An existing cell needs `spare service dump` and `import`."
 
 
 def propose(finding: Finding, result: Result, service: ServiceDescription, root: Path) -> list[Remedy]:
