@@ -7,8 +7,10 @@ If the file stores differ, their present content becomes the initial state, as a
 
 import sys
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
+from exec_wrapper.adapters.container.preparation import prepare_volume
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.state import make_state
 from exec_wrapper.errors import WrapperError
@@ -27,6 +29,8 @@ def change_stores(old: Description, new: Description) -> Description:
         for step in new.steps_after_start:
             if step not in old.steps_after_start:  # It creates the state directories.
                 service.run_step(step)
+        if new.container is not None:
+            new = replace(new, stores=[prepare_volume(new.container, spec) for spec in new.stores])
         new = with_single_files(new)
         for name in (JOURNAL, RESUME_FILE):
             Path(old.state_directory, name).unlink(missing_ok=True)

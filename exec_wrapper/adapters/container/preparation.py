@@ -15,7 +15,7 @@ from exec_wrapper.adapters.container.tree import Account, Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
-from exec_wrapper.protocol.description import Description, StoreSpec
+from exec_wrapper.protocol.description import Container, Description, StoreSpec
 from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER
 from exec_wrapper.stores.files.selection import FILE_ENDINGS
 
@@ -61,7 +61,7 @@ def prepare_tree(description: Description) -> Description:
     sendmail = Path(description.shim_path).with_name("spare-sendmail")
     for inner in _SENDMAIL_PATHS if sendmail.exists() else ():
         tree.write(inner, sendmail.read_bytes(), 0o755)
-    stores = [_volume(tree, spec, account) for spec in description.stores]
+    stores = [prepare_volume(container, spec) for spec in description.stores]
     paths = [spec.options["path"] for spec in stores if spec.kind == "files"]
     for index, path in enumerate(paths):
         for other in paths[:index]:
@@ -86,13 +86,20 @@ def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
         os.unlink(entry.path)
 
 
-def _volume(tree: Tree, spec: StoreSpec, account: Account) -> StoreSpec:
+def prepare_volume(container: Container, spec: StoreSpec) -> StoreSpec:
+    """Create the directory of a store if the image lacks it. Return the store with its real path."""
+    tree = Tree(container.root)
     if spec.kind != "files" or not tree.contains(spec.options["path"]):
         return spec
     inner = tree.inner(spec.options["path"])
     path = tree.resolve(inner)
     is_file = os.path.isfile(path) if os.path.exists(path) else path.endswith(FILE_ENDINGS)
-    tree.make_directory(tree.inner(os.path.dirname(path) if is_file else path), account)
+    account = tree.account(container.user)
+    if account.user_id == 0:  # It may drop its privileges, and then could have created the directory as this user.
+        above = next(filter(Path.exists, Path(path).parents)).stat()
+        account = account._replace(user_id=above.st_uid, group_id=above.st_gid)
+    mode = 0o1777 if inner == container.environment.get("TMPDIR") else 0o755
+    tree.make_directory(tree.inner(os.path.dirname(path) if is_file else path), account, mode)
     return replace(spec, options={**spec.options, "path": path})
 
 
