@@ -47,7 +47,7 @@ TESTS = (
     *("lintian", "dpkg-dev", "systemd", "python3-venv"),  # checks of the Debian package and the wheel
     "prometheus",  # promtool
     *("nodejs", "ruby", "litmus", "rclone"),  # runtimes that the shim supports, and clients of the example services
-    *("libmojolicious-perl", "starman", "puma"),  # servers that the hooks support
+    *("libmojolicious-perl", "starman", "puma", "unicorn"),  # servers that the hooks support
     *("python3-rq", "python3-celery", "ruby-sidekiq", "ruby-activejob", "ruby-railties"),  # job queues
     *("curl", "procps", "iproute2"),
     "restic",  # backups to a repository

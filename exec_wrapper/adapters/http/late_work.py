@@ -9,7 +9,7 @@ from typing import Callable, Dict, Iterable, List
 
 from exec_wrapper.adapters.errors import WorkNotFinished
 from exec_wrapper.adapters.http import process_table as table
-from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.adapters.shim import READ_WRITE, Shim
 
 QUIET_S = 1.0
 """A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
@@ -66,7 +66,9 @@ class LateWork:
             databases = self._database_ids() if databases is None or children else databases
             if messages != self._shim.database_messages:
                 messages, message_s = self._shim.database_messages, now_s
-            is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
+            # In a lane, the messages may be those of other lanes.
+            is_answering = self._shim.access == READ_WRITE and now_s < message_s + DATABASE_WAIT_S
+            is_answering |= self._shim.has_loop_work
             watched = databases if children or is_answering else []
             own = _threads(children)
             threads = {**_threads([*members, *watched]), **own}

@@ -396,7 +396,7 @@ class Service:
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
         barrier = self._description.barrier
         # The barrier's page would run beside the request's tasks, and could draw their random numbers.
-        daemons = late_work.await_end(deadline_s, on_wait) if self.shim.has_loop_work else []
+        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []
         if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
             self._await_barrier(deadline_s, on_wait)
         for name in daemons + late_work.await_end(deadline_s, on_wait):

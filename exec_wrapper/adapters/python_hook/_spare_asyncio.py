@@ -6,7 +6,7 @@ for a request's timer from an idle one. Every timer that is set during a request
 - One that is due more than `LATE_WORK_S_MAX` after the request's start. Only the delays of the request's own timers
   count towards that, so that a slow replica decides like a fast one.
 - A *tick*: one that follows from the expiry of a timer that is not the request's. Servers and pools have those.
-- A timeout in a task that is older than the request, such as a consumer that waits for its next job.
+- A timeout in a task that had one before the request, such as a consumer that waits for its next job.
 """
 
 import sys
@@ -14,6 +14,7 @@ import threading
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Callable, Optional, Set
+from weakref import WeakKeyDictionary
 
 LATE_WORK_S_MAX = 5.0
 _DELAY_S_MIN = 0.001
@@ -29,10 +30,8 @@ class _Work:
         self.request = request
         self.elapsed_s = 0.0
         self.timers: Set[_Timer] = set()
-        self.tasks: Set[Any] = set()
 
-    def end_task(self, task: Any) -> None:
-        self.tasks.discard(task)
+    def end_task(self, _task: Any) -> None:
         self.report(_hook.END_TASK)
 
     def end_timer(self, timer: "_Timer") -> None:
@@ -85,6 +84,8 @@ class _Timer:
 
 
 _thread = _Thread()
+_first_timeouts: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
+"""The request in which each task has set its first timeout, or 0. Not every task comes from `create_task`."""
 _cause: ContextVar[Optional[_Cause]] = ContextVar("spare_cause", default=None)
 
 
@@ -107,7 +108,8 @@ def _tick(cause: _Cause, callback: Callable[..., Any], *arguments: Any) -> None:
 def _is_older_timeout(loop: Any, callback: Any, work: Optional[_Work]) -> bool:
     if not str(getattr(callback, "__module__", "")).startswith(_TIMEOUT_MODULES):
         return False
-    return work is None or _asyncio.current_task(loop) not in work.tasks
+    task, request = _asyncio.current_task(loop), work.request if work else 0
+    return (task is not None and _first_timeouts.setdefault(task, request) != request) or not request
 
 
 def _set_timer(loop: Any, delay_s: float, schedule: Callable[..., Any], callback: Any, *arguments: Any) -> Any:
@@ -135,7 +137,6 @@ def _watch_tasks(loop_class: Any) -> None:
     def create_task(loop: Any, *arguments: Any, **options: Any) -> Any:
         work, task = _current_work(loop), create(loop, *arguments, **options)
         if work:
-            work.tasks.add(task)
             work.report(_hook.BEGIN_TASK)
             task.add_done_callback(work.end_task)
         return task

@@ -19,6 +19,6 @@ def _load_hidden_module() -> None:
 
 
 # The hidden module may look for another one in turn, and find this file.
-if "_spare_hook" not in sys.modules:
+if __name__ == "sitecustomize" and "_spare_hook" not in sys.modules:
     __import__("_spare_hook").install()
     _load_hidden_module()

@@ -121,6 +121,7 @@ class _Page(ctypes.Structure):
         ("sleeps", _Sleep * 32),
         ("may_have_loop", c_uint32),
         ("loop_work", c_uint32),
+        ("had_loop_work", c_uint32),
         ("writer_count", c_uint32),
         ("writers", c_int32 * 64),
         ("draws", c_uint32 * 1000),
@@ -276,6 +277,11 @@ class Shim:
     def has_loop_work(self) -> bool:
         """Whether a hook knows of an unfinished task or timer of the last request."""
         return bool(self._page.loop_work)
+
+    @property
+    def had_loop_work(self) -> bool:
+        """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
+        return bool(self._page.had_loop_work)
 
     def has_tasks(self) -> bool:
         """Return whether the agent for Java knows of unfinished tasks. It counts them at the end of the page."""

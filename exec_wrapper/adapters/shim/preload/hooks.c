@@ -33,7 +33,7 @@ static int answer_hook(enum hook_call call) {
     if (!in_application()) return 0;
     if (call == GET_REQUEST) return 1 + self.generation % INT_MAX;
     if (process.born_generation == self.generation) return 0; /* The adapter waits for the whole process. */
-    self.runs_loop = true;
+    page->had_loop_work = self.runs_loop = true;
     if (call == BEGIN_TASK || call == END_TASK)
         __atomic_fetch_add(&page->loop_work, call == BEGIN_TASK ? 1 : -1, __ATOMIC_SEQ_CST);
     else set_loop_timers(call == BEGIN_TIMERS);

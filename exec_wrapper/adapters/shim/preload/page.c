@@ -65,6 +65,7 @@ struct shared_page {
     struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads that will go on working for the request */
     uint32_t may_have_loop; /* a member is not known to be synchronous */
     uint32_t loop_work;     /* the unfinished tasks, and the loops with timers, that the hooks have reported */
+    uint32_t had_loop_work; /* they have reported any */
     uint32_t writer_count;
     int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */

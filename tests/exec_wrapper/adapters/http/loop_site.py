@@ -47,6 +47,10 @@ async def timeout(name):
     write(name)
 
 
+async def unregistered(name):
+    await asyncio.Task(timeout(name))
+
+
 async def queue(name):
     QUEUES[0].put_nowait(name)
 

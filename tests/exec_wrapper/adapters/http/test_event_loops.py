@@ -79,7 +79,9 @@ def uvicorn(request: pytest.FixtureRequest, shim_library: str) -> Iterator[Gener
     sites.close()
 
 
-@pytest.mark.parametrize("page", ["sleep", "task", "timer", "blocking", "timeout", "queue", "leftovers", "executor"])
+@pytest.mark.parametrize(
+    "page", ["sleep", "task", "timer", "blocking", "timeout", "unregistered", "queue", "leftovers", "executor"]
+)
 def test_a_request_includes_its_own_late_work_and_no_other(uvicorn: GenericAdapter, page: str) -> None:
     assert f"by-{page}".encode() in repeatable(uvicorn, f"/{page}").update
     assert waited_s(uvicorn) < 3.5
@@ -106,23 +108,28 @@ def test_node_timers_are_awaited_if_the_barrier_is_a_page(sites: Sites) -> None:
     assert b"by-timer" in repeatable(start(sites, ["node", "-e", NODE]), "/timer").update
 
 
-@pytest.mark.parametrize("server", ["sync", long("gthread"), long("waitress"), long("puma")])
+@pytest.mark.parametrize("server", ["sync", *map(long, ("gthread", "waitress", "puma", "unicorn", "starman"))])
 def test_each_server_is_reseeded_and_only_a_synchronous_one_is_trusted(sites: Sites, server: str) -> None:
     (sites.root / "page.py").write_text(WSGI % "random.random()")
     (sites.root / "config.ru").write_text("run ->(_) { [200, {}, [rand.to_s]] }")
+    (sites.root / "app.psgi").write_text("sub { [200, [], [rand]] }")
     command = {
+        "unicorn": ["unicorn", "--listen=SOCKET"],
+        "starman": ["starman", "--listen=SOCKET", "--workers=1"],
         "waitress": [sys.executable, "-m", "waitress", "--unix-socket=SOCKET", "page:app"],
         "puma": ["puma", "--bind=unix://SOCKET"],
     }.get(server, [*GUNICORN, "--worker-class", server])
     need(command[0])
     adapter = start(sites, command, sites.root)
     assert repeatable(adapter, "/a").reply[-12:] != repeatable(adapter, "/a").reply[-12:]
-    assert adapter._service.shim.may_have_loop == (server != "sync")
+    assert adapter._service.shim.may_have_loop == (server in ("gthread", "waitress", "puma"))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_set", [False, True])
-@pytest.mark.parametrize(("setting", "value"), [("agreed_monotonic_clock", "time.monotonic()")])
+@pytest.mark.parametrize(
+    ("setting", "value"), [("fixed_addresses", "id(int), id(random)"), ("agreed_monotonic_clock", "time.monotonic()")]
+)
 def test_a_setting_makes_a_value_equal_in_two_processes(sites: Sites, setting: str, value: str, is_set: bool) -> None:
     (sites.root / "page.py").write_text(WSGI % f"[{value}]")
     first, second = (execute(start(sites, GUNICORN, sites.root, **{setting: is_set}), get("/")) for _ in range(2))
