@@ -98,6 +98,8 @@ class RunningContainer:
         kind, _, port = self._description.http_address.rpartition(":")
         settings = {"SPARE_SHIM_PORT": port if kind.startswith("tcp:") else "0"}
         settings["SPARE_SHIM_LAUNCH"] = str(self._launch_path)
+        if environment.get("PYTHONDONTWRITEBYTECODE"):  # In a lane, compiling a read-only hook counts as a write.
+            settings["PYTHONDONTWRITEBYTECODE"] = "1"
         options = "%s %s" % (environment.get("GUNICORN_CMD_ARGS", ""), _GUNICORN_OPTIONS)
         kept = "\t".join("%s=%s" % item for item in {**needed, **settings}.items())
         workers = {"WEB_CONCURRENCY": "1"} if environment.get("WEB_CONCURRENCY", "0") != "0" else {}

@@ -77,6 +77,7 @@ class Box:
             "box",
             ADDRESS,
             processes=[Process("app", ["/entry"], user, working_directory="/app", ready_address=ADDRESS, root=root)],
+            environment={"PYTHONDONTWRITEBYTECODE": "1"},
             barrier=Barrier(),
             stores=[StoreSpec("files", "data", {"path": f"{root}/data"})],
             state_directory=f"{place}/state",
