@@ -22,9 +22,10 @@ from images.progress import ProgressLog
 OUTPUT_LINES_KEPT: Final = 40
 """Number of output lines kept for an error; the log file has all of them."""
 DETAIL_CHARACTERS_MAX: Final = 100
+_ANNOUNCED_CHARACTERS_MAX: Final = 200
 POLL_S: Final = 0.5
 _NO_SPACE: Final = "No space left on device"
-_ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|(discarded a mail)) .*)")
+_ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|(discarded a mail|warning:)) .*)")
 """Matches the line that the generic adapter logs before each setup step."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
 """Matches the user and password in a URL (RFC 3986, section 3.2.1), as in apt's mirrors and proxies."""
@@ -107,7 +108,8 @@ def _follow(
             log_file.flush()
             lines.extend(line for line in complete if line.strip())
             for found in filter(None, map(_ANNOUNCED.search, complete)):
-                progress.announce(_readable(found[1]), is_warning=bool(found[2]))
+                text = found[1].removeprefix("warning: ").strip()[:_ANNOUNCED_CHARACTERS_MAX]
+                progress.announce(text, is_warning=bool(found[2]))
             progress.tick(_readable(lines[-1]) if lines else None)
     if rest.strip():
         lines.append(_redacted(rest, secrets))

@@ -24,3 +24,6 @@ AUTHORITY_PATH = "/usr/local/share/ca-certificates/spare-outside.crt"
 """The authority that has signed the adapter's certificate for outside hosts."""
 AUTHORITY_LISTS = ("cacert.pem", "cacerts.pem", "cacerts.txt", "ca-bundle.crt", "ca-certificates.crt")
 """What libraries call their own lists of authorities: certifi, botocore, httplib2, Excon, WordPress, Stripe."""
+
+PHP_SESSIONS = "/var/lib/php/sessions"
+"""A state directory of each service in PHP. The official PHP images would keep their sessions in /tmp."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
 from images.services.schema import Account, Argument, Container, GuestPath, ServiceDescription
@@ -113,6 +114,8 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
     )
     inherited = {name: value for name, value in config.environment.items() if name not in service.secret_environment}
     volumes = config.volumes if given.volumes is None else given.volumes
+    if given.volumes is None and "PHP_INI_DIR" in config.environment:
+        volumes = [*volumes, PHP_SESSIONS]
     state = _outermost([*service.state, *_volumes(one for one in volumes if one not in service.state_exclude)])
     excluded = [one for one in service.state_exclude if one.startswith(tuple(f"{path}/" for path in state))]
     if stray := [one for one in service.state_exclude if one not in excluded and (one in state or one not in volumes)]:

@@ -67,13 +67,19 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
     return replace(
         compiled,
         container=guest.Container(user=main.user, environment=service.environment, hosts=hosts, migrations=migrations),
-        processes=[replace(one, root=root) if one.name in processes else one for one in compiled.processes],
+        processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],
         workers=[replace(one, command=replace(one.command, root=root)) for one in compiled.workers],
         stores=[_volume(one) if one.kind == "files" else one for one in compiled.stores],
         steps_before_start=steps(compiled.steps_before_start),
         steps_after_start=steps(compiled.steps_after_start),
     )
+
+
+def _inner_process(process: guest.Process) -> guest.Process:
+    """The adapter removes a stale socket itself, since the image may have no `rm`."""
+    address = process.ready_address.replace("unix:", f"unix:{CONTAINER_ROOT}", 1)
+    return replace(process, root=CONTAINER_ROOT, ready_address=address, prepare_command=[])
 
 
 def _volume(store: guest.StoreSpec) -> guest.StoreSpec:

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from exec_wrapper.protocol import image_interface
 from images.errors import RecipeInvalid
 from images.overlay import PROJECT_ROOT
 from images.recipe import RecipeFile, RecipeStep
@@ -32,12 +33,10 @@ It must look public, because WordPress and others refuse to call private and res
 AS112 (RFC 7534), a sink for stray DNS queries, so it is no service's address. No packet to it leaves the domain.
 """
 CERTIFICATE_PATH: Final = "/etc/spare/outside.pem"
-AUTHORITY_PATH: Final = "/usr/local/share/ca-certificates/spare-outside.crt"
+AUTHORITY_PATH: Final = image_interface.AUTHORITY_PATH
 SENDMAIL_PATHS: Final = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
 
 _SENDMAIL: Final = PROJECT_ROOT / "exec_wrapper/adapters/outside/sendmail_program.py"
-_BUNDLE_NAMES: Final = ("cacert.pem", "cacerts.pem", "cacerts.txt", "ca-bundle.crt", "ca-certificates.crt")
-"""What libraries call their own lists of authorities: certifi, botocore, httplib2, Excon, WordPress, Stripe."""
 # The agreed time of a request may be any time. The end is what RFC 5280 prescribes for "does not expire".
 _VALID_FROM: Final = datetime(1970, 1, 2, tzinfo=UTC)
 _VALID_UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
@@ -95,7 +94,7 @@ def steps_after_set_up(service: ServiceDescription, state_directories: Iterable[
     Lists in the state are left alone. The state outlives the image, and a dump may take it to an ordinary server.
     """
     skipped = " -o ".join(f"-path {shlex.quote(path)}" for path in ("/etc/ssl", "/var/lib/spare", *state_directories))
-    names = " -o ".join(f"-name {name}" for name in _BUNDLE_NAMES)
+    names = " -o ".join(f"-name {name}" for name in image_interface.AUTHORITY_LISTS)
     append = f'for list; do (echo; cat {AUTHORITY_PATH}) >> "$list"; done'
     script = (
         "update-ca-certificates\n"

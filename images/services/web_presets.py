@@ -12,6 +12,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from exec_wrapper.protocol.description import Barrier, Directory, Process
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.containers.guest_description import application
 from images.java_agent.installation import JAVA_SESSIONS
 from images.services import java_preset
@@ -193,7 +194,6 @@ def nginx_process() -> Process:
 
 # -- [php] ---------------------------------------------------------------------------------------------------
 
-PHP_SESSIONS: Final = "/var/lib/php/sessions"
 _PHP_VERSIONS: Final = {"bookworm": "8.2", "trixie": "8.4"}
 _HIDDEN_FILES: Final = r"/\.(?!well-known/)"
 

@@ -15,8 +15,8 @@ from exec_wrapper.adapters.container.tree import Account, Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
-from exec_wrapper.protocol.description import Container, Description, StoreSpec
-from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER
+from exec_wrapper.protocol.description import Container, Description, Process, StoreSpec
+from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
 from exec_wrapper.stores.files.selection import FILE_ENDINGS
 
 _notes = logging.getLogger(NOTES_LOGGER)
@@ -26,6 +26,21 @@ _SENDMAIL_PATHS = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
 _PID_BYTES_MAX = 16
 _FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
 _FPM_SETTINGS = {b"pm": b"static", b"pm.max_children": b"1", b"pm.max_requests": b"0"}
+_PHP_DIRECTORY = re.compile(r".*/etc/php[^/]*(/.*)?/conf\.d|/etc/php\.d")
+_PHP_SETTINGS = b"""\
+; Added by SPARE. These limits measure real time, which differs between replicas.
+max_execution_time = 0
+max_input_time = -1
+; A lower probability would use a generator that is seeded at the start.
+session.gc_divisor = 1
+; Updates change files without the worker's knowledge, and its memory is not replicated.
+opcache.validate_timestamps = on
+opcache.revalidate_freq = 0
+realpath_cache_size = 0
+apc.enabled = off
+mysqli.allow_persistent = off
+pgsql.allow_persistent = off
+"""
 _APACHE_FILES = (
     "/etc/apache2/apache2.conf",
     "/etc/apache2/httpd.conf",
@@ -53,6 +68,11 @@ def prepare_tree(description: Description) -> Description:
     assert container is not None
     tree = Tree(container.root)
     account = tree.account(container.user)
+    if any(one.command[0] == "/init" for one in description.processes) and b"s6-overlay-suexec" in tree.read("/init"):
+        raise StartFailed(
+            "the container starts with s6-overlay, which runs only as process 1; set entrypoint, command and user "
+            "under [container] to start the application as its script in /etc/s6-overlay does"
+        )
     tree.make_directory("/tmp", mode=0o1777)  # noqa: S108 - in the container
     names = "".join("127.0.0.1 %s\n" % name for name in ("localhost", *container.hosts))
     tree.write("/etc/hosts", names.encode() + Path("/etc/hosts").read_bytes(), 0o644)
@@ -69,9 +89,18 @@ def prepare_tree(description: Description) -> Description:
                 pair = (tree.inner(path), tree.inner(other))
                 raise StartFailed("links make the volumes %s and %s overlap; remove one from `state`" % pair)
     _move_files(tree, paths, account)
-    _configure_one_worker(tree)
+    _configure_servers(tree)
+    if tree.resolve(PHP_SESSIONS) in paths and (settings := container.environment.get("PHP_INI_DIR")):
+        os.chmod(tree.resolve(PHP_SESSIONS), 0o1777)  # noqa: S103 - like /tmp, which it replaces
+        tree.write(settings + "/conf.d/00-spare.ini", b"session.save_path = %s\n" % PHP_SESSIONS.encode())
     scratch = [tree.resolve(one) for one in description.scratch_directories if not tree.contains(one)]
-    return replace(description, stores=stores, scratch_directories=scratch)
+    processes = [_with_real_socket(tree, one) for one in description.processes]
+    return replace(description, stores=stores, processes=processes, scratch_directories=scratch)
+
+
+def _with_real_socket(tree: Tree, process: Process) -> Process:
+    path = process.ready_address.removeprefix("unix:")
+    return replace(process, ready_address="unix:" + tree.resolve(tree.inner(path))) if tree.contains(path) else process
 
 
 def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
@@ -103,12 +132,14 @@ def prepare_volume(container: Container, spec: StoreSpec) -> StoreSpec:
     return replace(spec, options={**spec.options, "path": path})
 
 
-def _configure_one_worker(tree: Tree) -> None:
-    """Both servers start and stop workers as they see fit, and a worker that vanishes counts as a crash."""
+def _configure_servers(tree: Tree) -> None:
+    """Apache and php-fpm start and stop workers as they see fit, and a worker that vanishes counts as a crash."""
     for inner in _APACHE_FILES:
         if text := tree.read(inner):
             tree.write(inner, text + _APACHE_SETTINGS)
     for inner, _ in [*tree.files("/etc"), *tree.files("/usr/local/etc")]:
+        if _PHP_DIRECTORY.fullmatch(os.path.dirname(inner)):
+            tree.write(os.path.dirname(inner) + "/zzz-spare.ini", _PHP_SETTINGS)
         if _FPM_POOL.fullmatch(inner) and (text := tree.read(inner)):
             for key, value in _FPM_SETTINGS.items():
                 text = re.sub(rb"(?m)^[ \t]*%s[ \t]*=.*" % re.escape(key), b"%s = %s" % (key, value), text)
@@ -123,6 +154,12 @@ def check_processes(container: RunningContainer, is_accepted: bool, tag: int) ->
     process_ids = [one for one in container.process_ids() if process_table.has_tag(one, tag)]
     for name in sorted({info.name for info in map(process_table.inspect, process_ids) if info} & set(_SCHEDULERS)):
         _notes.warning("warning: the container runs %s, whose writes are undone; use [[periodic]] instead", name)
+    launch = container.launch()
+    if launch and os.path.basename(launch.program).startswith("php-fpm"):
+        raise StartFailed(
+            "php-fpm speaks FastCGI on the container's port, but a cell needs HTTP; use the image's variant with "
+            "Apache, or add a web server to it and set port under [container]"
+        )
     programs = []
     for port, owners in sorted(listeners(process_ids).items()):
         link = "/proc/%d/exe" % max(owners)
