@@ -63,6 +63,12 @@ def test_setup_steps_and_migrations_reach_redis(adapter: GenericAdapter) -> None
     assert output(run(adapter, "cli", "GET", "initial")) == "2"
 
 
+def test_any_password_is_accepted_for_any_database(adapter: GenericAdapter) -> None:
+    assert output(run(adapter, "cli", "--no-auth-warning", "-a", "any", "-n", "15", "EXISTS", "initial")) == "0"
+    assert output(run(adapter, "cli", "AUTH", "shop", "any")) == "OK"
+    assert "standalone" in output(run(adapter, "cli", "HELLO", "3", "AUTH", "default", "any"))
+
+
 @pytest.mark.long
 def test_the_time_and_random_choices_follow_the_request(adapter: GenericAdapter) -> None:
     expression = "r.time()[0], r.sadd('s', *range(1000)), r.spop('s', 3), r.eval('return math.random(1e9)', 0)"
