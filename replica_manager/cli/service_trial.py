@@ -155,12 +155,11 @@ def _print_log(console: str, request_offset: int, is_full: bool) -> None:
 
 def _print_stray_files(instance: "Instance") -> None:
     from exec_wrapper.protocol.description import DESCRIPTION_PATH, parse_description
-    from exec_wrapper.stores.files.selection import Selection
+    from replica_manager.state.moving import state_paths
 
     description = parse_description(instance.run(["cat", str(DESCRIPTION_PATH)]).stdout.decode())
     root = description.container.root if description.container else ""
-    stores = (path for one in description.stores if one.kind == "files" for path in Selection(one.options).tops())
-    expected = (*_SCRATCH, *description.scratch_directories, f"{root}/run", *stores)
+    expected = (*_SCRATCH, *description.scratch_directories, f"{root}/run", *state_paths(description))
     written = map(PurePosixPath, instance.written_files())
     stray = [str(path).removeprefix(root) for path in written if not any(map(path.is_relative_to, expected))]
     if not stray:

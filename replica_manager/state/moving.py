@@ -26,7 +26,7 @@ from exec_wrapper.protocol.description import (
 from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, DUMP_READER_MARK, LIVE_COPIES_MARK, NOTES_LOGGER
 from exec_wrapper.protocol.outside_messages import read_status
-from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
+from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES, Selection
 from images.catalog import Catalog, Image
 from replica_manager.config.schema import Config
 from replica_manager.records.state_files.fitting import require_service
@@ -285,6 +285,11 @@ def label(store: StoreSpec) -> str:
     path = str(store.options["path"])
     # A volume is named after its inner path. A service without a container may have state below that root too.
     return path if store.name == path.strip("/").replace("/", "-") else path.removeprefix(CONTAINER_ROOT)
+
+
+def state_paths(description: Description) -> list[str]:
+    """Return the guest's paths of the state directories, the state files, and SQLite's files beside those."""
+    return [path for store in filter(_holds_files, description.stores) for path in Selection(store.options).tops()]
 
 
 def ordinary_path(store: StoreSpec) -> Path:

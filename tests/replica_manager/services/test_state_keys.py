@@ -1,0 +1,39 @@
+"""`state` and `state_exclude` in a service description."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from images.services.compiler import compile_description
+from images.services.web_presets import PHP_SESSIONS
+from replica_manager.services.description_check import check_description, load_description
+
+
+def written(directory: Path, pattern: str) -> Path:
+    text = f'name = "a"\nstate = ["/data", "/data2"]\nstate_exclude = ["{pattern}"]\n[php]\nroot = "/srv"\n'
+    (directory / "service.toml").write_text(text)
+    return directory / "service.toml"
+
+
+@pytest.mark.parametrize("pattern", ["/data", "/other/log", "/d*/log", "*.log", "/data/**/a", "/data/../a", "/data/a/"])
+def test_a_pattern_must_name_something_inside_a_state_directory(tmp_path: Path, pattern: str) -> None:
+    assert [(one.severity, one.line) for one in check_description(written(tmp_path, pattern))] == [("error", 3)]
+
+
+def test_a_pattern_goes_to_its_own_store(tmp_path: Path) -> None:
+    stores = compile_description(load_description(written(tmp_path, "/data2/*.log"))).stores
+    assert [one.options for one in stores[:2]] == [{"path": "/data"}, {"path": "/data2", "exclude": ["/*.log"]}]
+
+
+@pytest.mark.needs("root")
+def test_the_service_owns_a_state_file_and_its_directory_but_not_the_code(tmp_path: Path) -> None:
+    service = replace(load_description(written(tmp_path, "/data/log")), state_exclude=[])
+    (tmp_path / "counter").touch()
+    state = [f"{tmp_path}/{name}" for name in ("counter", "missing.db", "uploads")]
+    script = compile_description(replace(service, state=state)).steps_before_start[0].run
+    subprocess.run(["sh", "-ec", script.replace(PHP_SESSIONS, "")], check=True)
+    owners = {name: (tmp_path / name).owner() for name in (".", *os.listdir(tmp_path))}
+    assert owners == {".": "www-data", "counter": "www-data", "uploads": "www-data", "service.toml": "root"}
