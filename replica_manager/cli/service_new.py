@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from images.services.schema import Container, template_names
+from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import driver_option
 
 if TYPE_CHECKING:
-    from images.containers.cache import ContainerImage
     from replica_manager.services.new_site import NewSite
 
 
@@ -75,6 +74,7 @@ def new(
                 f"the example {sources[-1]} takes only --driver; for a directory, write ./{sources[-1]}"
             )
         return _announce(directory, create_site(directory, sources[-1], driver), database_steps(sources[-1]))
+    from replica_manager.cli.image import ProgressLine
     from replica_manager.services.compose.conversion import Choices
     from replica_manager.services.compose_site import Origin, create_compose_site
 
@@ -82,7 +82,7 @@ def new(
     if origin.image and (profiles or env_files):
         raise click.UsageError("--profile and --env-file need a compose file; set variables in service.toml instead")
     choices = Choices(application or "", without, port)
-    site, report = create_compose_site(directory, origin, choices, driver, None if offline else _fetch)
+    site, report = create_compose_site(directory, origin, choices, driver, None if offline else ProgressLine().show)
     click.echo(report, nl=False)
     return _announce(directory, site, [])
 
@@ -98,15 +98,6 @@ def _image(sources: tuple[str, ...]) -> str:
         if source.endswith((".tar", ".tar.gz", ".tgz")):
             raise click.BadParameter(f"for a saved image, write docker-archive:{source}", param_hint="--from")
     return ""
-
-
-def _fetch(container: Container) -> "ContainerImage":
-    from images.catalog import Catalog
-    from images.containers.fetch import open_container
-    from replica_manager.cli.image import ProgressLine
-    from replica_manager.system.directories import data_directory
-
-    return open_container(container, Path.cwd(), Catalog(data_directory().absolute() / "images"), ProgressLine().show)
 
 
 def _announce(directory: Path, site: "NewSite", connect: list[str]) -> int:

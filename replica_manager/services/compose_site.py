@@ -3,8 +3,9 @@
 import json
 import os
 import shlex
+import shutil
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,11 +14,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from images.containers.cache import ContainerImage
+from images.catalog import Catalog
 from images.containers.configuration import resolve
+from images.containers.fetch import open_container
 from images.errors import ImageError, RecipeInvalid
-from images.services.schema import DESCRIPTION_FILE, Container, ServiceDescription
+from images.progress import Report
+from images.services.schema import DESCRIPTION_FILE, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
+from replica_manager.config.schema import HypervisorSection
 from replica_manager.services import container_programs
 from replica_manager.services.compose.conversion import Choices, convert, render
 from replica_manager.services.compose.draft import Draft
@@ -32,9 +36,6 @@ from replica_manager.system.manual import locate_pages
 
 _FILE_MIB_MAX: Final = 4
 """Compose files, `.env` files, secrets and scripts are read into memory."""
-
-Inspector = Callable[[Container], ContainerImage]
-"""Fetches an image, whose source has no relative path, or raises `ImageError`."""
 
 
 class HostFiles:
@@ -73,9 +74,11 @@ class Origin:
 
 
 def create_compose_site(
-    directory: Path, origin: Origin, choices: Choices, driver: str, inspect: Inspector | None
+    directory: Path, origin: Origin, choices: Choices, driver: str, progress: Report | None
 ) -> tuple[NewSite, str]:
     """Write a description, a cell file and secrets into `directory`. Return them, and a report for the operator.
+
+    `progress` follows the download of the image. If it is None, the image is not fetched.
 
     Raises:
         ServiceError: the project cannot be converted, or a file exists. The message has all causes.
@@ -85,25 +88,19 @@ def create_compose_site(
     notes, name = Notes(), cell_name(directory, "site")
     project = _read(origin, name, notes)
     draft = convert(project, name, str(directory.resolve()), choices, notes) if project.services else None
-    if draft is not None:
-        _examine(draft, inspect)
-    _require_no_refusal(project, notes)
-    assert draft is not None
-    add_file_imports(draft)
-    url, secrets = draft.description["url"], directory / SECRETS_DIRECTORY_NAME
-    cell = container_cell(name, driver, f"127.0.0.1:{urlsplit(url).port or 80}")
-    contents = {directory / DESCRIPTION_FILE: render(draft.description).encode(), directory / CELL_FILE: cell.encode()}
-    contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
-    require_absent(contents)
-    ignored = {} if os.path.lexists(secrets / ".gitignore") else {secrets / ".gitignore": b"*\n"}
     with ExitStack() as undo:
-        _write(contents | ignored, secrets, undo)
+        if draft is not None:
+            _examine(draft, progress, undo)
+        _require_no_refusal(project, notes)
+        assert draft is not None
+        files = _write_site(directory, draft, driver, undo)
         for finding in check_description(directory / DESCRIPTION_FILE):
             text = f"{finding.message}; {finding.suggestion or 'change the compose file'}"
             notes.add("refused" if finding.severity == "error" else "check", draft.application, finding.path, text)
         _require_no_refusal(project, notes)
         undo.pop_all()
-    return NewSite(tuple(contents), url, has_gateway=True), _report(draft, origin)
+    add_file_imports(draft)
+    return NewSite(files, draft.description["url"], has_gateway=True), _report(draft, origin)
 
 
 def _read(origin: Origin, name: str, notes: Notes) -> Project:
@@ -115,18 +112,20 @@ def _read(origin: Origin, name: str, notes: Notes) -> Project:
     return read_project(paths, HostFiles(), origin.shell, notes, env_files, origin.profiles)
 
 
-def _examine(draft: Draft, inspect: Inspector | None) -> None:
+def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
     """Report now what the build would find in the image, if that can be fetched."""
     name, notes = draft.application, draft.notes
     later = "was not examined; if it declares volumes that the project does not mount, import their data too"
-    if inspect is None or "image" not in draft.description["container"]:
+    if progress is None or "image" not in draft.description["container"]:
         notes.add("check", name, "image", later)
         return
     values = {key: value for key, value in draft.description.items() if key in ("name", "container", "environment")}
     service = msgspec.convert(values, ServiceDescription)
     assert service.container is not None
+    site = Path(draft.site)
+    catalog = _catalog(site, undo)
     try:
-        image = inspect(Container(image=draft.image_source()))
+        image = open_container(service.container, site, catalog, progress)
         replaced = [file["path"] for file in draft.description.get("file", [])]
         if obstacle := container_programs.obstacle(image, service.container, service.environment, replaced):
             notes.refuse_alone(name, "image", f"{obstacle} {container_programs.REMEDY}")
@@ -147,16 +146,37 @@ def _require_no_refusal(project: Project, notes: Notes) -> None:
         raise ServiceError(message, "See docs/serve/compose.md#what-is-refused.")
 
 
-def _write(contents: Mapping[Path, bytes], secrets: Path, undo: ExitStack) -> None:
-    for directory in (*reversed(secrets.parents), secrets):
-        if not directory.is_dir():
-            directory.mkdir(0o700 if directory == secrets else 0o777)
-            undo.callback(directory.rmdir)
-    for path, content in contents.items():
+def _catalog(site: Path, undo: ExitStack) -> Catalog:
+    """Return the catalog that the site's build will use, so that its image is fetched only once."""
+    directory = site / HypervisorSection().image_dir
+    _make_directory(directory.parent, 0o777, undo)
+    if not directory.exists():
+        directory.mkdir()
+        undo.callback(shutil.rmtree, directory)
+    return Catalog(directory)
+
+
+def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
+    if not directory.is_dir():
+        _make_directory(directory.parent, 0o777, undo)
+        directory.mkdir(mode)
+        undo.callback(directory.rmdir)
+
+
+def _write_site(directory: Path, draft: Draft, driver: str, undo: ExitStack) -> tuple[Path, ...]:
+    description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
+    cell = container_cell(description["name"], driver, f"127.0.0.1:{urlsplit(description['url']).port or 80}")
+    contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
+    contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
+    require_absent(contents)
+    ignored = {} if os.path.lexists(secrets / ".gitignore") else {secrets / ".gitignore": b"*\n"}
+    _make_directory(secrets, 0o700, undo)
+    for path, content in (contents | ignored).items():
         mode = 0o600 if path.parent == secrets else 0o666
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             undo.callback(path.unlink)
             file.write(content)
+    return tuple(contents)
 
 
 def _lines(notes: list[Note], passwords: Passwords) -> list[str]:

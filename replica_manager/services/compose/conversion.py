@@ -132,7 +132,7 @@ def _convert_image(draft: Draft) -> None:
         raise Refusal("is missing or incomplete; add `image` or `build`, and set the variables that it uses")
     if re.search("(^|-)fpm", image_of(draft.project, service).tag) and not re.search("nginx|apache", service["image"]):
         raise Refusal("serves FastCGI, but a cell needs HTTP; choose the tag with `apache` instead of `fpm`")
-    draft.description["container"]["image"] = draft.image_source(is_relative=True)
+    draft.description["container"]["image"] = draft.image_source()
 
 
 def _convert_build(draft: Draft, build: dict[str, Any]) -> None:

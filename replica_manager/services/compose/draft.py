@@ -90,8 +90,8 @@ class Draft:
         around = posixpath.dirname(self.project.directory)
         return posixpath.relpath(path, self.site) if posixpath.commonpath([path, self.site, around]) == around else path
 
-    def image_source(self, *, is_relative: bool = False) -> str:
-        """Return the application's `image`. If that names a file, its path is absolute, or as in `relative`."""
+    def image_source(self) -> str:
+        """Return the application's `image`. If that names a file, its path is as in `relative`."""
         image: str = self.project.services[self.application]["image"]
         try:
             source = parse_source(image, Path(self.project.directory))
@@ -99,7 +99,7 @@ class Draft:
             raise Refusal(f"{error} {error.hint}") from None
         if source.path is None:
             return image
-        return source.name.replace(str(source.path), self.relative(str(source.path))) if is_relative else source.name
+        return source.name.replace(str(source.path), self.relative(str(source.path)))
 
     def report_unused(self, name: str) -> None:
         """Report each key of a service that was not taken as dropped, or refuse it."""

@@ -9,10 +9,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from images.overlay import PROJECT_ROOT
+from images.containers.fetch import open_container
+from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.cli.service_new import new
+from replica_manager.config.loader import load
 from replica_manager.lab.cell import spare_command
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.site import open_site
 from tests.containers.local_images import PYTHON, TOOLS, base_layer, write_image
 from tests.containers.test_description import DYNAMIC, GO
 from tests.vm.vm_cell import OperatedCell, cell_name, require_equal_states
@@ -40,9 +43,13 @@ def test_the_image_is_examined_at_once(
         write_image(archive, {"app": program}, Cmd=["/app"], ExposedPorts=exposed, Volumes={"/data": {}})
     (tmp_path / "compose.yaml").write_text("services: {web: {image: 'docker-archive:app.tar'}}")
     words = [str(tmp_path / "shop"), "--from", str(tmp_path)]
-    result = CliRunner().invoke(new, words, env={"SPARE_DATA_DIR": str(tmp_path / "var")})
+    result = CliRunner().invoke(new, words)
     assert expected in f"{result.output}{result.exception}"
     assert (tmp_path / "shop").exists() == is_created
+    if program and is_created:
+        catalog = local_catalog(load(tmp_path / "shop" / "spare.toml"))
+        container = open_site(tmp_path / "shop", catalog).description.container
+        open_container(container, tmp_path / "shop", catalog, lambda _: pytest.fail("it is fetched again"))
 
 
 _PROJECT = """
@@ -89,7 +96,6 @@ def test_a_project_without_a_gateway_is_served_with_no_edit(tmp_path: Path, monk
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     write_image(tmp_path / "app.tar", base_layer(*PYTHON), {"app/shop.py": _APPLICATION}, User="app", WorkingDir="/app")
-    monkeypatch.setenv("SPARE_DATA_DIR", str(PROJECT_ROOT / "var"))
     monkeypatch.setenv("SHOP_PORT", str(port))
     subprocess.run(spare_command("service", "new", str(site), "--from", str(tmp_path), "--driver", "lxc"), check=True)
     subprocess.run(spare_command("image", "build", "."), cwd=site, check=True)
@@ -103,5 +109,4 @@ def test_a_project_without_a_gateway_is_served_with_no_edit(tmp_path: Path, monk
         require_equal_states(cell)
     finally:
         cell.down()
-        for image in (PROJECT_ROOT / "var" / "images").glob(f"{site.name}-*"):
-            shutil.rmtree(image)
+        shutil.rmtree(site / "var" / "images")
