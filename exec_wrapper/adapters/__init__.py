@@ -7,5 +7,6 @@ Never:  imports host code.
 
 `factory` starts one of two adapters: `http` for a web service, or `sql`, which extends it, for PostgreSQL. `state`
 creates their stores. `shim` gives the processes the agreed time and random stream, `outside` takes their mail and
-calls, and `workers` runs their queued jobs. Host tools run `offline` and `describe` in an image, outside any cell.
+calls, and `workers` runs their queued jobs. `container` runs the application in a container image's tree.
+Host tools run `offline` and `describe` in an image, outside any cell.
 """

@@ -17,7 +17,7 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
 from exec_wrapper.protocol.description import Container, Description, Process, StoreSpec
 from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
-from exec_wrapper.stores.files.selection import FILE_ENDINGS
+from exec_wrapper.stores.files.selection import FILE_ENDINGS, selections
 
 _notes = logging.getLogger(NOTES_LOGGER)
 
@@ -207,8 +207,8 @@ def finish_tree(container: RunningContainer, description: Description, leftovers
         tree.remove(inner)
     if description.outside_certificate:
         trust_authority(container, Path(AUTHORITY_PATH).read_bytes())
-    # In a volume, they are undone together with all that a start writes.
-    kept = [one for one in leftovers if not any(is_below(tree.root + one, path) for path in volumes)]
+    # Those in the state are undone together with all that a start writes.
+    kept = [one for one in leftovers if not any(store.holds(tree.root + one) for store in selections(description))]
     return replace(description, container=replace(container.spec, leftovers=kept))
 
 

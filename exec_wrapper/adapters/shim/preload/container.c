@@ -134,6 +134,8 @@ int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) {
     memcpy(&own, address, size = size < sizeof own ? size : sizeof own);
     bool is_http = has_port(address, size, container.port);
     if (is_http) own.four.sin_port = lane_port();
+    /* Docker gives each start a new network, without the closed connections of the last one. */
+    if (is_http) setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
     int result = REAL(syscall)(SYS_bind, fd, &own, size);
     if (result && errno == EADDRINUSE && narrow_to_loopback(&own) && (result = REAL(syscall)(SYS_bind, fd, &own, size)))
         errno = EADDRINUSE;

@@ -19,6 +19,7 @@ WORKER_COUNT = "len(Path(f'/proc/{os.getppid()}/task/{os.getppid()}/children').r
 FORKING_SERVER = """\
 import main, os, socket, sys, wsgiref.simple_server as simple
 class Server(simple.WSGIServer):
+    allow_reuse_address = False
     address_family = socket.AF_INET6
     def server_bind(self):
         self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -71,6 +72,14 @@ def test_work_after_the_reply_is_awaited_although_another_worker_is_idle(box: Bo
     site = box.start(box.describe("exec python3 forking.py", {"app/forking.py": FORKING_SERVER}, user="app"))
     for index, work in enumerate(["sum(range(3_000_000))", "time.sleep(0.2)"] * 2):
         assert site.execute(f"0 THEN {work}, Path('/data/{index}').write_text('late')").update, work
+
+
+def test_an_image_needs_no_shell_and_no_users(box: Box) -> None:
+    description = box.describe("", {"app/forking.py": FORKING_SERVER}, user="65532")
+    for path in ("usr/bin/sh", "etc/passwd", "etc/group"):
+        (box.root / path).unlink()
+    process = replace(description.processes[0], command=["python3", "forking.py"])
+    assert_is_repeatable(box.start(replace(description, processes=[process])))
 
 
 def test_a_server_shares_port_80_with_outside_calls(box: Box) -> None:

@@ -41,14 +41,14 @@ LoadModule php_module modules/libphp8.4.so
 Listen 80
 User app
 Group app
-PidFile /var/run/apache2/apache2.pid
+PidFile /run/apache2/apache2.pid
 ErrorLog /dev/stderr
 StartServers 5
 MaxConnectionsPerChild 2
 AliasMatch / /app/index.php
 SetHandler application/x-httpd-php
 """,
-    "var/run/apache2": directory(1000),
+    "run/apache2": directory(1000),
     "var/lib/nginx": directory(),
     "etc/nginx/nginx.conf": """\
 user app; worker_processes 2; daemon off; error_log stderr; events {}
