@@ -272,8 +272,13 @@ class Service:
         Once it is running, the program that a script has executed is examined.
         """
         if self.container and is_running:
-            with self.shim.request(time.time_ns() // 1000, os.urandom(32)):
-                self._await_barrier(time.monotonic() + _BARRIER_RETRY_S)
+            try:
+                with self.shim.request(time.time_ns() // 1000, os.urandom(32)):
+                    self._await_barrier(time.monotonic() + _BARRIER_RETRY_S)
+            except RequestFailed as error:
+                raise StartFailed(
+                    "the container's server has failed after it began to listen; see its output above"
+                ) from error
             check_processes(self.container, bool(self.shim.acceptors()), self._tag)
         for process in self._application:
             spec = process.spec
