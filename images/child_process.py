@@ -109,7 +109,7 @@ def _follow(
             lines.extend(line for line in complete if line.strip())
             for found in filter(None, map(_ANNOUNCED.search, complete)):
                 text = found[1].removeprefix("warning: ").strip()[:_ANNOUNCED_CHARACTERS_MAX]
-                progress.announce(text, is_warning=bool(found[2]))
+                progress.announce("".join(filter(str.isprintable, text)), is_warning=bool(found[2]))
             progress.tick(_readable(lines[-1]) if lines else None)
     if rest.strip():
         lines.append(_redacted(rest, secrets))

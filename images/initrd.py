@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from images.containers import tree
 from images.errors import BuildFailed
 
 INIT_SCRIPT: Final = Path(__file__).parent / "guest" / "initrd-init"
@@ -108,7 +109,7 @@ def read_busybox(rootfs: Path) -> bytes:
         BuildFailed: there is none.
     """
     with tarfile.open(rootfs) as tar:
-        for member in tar:
+        for member in tree.members(tar):
             if posixpath.normpath(member.name) in _BUSYBOX_PATHS and member.isfile():
                 return _content(tar, member)
     raise BuildFailed("The root file system has no busybox.", "Add busybox-static to the packages of the recipe.")

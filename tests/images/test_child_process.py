@@ -118,6 +118,11 @@ def test_every_set_up_step_of_a_service_is_announced(tmp_path: Path) -> None:
     assert [report.detail for report in reports if report.is_announcement] == ["set-up step: one", "set-up step: two"]
 
 
+def test_output_cannot_control_the_terminal(tmp_path: Path) -> None:
+    reports = _run("printf 'exec_wrapper.adapters.dumps: warning: a\\033[2J\\n'", tmp_path / "log")
+    assert [report.detail for report in reports if report.is_warning] == ["a[2J"]
+
+
 def test_a_discarded_mail_is_a_warning(tmp_path: Path) -> None:
     reports = _run("echo exec_wrapper.adapters.dumps: discarded a mail to a@home.test; echo more", tmp_path / "log")
     assert [report.detail for report in reports if report.is_warning] == ["discarded a mail to a@home.test"]
