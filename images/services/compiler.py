@@ -50,7 +50,10 @@ _DATABASE_PACKAGES: Final = {
     "postgresql": ("postgresql", "python3-psycopg2"),
 }
 # The clients of MariaDB 11 demand TLS even on a Unix socket, and the server has none; see `sql_servers`.
-_MARIADB_11_CLIENT_FILES: Final = {"/etc/mysql/conf.d/spare.cnf": "[client]\nloose-skip-ssl\n"}
+_WITHOUT_TLS: Final = "[client]\nloose-skip-ssl\n"
+_MARIADB_11_CLIENT_FILES: Final = {"/etc/mysql/conf.d/spare.cnf": _WITHOUT_TLS}
+_MARIADB_HOME: Final = "/usr/local/lib/spare-mariadb"
+"""A container sees this directory. Its clients read `my.cnf` there, wherever their distribution keeps its own."""
 _MARIADB_11_CLIENT_VARIABLES: Final = {"MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}
 _GUNICORN: Final = "/usr/bin/gunicorn"
 _REDIS_NAMES: Final = {"bookworm": "redis", "trixie": "valkey"}
@@ -155,6 +158,7 @@ def compile_recipe(
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     generated |= runner_files(service)
     generated |= _MARIADB_11_CLIENT_FILES if _has_mariadb_11(service) else {}
+    generated |= {f"{_MARIADB_HOME}/my.cnf": _WITHOUT_TLS} if service.mariadb and service.container else {}
     return Recipe(
         name=service.name,
         summary=service.summary,
@@ -374,7 +378,9 @@ def _environment(service: ServiceDescription) -> dict[str, str]:
     }
     if outside.hosts(service, "https"):
         environment["NODE_EXTRA_CA_CERTS"] = outside.AUTHORITY_PATH
-    if _has_mariadb_11(service) or (service.mariadb and service.container):
+    if service.mariadb and service.container:
+        environment |= {**_MARIADB_11_CLIENT_VARIABLES, "MARIADB_HOME": _MARIADB_HOME}
+    elif _has_mariadb_11(service):
         environment |= _MARIADB_11_CLIENT_VARIABLES
     environment |= {**web_tier(service).environment, **service.environment}
     if service.requirements is not None:

@@ -26,6 +26,7 @@ host = "db"
 init = ["schema.sql"]
 """
 ENTRY_POINT = """#!/bin/sh
+case $(cat "$MARIADB_HOME/my.cnf") in *skip-ssl) ;; *) exit 1;; esac
 until nc db 3306 </dev/null >/dev/null; do sleep 1; done
 exec "$@"
 """
