@@ -23,7 +23,7 @@ _SEED_BYTES = 37
 _UUID_MEMORY = ("_last_timestamp", "_last_timestamp_v6", "_last_timestamp_v7")
 _accept, _seed = socket.socket.accept, random.Random.seed
 _default: random.Random = vars(random)["_inst"]
-_lock = _thread.RLock()  # type: ignore[attr-defined]
+_lock = _thread.RLock()
 _seeded_request = 0
 _unseeded: "WeakValueDictionary[str, random.Random]" = WeakValueDictionary()
 """The generators that were created outside a request and without a seed, by a name that is equal on all replicas."""
