@@ -40,6 +40,7 @@ public final class Agent {
         patchSecureGenerators();
         patchOrders();
         patchSessions();
+        patchReloading();
         if (!Page.isBornInRequest()) patchTasks(); // Otherwise the adapter waits for the whole process.
         in("sun/security/ssl/TrustStoreManager", "getTrustedCerts(").atExit(call(Agent.class, "withAuthority"));
         if (Boolean.getBoolean("spare.requireStart"))
@@ -137,6 +138,13 @@ public final class Agent {
             in(jetty + "AbstractSessionDataStore", "newSessionData(").atEntry(call(hooks, "refuseNullStore", THIS));
         }
         in("io/undertow/server/session/InMemorySessionManager", "createSession(").atEntry(refuse);
+    }
+
+    /** File times differ inside and outside of requests, so Tomcat would redeploy its applications again and again. */
+    private static void patchReloading() {
+        in("org/apache/catalina/startup/HostConfig", "check()").replace();
+        in("org/apache/catalina/loader/WebappLoader", "backgroundProcess(").replace();
+        in("org/apache/catalina/users/MemoryUserDatabase", "backgroundProcess(").optional().replace();
     }
 
     public static void sort(Member[] members) {
