@@ -63,7 +63,8 @@ class Selection:
     def __init__(self, options: Mapping[str, Any]) -> None:
         """The options are `path`, and either `is_file` or the patterns `exclude`."""
         self.path: str = options["path"]
-        self.directory, self.only = os.path.split(self.path) if options.get("is_file") else (self.path, "")
+        self.only: str = os.path.basename(self.path) if options.get("is_file") else ""
+        self.directory = os.path.dirname(self.path) if self.only else self.path
         self.patterns: Sequence[str] = options.get("exclude", ())
         self._exclusions = Exclusions(self.patterns, self.only)
 

@@ -30,7 +30,8 @@ from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
 from exec_wrapper.scrub.innodb_pages import DEFAULT_LAYOUT
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
-from exec_wrapper.stores.files.tree import Exclusions, FileTree
+from exec_wrapper.stores.files.selection import Exclusions
+from exec_wrapper.stores.files.tree import FileTree
 from exec_wrapper.stores.labels import decode_mariadb_rows, describe_mariadb
 from exec_wrapper.stores.mariadb.binlog import DELETE, UPDATE, WRITE, Event, Rows
 from exec_wrapper.stores.mariadb.catalog import (

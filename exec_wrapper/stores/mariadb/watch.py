@@ -9,7 +9,8 @@ import re
 from contextlib import suppress
 from typing import Iterable, Set
 
-from exec_wrapper.stores.files.tree import Exclusions, FileTree
+from exec_wrapper.stores.files.selection import Exclusions
+from exec_wrapper.stores.files.tree import FileTree
 from exec_wrapper.stores.files.watch import FileWatch
 from exec_wrapper.stores.mariadb.catalog import Table
 from exec_wrapper.stores.mariadb.connection import Connection, Row
