@@ -31,6 +31,7 @@ FILES = {
     "etc/php/8.4/apache2/conf.d/own.ini": "",
     "etc/php/8.4/fpm/conf.d/own.ini": "",
     "etc/php-fpm.conf": POOL.format(address="/run/php.sock"),
+    "etc/pam.d/other": "",  # It includes files that only an installation creates.
     "etc/pam.d/su-l": "auth required pam_permit.so\naccount required pam_permit.so\nsession required pam_permit.so\n",
     "etc/apache2/apache2.conf": """\
 ServerRoot /usr/lib/apache2
