@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, NamedTuple
 
-from replica_manager.services.rehearsal.places import is_disposable, is_temporary
+from replica_manager.services.rehearsal.places import is_data
 
 DIAGNOSTIC: Final = "diagnostic"
 """The name of the instance that repeats single requests after restarts."""
@@ -222,7 +222,7 @@ class Finding:
     def unlisted_data(self) -> list[str]:
         """The files outside the stores that are not named like logs, caches or temporary files."""
         files = self.files if self.cause is Cause.UNLISTED_FILE else []
-        return [path for path in files if not (is_disposable(path) or is_temporary(path))]
+        return list(filter(is_data, files))
 
     def resembles(self, other: "Finding") -> bool:
         """Return whether a finding of another rehearsal with the same requests may be this one."""

@@ -19,7 +19,7 @@ from exec_wrapper.protocol.description import CONTAINER_ROOT, Description
 from exec_wrapper.stores.files.selection import Selection
 from replica_manager.hypervisor.process_tree import read_children
 from replica_manager.services.rehearsal.diagnosis import Observation
-from replica_manager.services.rehearsal.places import inner
+from replica_manager.services.rehearsal.places import inner, is_database
 
 _ACCESS, _MODIFY, _OPEN_EXEC = 0x1, 0x2, 0x1000
 _INIT_FLAGS: Final = 0x1 | 0x2  # FAN_CLOEXEC | FAN_NONBLOCK
@@ -32,7 +32,6 @@ _LAUNCHER: Final = re.compile(
     r".*/(?:gosu|su-exec|fixuid|tini[\w-]*|dumb-init|docker-init|catatonit|dockerize|ldconfig|s6-[\w-]+)|.*/execline.*"
 )
 """Static programs that only start or supervise others."""
-_DATABASE: Final = re.compile(r"\.(?:db|sqlite)3?(?:-wal)?\Z")
 _LOGS: Final = "/var/log"
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -51,7 +50,7 @@ class Observer:
         directories += [directory.path for process in description.processes for directory in process.directories]
         self._ignored = tuple(directory.rstrip("/") + "/" for directory in directories)
         self._root = "" if description.container is None else CONTAINER_ROOT
-        self._start_files = {path for path in start_files if not _DATABASE.search(path)}
+        self._start_files = {path for path in start_files if not is_database(path)}
         self._main_pids = self._find_main_pids()
         self._written: set[str] = set()
         self._start_s, self._call_count = 0.0, 0

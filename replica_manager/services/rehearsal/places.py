@@ -44,6 +44,13 @@ def subject_of(label: str, stores: Iterable[StoreSpec]) -> str:
     return generalize(re.sub(r", (?:old )?row .*", "", label, flags=re.DOTALL))
 
 
+def unlisted_subject(path: str) -> str:
+    """Return what the warnings about files outside the stores are grouped by. That is usually their directory."""
+    if is_disposable(path) or is_database(path):
+        return cache_directory(path) or generalize(path.removesuffix("-wal"))
+    return generalize(str(PurePosixPath(path).parent))
+
+
 def labels_in(notice: str) -> list[str]:
     """Return the labels in the notice of a stray change."""
     places = re.sub(r" and \d+ more\Z", "", notice.partition(" changed ")[2])
@@ -64,6 +71,16 @@ def cache_directory(path: str) -> str:
 def is_disposable(path: str) -> bool:
     """Return whether the name of a file or directory says that the service can lose it."""
     return is_log(path) or bool(cache_directory(path)) or path.endswith((".pid", ".lock", "/logs"))
+
+
+def is_database(path: str) -> bool:
+    """Return whether a file is named like an SQLite database or its log."""
+    return bool(re.search(r"\.(?:db|sqlite)3?(?:-wal)?\Z", path))
+
+
+def is_data(path: str) -> bool:
+    """Return whether a file must be taken for data. Of temporary files, only sessions and databases are."""
+    return not is_disposable(path) and (not is_temporary(path) or "sess" in path.lower() or is_database(path))
 
 
 def is_temporary(path: str) -> bool:

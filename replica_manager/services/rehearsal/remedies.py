@@ -87,7 +87,8 @@ def _more_state(finding: Finding, result: Result, service: ServiceDescription, r
     warned = [one for one in result.warnings if one.cause is Cause.UNLISTED_FILE]
     data = [path for one in warned for path in one.unlisted_data]
     read = [path for path in finding.files if finding.instances and not _store_with(path, service)]
-    wanted = [(data if finding.unlisted_data else [], _Rank.STATE), (finding.unlisted_data, _Rank.REPLIES)]
+    is_lasting = not all(map(places.is_temporary, finding.unlisted_data))
+    wanted = [(data if is_lasting else [], _Rank.STATE), (finding.unlisted_data, _Rank.REPLIES)]
     wanted.append(([path for path in read if places.cache_directory(path)], _Rank.CACHES))
     proposed: list[tuple[str, ...]] = [()]
     for files, rank in wanted:
@@ -96,7 +97,8 @@ def _more_state(finding: Finding, result: Result, service: ServiceDescription, r
         if paths not in proposed:
             proposed.append(paths)
             yield Remedy((Setting(("state",), paths, extends=True),), rank, _STATE_COST, Cause.UNLISTED_FILE)
-    if any(path.startswith("/tmp/") for path in read) and "TMPDIR" not in service.environment:  # noqa: S108
+    needed = read + finding.unlisted_data
+    if any(path.startswith("/tmp/") for path in needed) and "TMPDIR" not in service.environment:  # noqa: S108
         path = f"/var/lib/{service.name}-tmp"
         settings = Setting(("state",), (path,), extends=True), Setting(("environment", "TMPDIR"), path)
         yield Remedy(settings, _Rank.REPLIES, _STATE_COST, Cause.UNLISTED_FILE)

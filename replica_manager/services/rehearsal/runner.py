@@ -551,8 +551,7 @@ class Rehearsal:
         for program in sorted(observation.static_programs):
             self.warn(Cause.STATIC_BINARY, program, number, request)
         for path in sorted(observation.written):
-            subject = path if places.is_log(path) else places.cache_directory(path) or str(Path(path).parent)
-            subjects = [places.generalize(subject)]
+            subjects = [places.unlisted_subject(path)]
             self._add_warning(Finding(Cause.UNLISTED_FILE, number, request, path, subjects=subjects, files=[path]))
         if observation.has_called_outside:
             self.warn(Cause.OUTSIDE_CALL, "", number, request)

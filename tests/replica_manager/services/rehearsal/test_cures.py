@@ -220,6 +220,7 @@ def test_readiness_needs_traffic_that_succeeds() -> None:
     assert result_of(exchanges=[PAGE, ("GET /icon", 404, "", False)]).is_ready
     assert result_of(unlisted("/app/debug.log")).is_ready
     assert not result_of(unlisted("/app/notes.json")).is_ready
+    assert [result_of(unlisted(f"/tmp/{name}")).is_ready for name in ("upload", "sess_1")] == [True, False]
     assert not result_of(exchanges=[]).is_ready
     assert not result_of(exchanges=[("GET /", 301, "", False)]).is_ready
     for request, status in (("GET /", 500), ("GET /", 504), ("POST /login", 403)):
