@@ -22,7 +22,7 @@ def survive_disturbances(
 
     Args:
         visit: writes something new, and checks everything that the earlier visits have written.
-        lie: makes one domain give a wrong reply, waits until it is replaced, and returns its name.
+        lie: makes one domain give a wrong reply, and returns its name.
     """
     visit()
     assert cell.events("request_disputed") == []

@@ -1,0 +1,177 @@
+"""The example compose project, pulled from a registry, with the README's commands and a browser."""
+
+import hashlib
+import shutil
+import subprocess
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from images.apt_sources import proxy_options, sources_for
+from images.catalog import Catalog
+from images.containers.dockerfile import Context
+from images.containers.tools import Tools
+from images.overlay import PROJECT_ROOT
+from images.progress import open_progress
+from images.services.schema import Container
+from replica_manager.lab.cell import byzantine_members, config_text, loopback_members, spare_command
+from replica_manager.lab.loopback_ports import free_port
+from tests.containers.local_images import TOOLS, Registry, base_layer, registry, write_image
+from tests.vm.browser import SCREENSHOTS, open_page
+from tests.vm.disturbances import survive_disturbances
+from tests.vm.probe_cell import ProbeCell
+from tests.vm.vm_cell import STALL_START_MS, cell_name, require_equal_states
+from tests.waiting import BOOT_TIMEOUT_S, until
+
+pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS, "buildah"), pytest.mark.timeout(3600)]
+
+EXAMPLE = PROJECT_ROOT / "docs/examples/compose"
+PASSWORD = "not-the-default-4711"
+NEXT_DOCKERFILE = """\
+ARG BASE
+FROM ${BASE}
+RUN echo 'ALTER TABLE orders ADD shelf int DEFAULT 0; UPDATE orders SET shelf = shelf + 7' > migrations/002-shelf.sql
+RUN sed -i 's,</li>, on shelf {{ order.shelf }}&,' templates/orders.html
+"""
+
+
+def build_dockerfile(directory: Path, base: str, work: Path) -> str:
+    context = Context(Container(build=".", build_args={"BASE": base}), directory)
+    return context.build(Tools(work, work / "log", open_progress("shop", 1, lambda _: None)))
+
+
+def example_image(served: Registry) -> str:
+    """Build the example's Dockerfile on a Debian that uses this machine's mirror. The result is cached."""
+    debian = base_layer("apt", "passwd", release="bookworm", is_installed=True)
+    inputs = debian.name + Context(Container(build="app"), EXAMPLE).fingerprint()
+    built = debian.with_name(f"shop-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}")
+    if not built.exists():
+        sources = sources_for("bookworm")
+        apt = {str(one.keyring).lstrip("/"): one.keyring for one in sources if one.keyring}
+        apt["etc/apt/sources.list"] = "\n".join(one.as_line() for one in sources)
+        apt["etc/apt/apt.conf.d/proxy"] = "\n".join(proxy_options())
+        apt |= dict.fromkeys(("var/lib/apt/lists/lock", "var/cache/apt/archives/lock"), "")
+        with tempfile.TemporaryDirectory(dir=built.parent) as work:
+            base = served.push(write_image(Path(work, "base.tar"), debian, apt), "debian:12")
+            Path(build_dockerfile(EXAMPLE / "app", base, Path(work)).removeprefix("dir:")).rename(built)
+    return f"dir:{built}"
+
+
+def spare(directory: Path, *words: str) -> None:
+    done = subprocess.run(spare_command(*words), cwd=directory, capture_output=True, text=True)
+    print(f"$ spare {' '.join(words)}\n{done.stdout}{done.stderr}")
+    assert done.returncode == 0
+    assert PASSWORD not in done.stdout + done.stderr
+
+
+@dataclass
+class Shop:
+    directory: Path
+    registry: Registry
+    catalog: Catalog
+    generated: dict[str, str]
+
+    def running(self, driver: str = "lxc", mode: str = "spare") -> AbstractContextManager[ProbeCell]:
+        """Adapt the generated cell file to a busy machine with other cells, build the image, and start the cell."""
+        document = tomllib.loads(self.generated["spare.toml"])
+        document["cell"] |= {"name": cell_name(), "mode": mode, "state_dir": "state"}
+        document["hypervisor"] |= {"driver": driver, "image_dir": self.catalog.directory, "cpu_weight_background": 1.0}
+        document["timeouts"] |= {"boot_ms": 900_000, "stall_start_ms": STALL_START_MS}
+        document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
+        document["drills"] = {"enabled": mode == "spare"}
+        members = loopback_members if mode == "spare" else byzantine_members
+        (self.directory / "spare.toml").write_text(config_text(document) + members(is_http=True))
+        self.build("1")
+        return ProbeCell(self.directory / "spare.toml").running()
+
+    def build(self, tag: str) -> None:
+        (self.directory / "service.toml").write_text(self.generated["service.toml"].replace("/shop:1", f"/shop:{tag}"))
+        spare(self.directory, "image", "build", ".")
+
+
+@pytest.fixture(scope="module")
+def shop(directory: Path, catalog: Catalog) -> Iterator[Shop]:
+    with registry(directory / "registry") as served:
+        image = served.push(example_image(served), "shop:1")
+        shutil.copy(EXAMPLE / "compose.yaml", directory)
+        (directory / ".env").write_text(f"SHOP_IMAGE={image}\nDB_PASSWORD={PASSWORD}\n")
+        site = directory / "compose-shop"
+        spare(directory, "service", "new", site.name, "--from", "compose.yaml")
+        generated = {path.name: path.read_text() for path in site.glob("*.toml")}
+        assert PASSWORD not in "".join(generated.values())
+        yield Shop(site, served, catalog, generated)
+    for built in catalog.directory.glob(f"{site.name}-*"):  # Each run has new secrets, so none would be used again.
+        shutil.rmtree(built)
+
+
+class Customer:
+    def __init__(self, browser: Browser, cell: ProbeCell) -> None:
+        self.page = open_page(browser, f"http://{cell.config.gateway.address}")
+        self._invoices: list[str] = []
+
+    def order(self) -> None:
+        """Order an item. Then check the session, the rows, the counter in Redis and the worker's files."""
+        page, count = self.page, len(self._invoices) + 1
+        page.goto("/")
+        page.fill("input[name=item]", f"Tea № {count}")
+        page.click("button")
+        expect(page.locator("p")).to_have_text(f"Items sold: {count}")
+
+        def has_all_invoices() -> bool:
+            assert page.goto("/").ok
+            return page.locator("li a").count() == count
+
+        until(has_all_invoices, "the worker has written the invoice", BOOT_TIMEOUT_S)
+        invoices = [page.request.get(link.get_attribute("href")).text() for link in page.locator("li a").all()]
+        assert invoices[:-1] == self._invoices
+        assert invoices[-1].endswith(f": Tea № {count}\n")
+        self._invoices = invoices
+
+
+def deface(cell: ProbeCell) -> str:
+    """Drills need the mode `spare`, so change a file of the application in one domain."""
+    liar, name = "s1.g1", "app/static/shop.css"
+    Path(f"/proc/{cell.domain_pid(liar)}/root/srv/container", name).write_text("body { display: none; }")
+    port = int(cell.config.gateway.address.rpartition(":")[2])
+
+    def is_outvoted() -> bool:
+        assert cell.fetch("/static/shop.css", port=port) == (200, (EXAMPLE / name).read_text())
+        return bool(cell.events("request_disputed"))
+
+    until(is_outvoted, "the liar is outvoted")
+    return liar
+
+
+@pytest.mark.parametrize("driver", ["lxc", pytest.param("libvirt", marks=pytest.mark.release)])
+def test_orders_survive_a_lie_a_recovery_and_a_restart(shop: Shop, browser: Browser, driver: str) -> None:
+    with shop.running(driver) as cell:
+        customer = Customer(browser, cell)
+        survive_disturbances(cell, customer.order)
+        customer.page.screenshot(path=SCREENSHOTS / "compose-shop.png")
+
+
+def test_orders_survive_the_same_with_rebft(shop: Shop, browser: Browser) -> None:
+    with shop.running(mode="rebft") as cell:
+        survive_disturbances(cell, Customer(browser, cell).order, deface)
+
+
+def test_a_new_tag_migrates_the_orders_once(shop: Shop, browser: Browser, directory: Path, tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text(NEXT_DOCKERFILE)
+    with tempfile.TemporaryDirectory(dir=directory) as work:
+        shop.registry.push(build_dockerfile(tmp_path, f"{shop.registry.address}/shop:1", Path(work)), "shop:2")
+    with shop.running() as cell:
+        customer = Customer(browser, cell)
+        customer.order()
+        shop.build("2")
+        spare(shop.directory, "service", "upgrade", "--yes")
+        cell.spare("recover")
+        customer.order()
+        expect(customer.page.locator("li")).to_have_text(["Tea № 1: invoice on shelf 7", "Tea № 2: invoice on shelf 0"])
+        require_equal_states(cell)
+        assert cell.events("request_disputed", "stray_change") == []
