@@ -10,6 +10,7 @@ page cache is not counted. It needs root, and about eight times the image's size
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -27,7 +28,7 @@ _FILES_PER_MIB: Final = 32
 _DESCRIPTION: Final = """\
 name = "large"
 [container]
-image = "oci:layout:large"
+image = "{image}"
 command = ["python3", "-m", "wsgi"]
 port = 8000
 """
@@ -67,12 +68,19 @@ def _write_site(site: Path, size_mib: int) -> None:
             (directory := root / "small" / str(index)).mkdir(parents=True)
             for number in range(_FILES_PER_MIB):
                 (directory / str(number)).write_bytes(os.urandom((1 << 20) // _FILES_PER_MIB))
-    script = (
-        "tar -cf layer -C root .; rm -r root; umoci init --layout layout; umoci new --image layout:large;"
-        " umoci raw add-layer --image layout:large layer; rm layer"
-    )
-    subprocess.run(["sh", "-ec", script], cwd=site, check=True)
-    (site / "service.toml").write_text(_DESCRIPTION)
+    subprocess.run(["tar", "-cf", site / "layer", "-C", root, "."], check=True)
+    shutil.rmtree(root)
+    (site / "service.toml").write_text(_DESCRIPTION.format(image=write_layout(site / "layer")))
+
+
+def write_layout(layer: Path) -> str:
+    """Replace an archive by a container image that has it as its only layer. Return the image's name for skopeo."""
+    layout = layer.with_name("layout")
+    image = f"--image={layout}:only"
+    for words in (["init", f"--layout={layout}"], ["new", image], ["raw", "add-layer", image, str(layer)]):
+        subprocess.run(["umoci", *words], check=True)
+    layer.unlink()
+    return f"oci:{layout}:only"
 
 
 def _bytes_in_use(first: int) -> dict[str, int]:

@@ -98,6 +98,14 @@ def measure(site: Site, catalog: Catalog, image: Image, rounds: int, upload_byte
         return pairs
 
 
+def compare_images(site: Site, catalog: Catalog, images: tuple[Image, Image], rounds: int) -> list[Pair]:
+    """Like `measure`, for two images under their adapters. The first takes the place of the service alone."""
+    with Instance(catalog, images[0]) as first, Instance(catalog, images[1]) as second:
+        sends = (_sending_wrapped(first.start().connect()), _sending_wrapped(second.start().connect()))
+        measured = [_run_round(site, sends, number, upload_bytes=0) for number in range(-WARM_UP_ROUNDS, rounds)]
+        return [pair for pairs in measured[WARM_UP_ROUNDS:] for pair in pairs]
+
+
 def summarize(pairs: Sequence[Pair]) -> dict[str, Any]:
     """Return the medians of the times and of the pairs' ratios."""
     median = statistics.median
