@@ -14,7 +14,7 @@ from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.image_interface import CONTAINER_DIGEST_PATH
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
-from exec_wrapper.stores.files.selection import FILE_ENDINGS
+from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_ENDINGS
 from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
 from images.containers.guest_description import STAGED_FILES, in_container, with_container_defaults
@@ -84,7 +84,7 @@ if [ ! -f /usr/share/i18n/locales/{language} ]; then
 fi
 localedef --inputfile={language} --charmap=UTF-8 {language}.UTF-8
 """
-_IS_NAMED_LIKE_FILE: Final = f'case "$directory" in *{"|*".join(FILE_ENDINGS)}) true;; *) false;; esac'
+_IS_NAMED_LIKE_FILE: Final = f'case "$directory" in *{"|*".join(SQLITE_ENDINGS)}) true;; *) false;; esac'
 _OWN_STATE: Final = f"""\
 for directory in {{directories}}; do
   if [ -L "$directory" ]; then
@@ -324,6 +324,11 @@ def database_server(
     if kind == "postgresql":
         return postgresql_server(database.database, user, settings, release=release, locale=database.locale, port=port)
     return mariadb_server(database.database, user, settings, release=release, port=port)
+
+
+def file_endings(service: ServiceDescription | None = None) -> tuple[str, ...]:
+    """Return the endings that make a missing path in `state` a file: for `service`, or else for any service."""
+    return SQLITE_ENDINGS if service is not None and service.container is None else FILE_ENDINGS
 
 
 def state_directories(service: ServiceDescription) -> list[str]:

@@ -17,7 +17,14 @@ from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from exec_wrapper.stores.redis import server as redis
 from images.errors import BuildFailed
 from images.npm import read_lock
-from images.services.compiler import REDIS_COMMAND, database_server, read_prefixes, source_files, split_refusal
+from images.services.compiler import (
+    REDIS_COMMAND,
+    database_server,
+    file_endings,
+    read_prefixes,
+    source_files,
+    split_refusal,
+)
 from images.services.databases import tcp_port
 from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
@@ -211,11 +218,21 @@ def _check_state(service: ServiceDescription, report: Report) -> None:
             report.error(path, "a database server's files cannot be state", f"use [{_DATABASE_FILES[other]}]")
         elif directory.replace("/", "-") in (one.replace("/", "-") for one in service.state[:index]):
             report.error(path, f"{directory} maps to the same store name as an earlier directory", "rename one")
+        elif _may_be_mistaken_for_file(directory, service):
+            hint = 'if it is a file that a step or a request creates, add a [[file]] with this path and content = ""'
+            report.warning(path, f"{directory} becomes a directory unless the image has a file there", hint)
     has_store = service.state or any(one is not None for one in (service.mariadb, service.postgresql, service.redis))
     if not has_store and service.container is None and not report.is_partial and not report.findings:
         report.warning(
             ("state",), "the service has no state directory and no database", "anything that it writes will be lost"
         )
+
+
+def _may_be_mistaken_for_file(path: str, service: ServiceDescription) -> bool:
+    is_decided = path.endswith(file_endings(service)) or any(
+        f"{one.path}/".startswith(f"{path}/") for one in service.file
+    )
+    return path.endswith(file_endings()) and not is_decided
 
 
 def _check_exclusions(service: ServiceDescription, report: Report) -> None:

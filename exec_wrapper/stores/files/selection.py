@@ -16,8 +16,10 @@ from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, StoreSpec
 from exec_wrapper.stores.files.edits import parent_of
 
-FILE_ENDINGS = (".db", ".db3", ".sqlite", ".sqlite3", ".json", ".toml", ".yaml", ".yml", ".xml", ".csv", ".txt")
+SQLITE_ENDINGS = (".sqlite", ".sqlite3")
 """A path in `state` that the image lacks is a file if it has one of these endings, and otherwise a directory."""
+FILE_ENDINGS = (*SQLITE_ENDINGS, ".db", ".db3", ".json", ".toml", ".yaml", ".yml", ".xml", ".csv", ".txt")
+"""The same for a container. Other descriptions may rely on getting a directory with a name such as `graph.db`."""
 SQLITE_SUFFIXES = ("-wal", "-shm", "-journal")
 _SUFFIXES = tuple(map(os.fsencode, SQLITE_SUFFIXES))
 

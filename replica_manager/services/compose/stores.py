@@ -208,7 +208,8 @@ class _Server:
             self._section.setdefault("settings", {})[key] = value
 
     def convert_mounts(self) -> None:
-        draft, scripts = self._draft, {}
+        draft = self._draft
+        scripts: dict[str, str] = {}
         files, configs = draft.project.files, draft.project.resources["configs"]
         sources = {target: mount["source"] for target, mount in self._service.get("volumes", {}).items()}
         for target, grant in draft.take(self._name, "configs", {}).items():

@@ -7,7 +7,7 @@ from enum import IntEnum, auto
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from images.services.compiler import state_directories
+from images.services.compiler import file_endings, state_directories
 from images.services.schema import ServiceDescription
 from images.services.web_presets import WEB_SECTIONS
 from replica_manager.services.rehearsal import places
@@ -118,7 +118,10 @@ def _state_path(file: PurePosixPath, service: ServiceDescription, root: Path) ->
         if _DATA_NAME.fullmatch(directory.name) and os.path.isdir(f"{root}{directory}"):
             break
     is_fixed = places.generalize(str(file)) == str(file) and not file.name.endswith(_CODE)
-    return chosen or (re.sub(r"-(?:wal|shm|journal)\Z", "", str(file)) if is_fixed else "")
+    path = re.sub(r"-(?:wal|shm|journal)\Z", "", str(file))
+    # The build would create a directory there before a step could create the file.
+    stays_file = service.container or path.endswith(file_endings(service)) or path in (one.path for one in service.file)
+    return chosen or (path if is_fixed and stays_file else "")
 
 
 def _has_code(root: Path, directory: PurePosixPath) -> bool:

@@ -27,11 +27,11 @@ from typing import Final, NamedTuple
 
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
 from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, UNLISTED_CALL, WARM_UP_FAILED
 from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.service_encoding import split_update
-from images.services.web_presets import PHP_SESSIONS
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed

@@ -62,7 +62,7 @@ class Trials:
     def _rehearse(self, settings: Sequence[Setting], before: Result, targets: Sequence[Finding]) -> Result:
         old, new = (asdict(compile_description(self._described(added))) for added in ((), settings))
         built = json.loads(self._in_image(str(DESCRIPTION_PATH)).read_bytes())
-        initial = self.state and InitialState.of(self.state)
+        initial = InitialState.of(self.state) if self.state else None
         with Instance(self.catalog, self.image) as template:
             if initial:
                 wrapper = template.start().connect()

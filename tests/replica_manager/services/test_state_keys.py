@@ -32,8 +32,15 @@ def test_a_pattern_goes_to_its_own_store(tmp_path: Path) -> None:
 def test_the_service_owns_a_state_file_and_its_directory_but_not_the_code(tmp_path: Path) -> None:
     service = replace(load_description(written(tmp_path, "/data/log")), state_exclude=[])
     (tmp_path / "counter").touch()
-    state = [f"{tmp_path}/{name}" for name in ("counter", "missing.db", "uploads")]
+    state = [f"{tmp_path}/{name}" for name in ("counter", "missing.sqlite3", "graph.db")]
     script = compile_description(replace(service, state=state)).steps_before_start[0].run
     subprocess.run(["sh", "-ec", script.replace(PHP_SESSIONS, "")], check=True)
     owners = {name: (tmp_path / name).owner() for name in (".", *os.listdir(tmp_path))}
-    assert owners == {".": "www-data", "counter": "www-data", "uploads": "www-data", "service.toml": "root"}
+    assert owners == {".": "www-data", "counter": "www-data", "graph.db": "www-data", "service.toml": "root"}
+
+
+@pytest.mark.parametrize(("file", "warnings"), [("/srv/other", 1), ("/srv/site.db", 0), ("/srv/site.db/part", 0)])
+def test_a_path_that_only_looks_like_a_file_gets_a_warning(tmp_path: Path, file: str, warnings: int) -> None:
+    text = f'name = "a"\nstate = ["/srv/site.db"]\n[php]\nroot = "/srv"\n[[file]]\npath = "{file}"\ncontent = ""\n'
+    (tmp_path / "service.toml").write_text(text)
+    assert [one.severity for one in check_description(tmp_path / "service.toml")] == ["warning"] * warnings
