@@ -46,7 +46,7 @@ def main() -> None:
     for other in options.others:
         site = open_site("django" if other == "container" else other.rpartition("-")[0], catalog)
         own = site.build(catalog)
-        images = (own, _in_container(site, own, catalog)) if other == "container" else (catalog.find(other), own)
+        images = (own, _in_container(site, own, catalog)) if other == "container" else (catalog.resolve(other), own)
         found = summarize(compare_images(site, catalog, images, options.rounds))
         times = f"{images[0].image_id} {found['alone_ms']} ms, {images[1].image_id} {found['wrapped_ms']} ms"
         sys.stdout.write(f"{times}: ratio {found['ratio']} in {found['requests']} requests\n")
