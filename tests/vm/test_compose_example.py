@@ -20,7 +20,7 @@ from images.containers.tools import Tools
 from images.overlay import PROJECT_ROOT
 from images.progress import open_progress
 from images.services.schema import Container
-from replica_manager.lab.cell import byzantine_members, config_text, loopback_members, spare_command
+from replica_manager.lab.cell import config_text, spare_command
 from replica_manager.lab.loopback_ports import free_port
 from tests.containers.local_images import TOOLS, Registry, base_layer, registry, write_image
 from tests.vm.browser import SCREENSHOTS, open_page
@@ -85,8 +85,7 @@ class Shop:
         document["timeouts"] |= {"boot_ms": 900_000, "stall_start_ms": STALL_START_MS}
         document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": mode == "spare"}
-        members = loopback_members if mode == "spare" else byzantine_members
-        (self.directory / "spare.toml").write_text(config_text(document) + members(is_http=True))
+        (self.directory / "spare.toml").write_text(config_text(document))
         self.build("1")
         return ProbeCell(self.directory / "spare.toml").running()
 
@@ -102,6 +101,8 @@ def shop(directory: Path, catalog: Catalog) -> Iterator[Shop]:
         shutil.copy(EXAMPLE / "compose.yaml", directory)
         (directory / ".env").write_text(f"SHOP_IMAGE={image}\nDB_PASSWORD={PASSWORD}\n")
         site = directory / "compose-shop"
+        (site / "var").mkdir(parents=True)
+        (site / "var/images").symlink_to(catalog.directory)  # It has the layers.
         spare(directory, "service", "new", site.name, "--from", "compose.yaml")
         generated = {path.name: path.read_text() for path in site.glob("*.toml")}
         assert PASSWORD not in "".join(generated.values())
