@@ -75,10 +75,10 @@ def _is_ready(cell: LocalCell) -> bool:
         return False
 
 
-def _ask(cell: WebCell, server: int, method: str = "GET", body: bytes | None = None) -> bytes:
+def _ask(cell: WebCell, server: int, method: str = "GET", body: bytes | None = None, path: str = "/") -> bytes:
     connection = http.client.HTTPConnection(*cell.http_address(server), timeout=TIMEOUT_S)
     try:
-        connection.request(method, "/", body)
+        connection.request(method, path, body)
         return connection.getresponse().read()
     finally:
         connection.close()
@@ -281,6 +281,19 @@ def test_a_best_effort_cell_replaces_liars_despite_its_rate_limit() -> None:
     assert first.verdict == second.verdict == "its results differ from the agreed ones"
     assert [any("dissent_interval_s" in note for note in one.notes) for one in (first, second)] == [False, True]
     assert {one["data"].get("drill") for one in disputes} == {first.id, second.id}
+
+
+@pytest.mark.long
+def test_a_drill_does_not_wait_for_the_rate_limit_of_another_dissenter() -> None:
+    with _shop('determinism = "best-effort"') as cell, _readers(cell):
+        wait_until(lambda: _is_ready(cell), "the cell accepts a drill")
+        other = cell.domain(0, "active")
+        path = f"/is/{cell.domain_process(other).pid}"
+        with _begun(cell, "lie"):
+            wait_until(lambda: _latest(cell, 1)["verdict"], "the liar is identified")
+            _ask(cell, 0, path=path)
+            state = _await_end(cell)
+    assert (state["outcome"], state["disturbance"]) == ("restored", f"{other} was outvoted and awaits its replacement")
 
 
 @pytest.mark.long

@@ -159,9 +159,10 @@ class Drill:
         cell, state, now_s = self._core.cell, self.state, time.monotonic()
         is_replaced = not cell.is_present(self._domain)
         is_withdrawn = bool(state.disturbance) and not (self._fault is not None and self._fault.is_undecided)
-        if self._gap() or not (is_replaced or is_withdrawn):
+        if redundancy_gap(self._core, self._server.health, self._postponed()) or not (is_replaced or is_withdrawn):
             self._whole_since_s = None
             return ""
+        state.disturbance = state.disturbance or self._gap()
         if self._whole_since_s is None:
             self._whole_since_s = now_s
             state.restored_ms = self._fault.age_ms if self._fault is not None and is_replaced else None
@@ -169,6 +170,11 @@ class Drill:
         if not (is_replaced and has_usual_roles) and now_s < self._whole_since_s + SETTLE_S:
             return ""
         return "restored" if is_replaced else "cancelled"
+
+    def _postponed(self) -> list[DomainId]:
+        """Return the other dissenters that `dissent_interval_s` keeps. The drill reports them, but does not wait."""
+        others, now_ms = self._core.cell.domains.keys() - {self._domain}, monotonic_ms()
+        return [one for one in others if (self._core.dissent_wait_ms(one, now_ms) or 0) > 1000 * SETTLE_S]
 
     def _follow(self, fault: Fault) -> None:
         """Note when the cell has identified the domain. This reads the cell state, since events may be suppressed."""
@@ -335,7 +341,7 @@ def require_ready(core: ManagerCore, health: Health, order: DrillOrder) -> None:
         raise RequestRefused("wrong_role", message, "name an active domain, or use `spare drill crash`")
 
 
-def redundancy_gap(core: ManagerCore, health: Health) -> str:
+def redundancy_gap(core: ManagerCore, health: Health, ignored: Collection[DomainId] = ()) -> str:
     """Return why the cell does not have its full redundancy at rest; empty if it has."""
     cell = core.cell
     if health.state != "serving" or health.faults_tolerated_now < cell.f:
@@ -347,7 +353,7 @@ def redundancy_gap(core: ManagerCore, health: Health) -> str:
         return "a recovery is in progress"
     if core.fresh_domain is not None or cell.domains_in(Role.STARTING):
         return "a repair is in progress"
-    return next(iter(faulty_domains(core).values()), "")
+    return next((text for domain, text in faulty_domains(core).items() if domain not in ignored), "")
 
 
 def faulty_domains(core: ManagerCore, watched: Collection[DomainId] = ()) -> dict[DomainId, str]:

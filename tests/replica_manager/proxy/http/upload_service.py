@@ -1,10 +1,12 @@
 """A web service that stores uploads, so that its updates are as large as they are.
 
 Runs in domains: standard library only.  `PUT /NAME` stores the body and returns its digest, `GET /NAME` returns it,
-`GET /` lists the names in order, and `GET /head` returns the head of the request.
+`GET /` lists the names in order, and `GET /head` returns the head of the request. `GET /is/PID` tells whether the
+process has that id, so that one domain dissents.
 """
 
 import hashlib
+import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -33,6 +35,8 @@ class UploadAdapter:
             update = target + b"\n" + body
             self._store(context.sequence, update)
             return Outcome(_page(hashlib.sha256(body).hexdigest().encode()), update)
+        if target.startswith(b"/is/"):
+            return Outcome(_page(b"%d" % (target == b"/is/%d" % os.getpid())), b"")
         for sequence, name in self._names.items():
             if name == target:
                 return Outcome(_page(_file(sequence).read_bytes()[len(name) + 1 :]), b"")
