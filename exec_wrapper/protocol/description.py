@@ -183,6 +183,8 @@ class Container:
     """Run while only the databases are running: during the setup, and in an upgrade."""
     leftovers: List[str] = field(default_factory=list)
     """The pid files and sockets that are removed before each start. The setup finds them."""
+    excluded: List[str] = field(default_factory=list)
+    """The volumes that the operator has chosen not to replicate."""
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,8 @@ SCRUB_RUNNING, SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED = "running", "clean", "d
 """The states of a check. A failed check could not be completed, and says nothing about the disk."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
 """The kinds of `Notice` about the service itself."""
+UNREPLICATED_FILE = "unreplicated_file"
+"""The kind of `Notice` whose text is the path of a file that a request has left outside the stores."""
 UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"
 """The kinds of `Notice` that report one incident each. The text of the first two is `METHOD URL`, without the query."""
 OUTBOX = "outbox"

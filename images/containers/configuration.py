@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
+from exec_wrapper.stores.files.selection import Exclusions
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
 from images.services.schema import Account, Argument, Container, GuestPath, ServiceDescription
@@ -110,7 +111,6 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
         directory=given.directory or config.directory,
         port=given.port or _port(config.ports),
         stop_signal=_signal(given.stop_signal or config.stop_signal or "SIGTERM"),
-        volumes=[],
     )
     inherited = {name: value for name, value in config.environment.items() if name not in service.secret_environment}
     volumes = config.volumes if given.volumes is None else given.volumes
@@ -121,12 +121,15 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
     if stray := [one for one in service.state_exclude if one not in excluded and (one in state or one not in volumes)]:
         message = f"`state_exclude` has {stray[0]}, which is not inside a volume or a state directory."
         raise RecipeInvalid(message, "Correct or remove it: other paths are not replicated anyway.")
+    for pattern in excluded:
+        if lost := [one for one in service.state if Exclusions([pattern]).covers(one[1:].encode())]:
+            message = f"`state` has {lost[0]}, but {pattern} in `state_exclude` would keep it from being replicated."
+            raise RecipeInvalid(message, "Exclude only the paths beside it.")
     return replace(
         service,
-        container=container,
+        container=replace(container, volumes=[one for one in service.state_exclude if one not in excluded]),
         environment={"PATH": DEFAULT_PATH, **inherited, **service.environment},
         state=state,
-        state_exclude=excluded,
     )
 
 

@@ -66,7 +66,13 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
 
     return replace(
         compiled,
-        container=guest.Container(user=main.user, environment=service.environment, hosts=hosts, migrations=migrations),
+        container=guest.Container(
+            user=main.user,
+            environment=service.environment,
+            hosts=hosts,
+            migrations=migrations,
+            excluded=container.volumes or [],
+        ),
         processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],
         workers=[replace(one, command=replace(one.command, root=root)) for one in compiled.workers],

@@ -76,6 +76,10 @@ def test_volumes_become_stores_in_the_tree() -> None:
     guest = compile_description(resolved('state = ["/data/b", "/b"]\nstate_exclude = ["/cache"]', Volumes=volumes))
     paths = {store.name: store.options["path"] for store in guest.stores}
     assert paths == {name: f"{CONTAINER_ROOT}/{name}" for name in ("b", "data", "home")}
+    assert guest.container is not None
+    assert guest.container.excluded == ["/cache"]
+    with pytest.raises(RecipeInvalid, match="`state` has /data/cache/sessions"):
+        resolved('state = ["/data/cache/sessions"]\nstate_exclude = ["/data/c*"]', Volumes=volumes)
     with pytest.raises(RecipeInvalid, match="/dta/log"):
         resolved('state_exclude = ["/dta/log"]', Volumes=volumes)
 

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence, Tuple, TypeVar, Union, cast
 
+from exec_wrapper.adapters.container.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.errors import (
     DiskFull,
     JobFailed,
@@ -106,6 +107,7 @@ class GenericAdapter:
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
         self._strays = Strays(self._service.shim, self._notices.append)
+        self._unreplicated = UnreplicatedFiles(description, self._service.container, self._notices.append)
         prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
@@ -126,7 +128,7 @@ class GenericAdapter:
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
-        with closing(self._service), closing(self._state), closing(self._exits):
+        with closing(self._service), closing(self._state), closing(self._exits), closing(self._unreplicated):
             self._lanes.close()
             self._service.stop_application()
 
@@ -174,6 +176,7 @@ class GenericAdapter:
 
         Calling this is optional.
         """
+        self._unreplicated.maybe_search()
         context, self._last_write = self._last_write, None
         if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
             return
@@ -278,7 +281,7 @@ class GenericAdapter:
     def _run(self, work: Work, execution: Execution) -> Verdict:
         """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
         try:
-            with self._exits.open_for(execution):
+            with self._exits.open_for(execution), self._unreplicated.during_request():
                 reply = work(execution.request.context)
         except Parked:
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
@@ -414,6 +417,7 @@ class GenericAdapter:
     def _undo_start(self) -> str:
         """What an application writes while it starts belongs to no request either. Return where it has written."""
         self._is_cold, places = True, ""
+        self._unreplicated.note_start()
         self._service.shim.take_stray_writer()
         temporary = self._service.deleted_files()
         try:
@@ -632,7 +636,7 @@ class GenericAdapter:
         if isinstance(work, http.HttpReply):
             return work
         self._begin_request(execution.ordered)
-        with self._exits.open_for(execution):
+        with self._exits.open_for(execution), self._unreplicated.during_request():
             reply = work(execution.ordered)
         self._require_no_lost_write()
         verdict = self._ledger.finish(execution, reply, has_changes=False)

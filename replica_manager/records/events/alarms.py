@@ -60,6 +60,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("update_not_applied", "update_not_applied"),
     # The service does not fit.
     AlarmRule("stray_change", "stray_change"),
+    AlarmRule("unreplicated_file", "unreplicated_file"),
     # Mail, an outside call or a job needs attention.
     AlarmRule("unlisted_call", "unlisted_call"),
     AlarmRule("effect_abandoned", "effect_abandoned"),

@@ -97,6 +97,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("domain_booted domain_ready domain_gone", "A domain booted, responded, or stopped.", "domain"),
         Entry("memory_released memory_kept", "A passive replica gave memory back, or the host refused.", "domain"),
         Entry("update_not_applied", "A domain could not apply an agreed update or load a snapshot.", "domain reason"),
+        Entry("unreplicated_file", "A request left a file in a container outside its stores.", "domain path"),
         Entry("stray_change", "The service changed data outside a request; that was undone.", "domain reason"),
         Entry("warm_up_failed", "A warm-up request failed on a domain that had loaded the state.", "domain reason"),
         Entry("domain_suspected", "The servers agree that a domain is late or gone.", "reason"),

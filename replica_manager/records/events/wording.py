@@ -94,6 +94,7 @@ SENTENCES: Mapping[str, str] = {
     "domain_ready": "{domain} is ready[, on image {image}]",
     "domain_gone": "{domain} stopped: {reason}",
     "update_not_applied": "{domain} could not apply an agreed update or snapshot: {reason}",
+    "unreplicated_file": "the service in {domain} wrote {path}, which is not in `state`; a recovery loses it",
     "stray_change": "the service in {domain} changed its state without a request: {reason}",
     "warm_up_failed": "a warm-up request failed on {domain}: {reason}",
     "unlisted_call": "no rule allows the service's call to {call}[; this one would: {rule}]",

@@ -14,7 +14,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from exec_wrapper.errors import UpdateNotApplied
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, SCRUB, STRAY_CHANGE, WARM_UP_FAILED, Notice, ScrubReport
+from exec_wrapper.protocol.wire import (
+    REQUESTS_FAILING,
+    SCRUB,
+    STRAY_CHANGE,
+    UNREPLICATED_FILE,
+    WARM_UP_FAILED,
+    Notice,
+    ScrubReport,
+)
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -85,7 +93,11 @@ class ServiceWatch:
     def _on_notice(self, domain: str, claims: _Claims, notice: Notice) -> None:
         text = printable(notice.text)
         if notice.kind == STRAY_CHANGE:
-            self._on_stray(domain, text)
+            if self._is_new(re.sub(r"\d+", "", text)):
+                self._record("stray_change", domain=domain, reason=text)
+        elif notice.kind == UNREPLICATED_FILE:
+            if self._is_new(text.rpartition("/")[0]):
+                self._record("unreplicated_file", domain=domain, path=text)
         elif notice.kind == SCRUB:
             claims.scrub = notice.text
         elif notice.kind == REQUESTS_FAILING:
@@ -101,12 +113,13 @@ class ServiceWatch:
         else:
             self._outbox.on_notice(domain, claims.outbox, notice.kind, notice.text)
 
-    def _on_stray(self, domain: str, text: str) -> None:
-        now_s, kind = self._clock(), re.sub(r"\d+", "", text)
+    def _is_new(self, kind: str) -> bool:
+        now_s = self._clock()
         self._strays = {known: at_s for known, at_s in self._strays.items() if now_s < at_s + STRAY_MEMORY_S}
         if kind not in self._strays and len(self._strays) < _STRAYS_MAX:
             self._strays[kind] = now_s
-            self._record("stray_change", domain=domain, reason=text)
+            return True
+        return False
 
     def judge(self, health: Health, with_state: Collection[str], request_count: int, dispute_count: int) -> Health:
         """Add the service's conditions to a server's health.

@@ -1,6 +1,6 @@
 """The service's part of a server's health."""
 
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, UNREPLICATED_FILE, WARM_UP_FAILED, Notice
 from replica_manager.protocol.health import Health
 from replica_manager.server.domains.service_watch import MEMORY_S, STRAY_MEMORY_S, ServiceWatch
 
@@ -64,3 +64,11 @@ def test_stray_changes_of_one_kind_raise_one_alarm_and_a_flood_is_bounded() -> N
     watched.now_s = STRAY_MEMORY_S
     watched.first(Notice(STRAY_CHANGE, "cron (pid 5) changed file 1"))
     assert len(watched.events) == 17
+
+
+def test_unreplicated_files_raise_one_alarm_for_each_directory() -> None:
+    events = []
+    listener = ServiceWatch(lambda kind, **data: events.append((kind, data["path"])), None).listener("s0.g1")
+    for path in ("/a/x", "/a/y", "/b/x"):
+        listener(Notice(UNREPLICATED_FILE, path))
+    assert events == [("unreplicated_file", "/a/x"), ("unreplicated_file", "/b/x")]
