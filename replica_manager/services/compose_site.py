@@ -13,6 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from images.catalog import Catalog
 from images.containers.configuration import resolve
@@ -130,7 +131,9 @@ def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
         if obstacle := container_programs.obstacle(image, service.container, service.environment, replaced):
             notes.refuse_alone(name, "image", f"{obstacle} {container_programs.REMEDY}")
         elif not notes.of("refused"):
-            add_image_volumes(draft, resolve(service, image.config).state)
+            # The build may add a volume for sessions. The old container has no such directory to copy.
+            declared = replace(service.container, volumes=list(image.config.volumes))
+            add_image_volumes(draft, resolve(replace(service, container=declared), image.config).state)
     except RecipeInvalid as error:
         hint = "Name it with --port." if "`port`" in error.hint else error.hint
         notes.add("check" if hint.startswith("Set ") else "refused", name, "image", f"{error} {hint}")

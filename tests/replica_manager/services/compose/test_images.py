@@ -52,6 +52,15 @@ def test_the_image_is_examined_at_once(
         open_container(container, tmp_path / "shop", catalog, lambda _: pytest.fail("it is fetched again"))
 
 
+@pytest.mark.slow
+def test_only_volumes_that_the_old_container_has_are_imported(tmp_path: Path) -> None:
+    config = {"Env": ["PHP_INI_DIR=/etc/php"], "ExposedPorts": {"80": {}}, "Volumes": {"/data": {}}}
+    write_image(tmp_path / "app.tar", {"app": DYNAMIC}, architecture="amd64", Cmd=["/app"], **config)
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: 'docker-archive:app.tar'}}")
+    result = CliRunner().invoke(new, [str(tmp_path / "shop"), "--from", str(tmp_path)])
+    assert "spare service import --files /data=old-data/data\n" in result.output
+
+
 _PROJECT = """
 services:
   web:
