@@ -33,7 +33,9 @@ def flatten(layout: str, target: Path, tools: Tools) -> int:
         DiskFull: no space left.
     """
     root = tools.directory / "root"
-    tools.run(["umoci", "raw", "unpack", "--image", layout, str(root)], "unpack the container image")
+    # umoci applies the umask to each directory that a layer uses but does not list.
+    umoci = ("sh", "-c", 'umask 022; exec umoci "$@"', "sh")
+    tools.run([*umoci, "raw", "unpack", "--image", layout, str(root)], "unpack the container image")
     if root.is_symlink() or not root.is_dir():
         raise BuildFailed("The root of the container image is not a directory.", "Use another image.")
     os.chown(root, 0, 0)

@@ -259,3 +259,12 @@ def test_a_cached_image_is_shown_and_pruned_with_the_image_that_was_built_from_i
     assert old.digest in CliRunner().invoke(spare, ["image", "prune", "--keep", "1", "--yes", *cell]).output
     assert [image.tree.exists() for image in (kept, old, recent)] == [True, False, True]
     assert f"container_digest: {kept.digest}" in CliRunner().invoke(spare, ["image", "show", "shop", *cell]).output
+
+
+def test_the_umask_of_the_builder_does_not_change_directories_that_a_layer_omits(tmp_path: Path) -> None:
+    write_image(tmp_path / "app.tar", {"app/main.py": ""})
+    original = os.umask(0o077)
+    try:
+        assert entries(fetch(tmp_path))["/app"].mode == 0o755
+    finally:
+        os.umask(original)
