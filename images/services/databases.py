@@ -14,9 +14,11 @@ SCRIPT_SUFFIXES: Final = (".sql", ".sql.gz", ".sh")
 _USUAL_PORTS: Final = {"mariadb": 3306, "postgresql": 5432}
 _SCRIPTS: Final = "/etc/spare/init"
 _CLIENTS: Final = {
-    "mariadb": 'mariadb --default-character-set=utf8mb4 --binary-mode --user="$MYSQL_USER" "$MYSQL_DATABASE"',
-    "postgresql": "psql --no-psqlrc --quiet --set=ON_ERROR_STOP=1 --file=-",
+    "mariadb": 'mariadb --default-character-set=utf8mb4 --binary-mode --user="$MYSQL_USER" -D"$MYSQL_DATABASE"',
+    "postgresql": "psql --no-psqlrc --quiet --set=ON_ERROR_STOP=1",
 }
+_CLIENT_ARRAYS: Final = {"mariadb": "mysql", "postgresql": "psql"}
+"""Scripts for the official images run `"${psql[@]}"`. Without the array, that would succeed and do nothing."""
 _ANY_PASSWORD: Final = "unchecked"  # noqa: S105 - for scripts that pass one on
 _FAILURE: Final = (
     "E: {script} has failed; see the error above. The database and its user already exist, and the script has only that"
@@ -55,8 +57,10 @@ def script_steps(service: ServiceDescription, directory: str = _SCRIPTS) -> Iter
     for kind, database in sql_databases(service).items():
         for index, script in enumerate(database.init):
             path = _script_path(directory, kind, index, script)
-            load = ["-o", "pipefail", "-c", f'gzip -dcf "$0" | {_CLIENTS[kind]}']
-            command = shlex.join(["bash", "-e", *([] if script.endswith(".sh") else load), path])
+            client = f'docker_process_sql() {{ {_CLIENTS[kind]} "$@"; }}; {_CLIENT_ARRAYS[kind]}=(docker_process_sql)'
+            load = 'gzip -dcf "$0" | docker_process_sql' + (" --file=-" if kind == "postgresql" else "")
+            action = '. "$0"' if script.endswith(".sh") else load
+            command = shlex.join(["bash", "-e", "-o", "pipefail", "-c", f"{client}; {action}", path])
             run = f"{command} || {{ echo {shlex.quote(_FAILURE.format(script=script))}; exit 1; }}"
             yield guest.Step(f"running {script}", run, SERVICE_USER, _script_variables(kind, database))
 
