@@ -222,6 +222,7 @@ def _without_capture(description: Description) -> Iterator[Tuple[Service, Servic
         service.stop_application()
         if container:
             container.kill_all()
+            container.view.check_volumes()
             for inner in leftovers:
                 container.tree.remove(inner)
         for store in state.stores.values():

@@ -196,13 +196,9 @@ def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
 
 def finish_tree(container: RunningContainer, description: Description, leftovers: List[str]) -> Description:
     """Clean up after the application has stopped. Return the description with what a later start must remove."""
-    tree, volumes = container.tree, container.view.volumes
+    tree = container.tree
     container.kill_all()
-    for path in volumes:
-        if os.path.realpath(path) != path:
-            inner = tree.inner(path)
-            pair = (inner, tree.inner(tree.resolve(inner)))
-            raise StartFailed("the container has turned %s into a link; name its target, %s, in `state`" % pair)
+    container.view.check_volumes()
     for inner in leftovers:
         tree.remove(inner)
     if description.outside_certificate:

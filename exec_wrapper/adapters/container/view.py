@@ -32,6 +32,7 @@ class View:
         self.points: List[str] = []
         """The guest's paths of the mounts."""
         self.volumes = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
+        self.check_volumes()
         mounts.bind(tree.root, tree.root, os.ST_NODEV)
         try:
             self._mount_processes()
@@ -50,6 +51,14 @@ class View:
     def close(self) -> None:
         """Remove all mounts."""
         mounts.unmount(self._tree.root, even_if_busy=True)
+
+    def check_volumes(self) -> None:
+        """Raise `StartFailed` if a volume's path has a link. Its store would follow that in the guest."""
+        tree = self._tree
+        for path in filter(tree.contains, self.volumes):
+            if (target := tree.resolve(tree.inner(path))) != path:
+                pair = (tree.inner(path), tree.inner(target))
+                raise StartFailed("the container has turned %s into a link; name its target, %s, in `state`" % pair)
 
     def _point(self, inner: str, is_directory: bool = True) -> str:
         path = self._tree.resolve(inner)

@@ -66,12 +66,15 @@ class LateWork:
             databases = self._database_ids() if databases is None or children else databases
             if messages != self._shim.database_messages:
                 messages, message_s = self._shim.database_messages, now_s
-            # In a lane, the messages may be those of other lanes.
-            is_answering = self._shim.access == READ_WRITE and now_s < message_s + DATABASE_WAIT_S
-            is_answering |= self._shim.has_loop_work
+            # A read waits too, because its work may try to write once the database has answered it.
+            is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
             watched = databases if children or is_answering else []
             own = _threads(children)
-            threads = {**_threads([*members, *watched]), **own}
+            threads = _threads(watched)
+            if watched and self._shim.access != READ_WRITE:
+                for thread in self._shim.threads_of_other_lanes():
+                    threads.pop(thread, None)
+            threads.update({**_threads(members), **own})
             sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]
             is_busy = any(one.is_running for one in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
             is_busy |= now_s < started_s + JAVA_TASKS_S and self._shim.has_tasks()

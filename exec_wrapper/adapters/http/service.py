@@ -30,7 +30,7 @@ from exec_wrapper.adapters.http.late_work import LateWork
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
-from exec_wrapper.adapters.shim import READ_WRITE, REMEDY, UNSUPPORTED, Shim, is_unsupported
+from exec_wrapper.adapters.shim import REMEDY, UNSUPPORTED, Shim, is_unsupported
 from exec_wrapper.protocol.description import Command, Description, Request, Step
 from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, parse_request
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
@@ -89,7 +89,8 @@ class Service:
         self._stores = selections(description)
         root = description.container.root if description.container else ""
         patterns = [pattern.removeprefix(root) for pattern in shim_patterns(self._stores)]
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns)
+        first_shim = first.shim if first else None
+        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns, first_shim)
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
         if description.agreed_monotonic_clock:
@@ -141,6 +142,8 @@ class Service:
                 self._await_barrier(started_s + timeout_s)
                 if self.container and not self._application[0].launch and self.container.may_be_proxy(self._tag):
                     self._await_upstream(started_s + timeout_s)
+                if self.container:
+                    self.container.view.check_volumes()
                 return
             except RequestFailed as error:
                 is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
@@ -391,12 +394,7 @@ class Service:
             raise
 
     def _database_ids(self) -> List[int]:
-        """In a lane, a busy database may be working for another lane, and nothing that it does can be lost.
-
-        An unfinished task is the exception: it may try to write once the database has answered it.
-        """
-        is_watched = self.shim.access == READ_WRITE or self.shim.has_loop_work
-        return [one for server in self._databases if is_watched for one in server.process_ids()]
+        return [one for server in self._databases for one in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
         barrier = self._description.barrier

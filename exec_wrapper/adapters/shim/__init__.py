@@ -140,6 +140,7 @@ class _Page(ctypes.Structure):
         ("terminators", c_uint8 * (32 * 6)),
         ("unknown_host", c_char * 272),
         ("database_ports", c_uint16 * 2),
+        ("database_threads", c_uint32 * 128),
         ("sql", SqlFields),
     )
 
@@ -206,9 +207,18 @@ def ignores_preloading(path: str, head: bytes) -> bool:
 class Shim:
     """Publishes each request's time and seed to the processes that have loaded the shim, and reads their reports."""
 
-    def __init__(self, library: str, run_directory: Path, lane: int = 0, store_paths: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        library: str,
+        run_directory: Path,
+        lane: int = 0,
+        store_paths: Sequence[str] = (),
+        first: Optional["Shim"] = None,
+    ) -> None:
         """Create the page of a lane in `run_directory`. `store_paths` are the directories of the file stores."""
         self._library = library
+        self._first = first
+        """That of lane 0, unless this is it."""
         self.fixes_addresses = False
         """Whether `preloaded` asks for `Description.fixed_addresses`."""
         self._path = _page_path(run_directory, lane)
@@ -282,6 +292,11 @@ class Shim:
     def had_loop_work(self) -> bool:
         """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
         return bool(self._page.had_loop_work)
+
+    def threads_of_other_lanes(self) -> List[int]:
+        """Return threads of the SQL databases that serve a connection of another lane. Some may be missing."""
+        entries = (self._first or self)._page.database_threads[:]
+        return [entry >> 8 for entry in entries if entry and entry & 0xFF != self._page.lane]
 
     def has_tasks(self) -> bool:
         """Return whether the agent for Java knows of unfinished tasks. It counts them at the end of the page."""
@@ -397,7 +412,7 @@ class LanePage:
 
     def __init__(self, run_directory: Path, lane: int) -> None:
         """Map the page, which a `Shim` has created."""
-        with _page_path(run_directory, lane).open("r+b") as file:
+        with open(os.open(_page_path(run_directory, lane), os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
             self._page = _Page.from_buffer(mmap.mmap(file.fileno(), _PAGE_BYTES))
         self.sql: SqlFields = self._page.sql
 

@@ -129,6 +129,20 @@ static bool admit_message(int fd, ssize_t size) {
     return note_refusal(), false;
 }
 
+/* Tells the adapter for which lane a database's thread works, so that reads in other lanes need not wait for it.
+ * MariaDB reuses the thread of a connection that has ended. All lanes wait for a thread without an entry. */
+static void note_served_lane(ssize_t size) {
+    if (!is_database || serves_sql || !process_page || (size < 0 && errno == EAGAIN)) return;
+    bool is_served = size > GOODBYE_BYTES && is_restricted();
+    static __thread uint32_t thread; /* 0 while it has no entry */
+    if (!is_served && !thread) return;
+    if (!thread) thread = REAL(syscall)(SYS_gettid);
+    uint32_t *slot = &process_page->database_threads[thread % DATABASE_THREAD_SLOTS];
+    __atomic_store_n(slot, is_served ? thread << 8 | page->lane : 0, __ATOMIC_SEQ_CST);
+    if (!is_served) thread = 0;
+    else if (self.lane_page) count(&page->database_messages);
+}
+
 /* MariaDB reports "too many connections" as the first packet, without its error handler. */
 ssize_t send(int fd, const void *data, size_t size, int flags) {
     if (is_database && size > 4 && !memcmp((const char *)data + 2, "\0\0\xff", 3)) {
@@ -141,6 +155,7 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
     note_database_message(fd);
     note_write(fd);
     ssize_t result = REAL(send)(fd, data, size, flags);
+    if (result < 0) note_served_lane(result);
     note_write(fd);
     return result;
 }

@@ -42,7 +42,8 @@ static int accepted(int fd) {
 
 static ssize_t received(int fd, ssize_t size) {
     if (size > GOODBYE_BYTES) note_database_message(fd);
-    if (size > 0 && is_database && !admit_message(fd, size)) return errno = ECONNRESET, -1;
+    if (size > 0 && is_database && !admit_message(fd, size)) errno = ECONNRESET, size = -1;
+    note_served_lane(size);
     if (size > 0) join();
     return size;
 }

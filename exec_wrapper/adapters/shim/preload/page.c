@@ -6,6 +6,7 @@
 #define SLEEPS_MAX 32
 #define LANES_MAX 48 /* In a database for SQL clients, each connection has a lane. */
 #define IDS_MAX 64
+#define DATABASE_THREAD_SLOTS 128
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
@@ -85,6 +86,7 @@ struct shared_page {
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
     uint16_t database_ports[2];              /* see database_port.c; 0 if unused */
+    uint32_t database_threads[DATABASE_THREAD_SLOTS]; /* see `note_served_lane`; only in the page of lane 0 */
 
     /* See sql.c. Only the page of lane 0 has the first two. */
     _Alignas(int64_t) uint32_t next_oid;
@@ -171,7 +173,7 @@ static bool in_application(void) { return !is_database && in_request(); }
 static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
 
 static void *map_page(const char *path) {
-    int fd = REAL(open)(path, O_RDWR | O_CLOEXEC);
+    int fd = REAL(open)(path, O_RDWR | O_CLOEXEC | O_NOFOLLOW); /* A container can write to that directory. */
     void *mapped = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     if (mapped == MAP_FAILED) {
         fprintf(stderr, "spare shim: cannot map %s: %m\n", path);

@@ -3,6 +3,7 @@
 import gzip
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from tests.exec_wrapper.adapters.http.lanes import LANES, Site, body, running
 from tests.exec_wrapper.database_servers import NEEDS, SERVERS
 from tests.needs import need
 from tests.scratch import scratch_directory
+from tests.waiting import until
 
 pytestmark = [pytest.mark.db, pytest.mark.long]
 HOSTS = ("127.0.0.1", "::ffff:127.0.0.1")
@@ -114,6 +116,8 @@ def test_first_start_scripts_run_as_the_owner(server, capfd):
         "a b.sql": b"CREATE TABLE seeds (name text);",
         "b.sql.gz": gzip.compress("INSERT INTO seeds VALUES ('🌱');".encode()),
         "c.sh": f"{client} <<<'SELECT char_length(name) + 4710 FROM seeds'".encode(),
+        "sourced.sh": b""" "${psql[@]}" "${mysql[@]}" <<<'SELECT count(*) + 814 FROM seeds'""",
+        "piped.sh": f"cat /missing.sql | {client}".encode(),
         "d.sql": b"CREATE DATABASE other; SELECT 1;",
     }
     section = Database(server.database, user=server.user, port=server.port, init=list(scripts))
@@ -121,10 +125,29 @@ def test_first_start_scripts_run_as_the_owner(server, capfd):
     with scratch_directory() as directory:
         for file in script_files(service):
             (directory / Path(file.path).name).write_bytes(scripts[file.source])
-        *good, bad = script_steps(service, str(directory))
+        *good, piped, bad = script_steps(service, str(directory))
         for step in good:
             server.site.adapter._service.run_step(step)
-        assert "4711" in capfd.readouterr().err
-        with pytest.raises(StartFailed):
-            server.site.adapter._service.run_step(bad)
+        assert {"4711", "815"} <= set(capfd.readouterr().err.split())
+        for step in (piped, bad):
+            with pytest.raises(StartFailed):
+                server.site.adapter._service.run_step(step)
     assert "E: d.sql has failed" in capfd.readouterr().err
+
+
+def test_a_lane_waits_for_a_thread_that_reads_and_then_writes(server):
+    slow = {"postgresql": "count(*) FROM generate_series(1, 1000000)", "mariadb": "benchmark(1000000, md5(1))"}
+    work = server.sql(f"SELECT {slow[server.kind]}", "INSERT INTO notes VALUES (2)")
+    server.site.assert_is_prevented(f"__import__('threading').Thread(target=lambda: {work}).start()")
+
+
+def test_a_lane_knows_the_database_threads_for_which_it_need_not_wait(server):
+    shim = server.site.adapter._service.shim
+    slow = server.sql("SELECT pg_sleep(1)" if server.kind == "postgresql" else "SELECT sleep(1)")
+    server.site.read_in_every_lane("1")
+    with ThreadPoolExecutor(1) as pool:
+        seen = pool.submit(until, lambda: len(shim.threads_of_other_lanes()) == 1)
+        while not seen.done():
+            server.site.read_in_every_lane(slow)
+        seen.result()
+    until(lambda: not shim.threads_of_other_lanes())
