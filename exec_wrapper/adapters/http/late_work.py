@@ -14,7 +14,7 @@ from exec_wrapper.adapters.shim import READ_WRITE, Shim
 QUIET_S = 1.0
 """A process that has waited this long, without a timeout that ends in time, is taken for a daemon."""
 DATABASE_WAIT_S = 5.0
-"""For this long after a message, a busy database may be answering a thread that looks idle. Then it is maintenance."""
+"""For this long after a message, any thread of a database may work for the request. Then only those that it asked."""
 JAVA_TASKS_S = 5.0
 """A task in Java that only waits after this time is taken for endless."""
 PROCESSES_MAX = 64
@@ -44,6 +44,8 @@ class LateWork:
         self._tag = tag
         self._database_ids = database_ids
         self._first_id = table.last_id()
+        self._databases: List[int] = []
+        self._databases_at_id = -1
 
     def await_end(self, deadline_s: float, on_wait: Callable[[], None]) -> List[str]:
         """Return when the work has ended. Daemons that have done nothing but wait are killed; return their names.
@@ -55,7 +57,6 @@ class LateWork:
         messages = None
         earlier: Dict[int, table.ThreadInfo] = {}
         earlier_own: Dict[int, table.ThreadInfo] = {}
-        databases = None
         while True:
             children = self._children()
             if not children and self._is_synchronous():
@@ -63,19 +64,14 @@ class LateWork:
             self._serve()
             members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
-            databases = self._database_ids() if databases is None or children else databases
             if messages != self._shim.database_messages:
                 messages, message_s = self._shim.database_messages, now_s
             # A read waits too, because its work may try to write once the database has answered it.
             is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
-            watched = databases if children or is_answering else []
+            sleeping = self._shim.sleeps()  # Also before the scan, since a thread may wake up just after it.
             own = _threads(children)
-            threads = _threads(watched)
-            if watched and self._shim.access != READ_WRITE:
-                for thread in self._shim.threads_of_other_lanes():
-                    threads.pop(thread, None)
-            threads.update({**_threads(members), **own})
-            sleeps = [due_s for thread, due_s in self._shim.sleeps().items() if thread in threads]
+            threads = {**_threads(members), **self._database_threads(bool(children) or is_answering), **own}
+            sleeps = [due_s for thread, due_s in {**sleeping, **self._shim.sleeps()}.items() if thread in threads]
             is_busy = any(one.is_running for one in threads.values()) or any(due_s < deadline_s for due_s in sleeps)
             is_busy |= now_s < started_s + JAVA_TASKS_S and self._shim.has_tasks()
             changed_s = changed_s if own == earlier_own else now_s
@@ -91,6 +87,17 @@ class LateWork:
                 on_wait()
                 time.sleep(min(0.0002 + (now_s - started_s) / 10, _POLL_S_MAX))
             earlier, earlier_own = threads, own
+
+    def _database_threads(self, is_answering: bool) -> Dict[int, table.ThreadInfo]:
+        """Return those that the request has asked. While `is_answering`, add all that do not serve another lane."""
+        if self._databases_at_id != (last_id := table.last_id()):  # PostgreSQL starts a process for each connection.
+            self._databases_at_id, self._databases = last_id, self._database_ids()
+        found = _threads(self._databases)
+        if not is_answering:
+            return {one: found[one] for one in self._shim.asked_threads() if one in found}
+        for one in self._shim.threads_of_other_lanes() if found and self._shim.access != READ_WRITE else ():
+            found.pop(one, None)
+        return found
 
     def _is_synchronous(self) -> bool:
         """An event loop, like another thread, answers the barrier while the request's work waits for something."""

@@ -124,6 +124,7 @@ class _Page(ctypes.Structure):
         ("had_loop_work", c_uint32),
         ("writer_count", c_uint32),
         ("writers", c_int32 * 64),
+        ("asked_threads", c_uint32 * 32),
         ("draws", c_uint32 * 1000),
         ("redis_draws", c_uint32),
         ("was_refused", c_uint32),
@@ -292,6 +293,10 @@ class Shim:
     def had_loop_work(self) -> bool:
         """Whether the last request has had such work. It may have woken older tasks, which no hook counts."""
         return bool(self._page.had_loop_work)
+
+    def asked_threads(self) -> List[int]:
+        """Return threads of the SQL databases that have got a message of the last request. Some may be missing."""
+        return list(filter(None, self._page.asked_threads))
 
     def threads_of_other_lanes(self) -> List[int]:
         """Return threads of the SQL databases that serve a connection of another lane. Some may be missing."""

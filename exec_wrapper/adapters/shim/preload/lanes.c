@@ -133,12 +133,13 @@ static bool admit_message(int fd, ssize_t size) {
  * MariaDB reuses the thread of a connection that has ended. All lanes wait for a thread without an entry. */
 static void note_served_lane(ssize_t size) {
     if (!is_database || serves_sql || !process_page || (size < 0 && errno == EAGAIN)) return;
-    bool is_served = size > GOODBYE_BYTES && is_restricted();
+    bool is_served = size > GOODBYE_BYTES;
     static __thread uint32_t thread; /* 0 while it has no entry */
     if (!is_served && !thread) return;
     if (!thread) thread = REAL(syscall)(SYS_gettid);
     uint32_t *slot = &process_page->database_threads[thread % DATABASE_THREAD_SLOTS];
     __atomic_store_n(slot, is_served ? thread << 8 | page->lane : 0, __ATOMIC_SEQ_CST);
+    if (is_served) page->asked_threads[thread % ASKED_THREAD_SLOTS] = thread;
     if (!is_served) thread = 0;
     else if (self.lane_page) count(&page->database_messages);
 }

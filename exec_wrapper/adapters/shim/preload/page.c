@@ -6,6 +6,7 @@
 #define SLEEPS_MAX 32
 #define LANES_MAX 48 /* In a database for SQL clients, each connection has a lane. */
 #define IDS_MAX 64
+#define ASKED_THREAD_SLOTS 32
 #define DATABASE_THREAD_SLOTS 128
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
@@ -69,6 +70,7 @@ struct shared_page {
     uint32_t had_loop_work; /* they have reported any */
     uint32_t writer_count;
     int32_t writers[MEMBERS_MAX]; /* the last new processes that have written to a store */
+    uint32_t asked_threads[ASKED_THREAD_SLOTS]; /* threads of databases that have received a message */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
     uint32_t redis_draws;         /* only the relay of Redis uses this and `redis_messages` */
 
