@@ -70,6 +70,7 @@ def set_up(description: Description) -> Description:
         service.stop_application()
         if service.container:
             description = finish_tree(service.container, description, leftovers)
+        _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())
     if has_database:
@@ -77,6 +78,13 @@ def set_up(description: Description) -> Description:
         with closing(Service(description)) as service, closing(make_state(description, is_resumable=True)) as state:
             state.start(service)
     return description
+
+
+def _refuse_linked_files(description: Description) -> None:
+    """A store would replicate only the link, and miss every write to the file."""
+    for path in (Path(spec.options["path"]) for spec in description.stores if spec.options.get("is_file")):
+        if path.is_symlink():
+            raise UsageError("the state file %s is a link; name its target, %s, in `state`" % (path, path.resolve()))
 
 
 def set_state(description: Description, file: Path, point: int) -> None:

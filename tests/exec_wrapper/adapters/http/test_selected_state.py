@@ -45,6 +45,15 @@ def test_what_the_image_has_decides_before_the_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_state_file_that_is_a_link_is_refused(tmp_path: Path, shim_library: str) -> None:
+    description = replace(described(tmp_path), shim_path=shim_library)
+    (tmp_path / "app/site.db").rename(tmp_path / "real.db")
+    (tmp_path / "app/site.db").symlink_to("../real.db")
+    with pytest.raises(UsageError, match=f"name its target, {tmp_path}/real.db"):
+        offline.set_up(description)
+
+
+@pytest.mark.slow
 def test_only_a_write_to_state_is_stray(tmp_path: Path, shim_library: str) -> None:
     with closing(Shim(shim_library, tmp_path / "run", 0, shim_patterns(selections(described(tmp_path))))) as shim:
         for name in FILES:
