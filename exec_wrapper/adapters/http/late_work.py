@@ -64,11 +64,11 @@ class LateWork:
             self._serve()
             members = {one: info for one in self._shim.members() if (info := table.inspect(one)) is not None}
             now_s = time.monotonic()
-            if messages != self._shim.database_messages:
+            sleeping = self._shim.sleeps()  # Also before the scan, since a thread may wake up just after it.
+            if sleeping or messages != self._shim.database_messages:  # A thread may connect after a long sleep.
                 messages, message_s = self._shim.database_messages, now_s
             # A read waits too, because its work may try to write once the database has answered it.
             is_answering = now_s < message_s + DATABASE_WAIT_S or self._shim.has_loop_work
-            sleeping = self._shim.sleeps()  # Also before the scan, since a thread may wake up just after it.
             own = _threads(children)
             threads = {**_threads(members), **self._database_threads(bool(children) or is_answering), **own}
             sleeps = [due_s for thread, due_s in {**sleeping, **self._shim.sleeps()}.items() if thread in threads]
