@@ -154,6 +154,8 @@ class Worker:
     take_from: str = "left"
     attempts_max: int = 3
     retry_s: int = 10
+    database: int = 0
+    """The Redis database with its queues and its dead jobs."""
 
 
 @dataclass(frozen=True)
@@ -183,6 +185,10 @@ class Container:
     """Run while only the databases are running: during the setup, and in an upgrade."""
     leftovers: List[str] = field(default_factory=list)
     """The pid files and sockets that are removed before each start. The setup finds them."""
+    emptied: List[str] = field(default_factory=list)
+    """The directories whose files the setup removes."""
+    writable: List[str] = field(default_factory=list)
+    """The directories that the setup creates, or gives to `user` if that cannot write to them."""
     excluded: List[str] = field(default_factory=list)
     """The volumes that the operator has chosen not to replicate."""
 

@@ -125,6 +125,9 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
         if lost := [one for one in service.state if Exclusions([pattern]).covers(one[1:].encode())]:
             message = f"`state` has {lost[0]}, but {pattern} in `state_exclude` would keep it from being replicated."
             raise RecipeInvalid(message, "Exclude only the paths beside it.")
+    # Docker creates the directory of every volume, so it is needed even if it is not a store.
+    others = [one for one in volumes if one not in (*state, *_DISPOSABLE) and _is_valid(one, GuestPath)]
+    container = replace(container, writable=sorted({*given.writable, *others}))
     return replace(
         service,
         container=replace(container, volumes=[one for one in service.state_exclude if one not in excluded]),

@@ -72,6 +72,8 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
             hosts=hosts,
             migrations=migrations,
             excluded=container.volumes or [],
+            emptied=container.emptied,
+            writable=container.writable,
         ),
         processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],

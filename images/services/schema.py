@@ -49,7 +49,7 @@ PathPrefix = Annotated[
 ]
 SiteUrl = Annotated[str, _text(r"https?://(?:[A-Za-z0-9.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?", "the form https://HOST")]
 Socket = Annotated[str, _text(rf"(?:/{_SEGMENT})+|127\.0\.0\.1:\d{{1,5}}", "the form /run/a.sock or 127.0.0.1:PORT")]
-VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_]*", "the form of a variable name")]
+VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_.-]*", "the form of a variable name")]
 Mode = Annotated[str, _text(r"0[0-7]{3}", "four octal digits, such as 0644")]
 Line = Annotated[str, _text(r"[^\0\r\n]+", "one line")]
 Setting = Line | int | bool
@@ -216,6 +216,10 @@ class Container(Struct, frozen=True):
     volumes: list[GuestPath] | None = None
     """They are added to `state`."""
     stop_signal: Line | None = None
+    emptied: list[GuestPath] = []
+    """Directories that lose the image's files before `[[file]]` is applied, as under a bind mount."""
+    writable: list[GuestPath] = []
+    """Directories that are created, or given to the container's user if it cannot write to them."""
 
 
 class Replies(Struct, frozen=True):
@@ -343,6 +347,8 @@ class Worker(Struct, frozen=True):
     attempts_max: Annotated[int, Meta(ge=1, le=100)] = 3
     retry_s: Annotated[int, Meta(ge=1, le=3600)] = 10
     """The wait after a job's first failure. It doubles with each further one."""
+    database: Annotated[int, Meta(ge=0, le=15)] = 0
+    """The Redis database that has the queues."""
 
     @property
     def queue_names(self) -> list[str]:

@@ -37,7 +37,10 @@ def guest_workers(service: ServiceDescription) -> Iterator[guest.Worker]:
     for one in service.worker:
         line = runner_command(one.preset, one.app) if one.preset else one.command
         directory = one.directory or (web.directory if web else "/")
+        variables = {"SPARE_QUEUE_DATABASE": str(one.database)} if one.preset == "rq" and one.database else {}
         command = guest.Command(
-            one.name, line, one.user or SERVICE_USER, {}, directory, service.request_timeout_s * 1000
+            one.name, line, one.user or SERVICE_USER, variables, directory, service.request_timeout_s * 1000
         )
-        yield guest.Worker(command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s)
+        yield guest.Worker(
+            command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s, one.database
+        )

@@ -319,7 +319,7 @@ def _check_work(service: ServiceDescription, report: Report) -> None:
 def _check_workers(service: ServiceDescription, report: Report) -> None:
     if service.worker and service.redis is None and not report.is_partial:
         report.error(("worker", 0), "a worker takes its jobs from Redis", "add [redis]")
-    watched: set[tuple[str | None, str]] = set()
+    watched: set[tuple[str | None, int, str]] = set()
     for index, worker in enumerate(service.worker):
         path: KeyPath = ("worker", index)
         uses = tuple((*path, key) for key in ("preset", "command", "queues", "app"))
@@ -332,9 +332,9 @@ def _check_workers(service: ServiceDescription, report: Report) -> None:
         elif report.is_given((*path, unused := "app" if worker.command else "take_from")):
             report.error((*path, unused), f"has no effect with `{'command' if worker.command else 'preset'}`")
         for queue in worker.queue_names:
-            if (worker.preset, queue) in watched:
+            if (worker.preset, worker.database, queue) in watched:
                 report.error(path, f"the queue `{queue}` is listed twice", "give each queue to one worker", uses=uses)
-            watched.add((worker.preset, queue))
+            watched.add((worker.preset, worker.database, queue))
 
 
 def _check_reads(service: ServiceDescription, report: Report) -> None:

@@ -78,6 +78,7 @@ def test_volumes_become_stores_in_the_tree() -> None:
     assert paths == {name: f"{CONTAINER_ROOT}/{name}" for name in ("b", "data", "home")}
     assert guest.container is not None
     assert guest.container.excluded == ["/cache"]
+    assert guest.container.writable == ["/cache", "/data/a", "/var/log/app"]
     with pytest.raises(RecipeInvalid, match="`state` has /data/cache/sessions"):
         resolved('state = ["/data/cache/sessions"]\nstate_exclude = ["/data/c*"]', Volumes=volumes)
     with pytest.raises(RecipeInvalid, match="/dta/log"):

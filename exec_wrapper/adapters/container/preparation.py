@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import shutil
 import stat
 from contextlib import suppress
 from dataclasses import replace
@@ -73,6 +74,8 @@ def prepare_tree(description: Description) -> Description:
             "the container starts with s6-overlay, which runs only as process 1; set entrypoint, command and user "
             "under [container] to start the application as its script in /etc/s6-overlay does"
         )
+    for inner in container.emptied:
+        _empty(Path(tree.resolve(inner)))
     tree.make_directory("/tmp", mode=0o1777)  # noqa: S108 - in the container
     names = "".join("127.0.0.1 %s\n" % name for name in ("localhost", *container.hosts))
     tree.write("/etc/hosts", names.encode() + Path("/etc/hosts").read_bytes(), 0o644)
@@ -88,6 +91,8 @@ def prepare_tree(description: Description) -> Description:
             if is_below(path, other) or is_below(other, path):
                 pair = (tree.inner(path), tree.inner(other))
                 raise StartFailed("links make the volumes %s and %s overlap; remove one from `state`" % pair)
+    for inner in sorted(container.writable):
+        _make_writable(tree, inner, paths, account)
     _move_files(tree, paths, account)
     _configure_servers(tree)
     if tree.resolve(PHP_SESSIONS) in paths and (settings := container.environment.get("PHP_INI_DIR")):
@@ -101,6 +106,39 @@ def prepare_tree(description: Description) -> Description:
 def _with_real_socket(tree: Tree, process: Process) -> Process:
     path = process.ready_address.removeprefix("unix:")
     return replace(process, ready_address="unix:" + tree.resolve(tree.inner(path))) if tree.contains(path) else process
+
+
+def _empty(directory: Path) -> None:
+    for path in directory.iterdir() if directory.is_dir() else ():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def _make_writable(tree: Tree, inner: str, volumes: List[str], account: Account) -> None:
+    path = tree.resolve(inner)
+    if not os.path.exists(path):
+        if any(is_below(path, volume) for volume in volumes):
+            for one in (*map(str, reversed(Path(inner).parents)), inner):
+                tree.make_directory(one, _creator(path, account))
+        else:  # Only the entry point knows which user it will become.
+            tree.make_directory(inner, account, 0o1777)
+        return
+    status = os.stat(path)
+    permission = stat.S_IWGRP if status.st_gid in account.groups else stat.S_IWOTH
+    if account.user_id not in (0, status.st_uid) and not status.st_mode & permission:
+        for parent, _, names in os.walk(path):
+            for name in (".", *names):
+                os.lchown(os.path.join(parent, name), account.user_id, account.group_id)
+
+
+def _creator(path: str, account: Account) -> Account:
+    """Return the owner for a new directory. Root may drop its privileges, and become the owner of the parent."""
+    if account.user_id:
+        return account
+    above = next(filter(Path.exists, Path(path).parents)).stat()
+    return account._replace(user_id=above.st_uid, group_id=above.st_gid)
 
 
 def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
@@ -123,10 +161,7 @@ def prepare_volume(container: Container, spec: StoreSpec) -> StoreSpec:
     inner = tree.inner(spec.options["path"])
     path = tree.resolve(inner)
     is_file = os.path.isfile(path) if os.path.exists(path) else path.endswith(FILE_ENDINGS)
-    account = tree.account(container.user)
-    if account.user_id == 0:  # It may drop its privileges, and then could have created the directory as this user.
-        above = next(filter(Path.exists, Path(path).parents)).stat()
-        account = account._replace(user_id=above.st_uid, group_id=above.st_gid)
+    account = _creator(path, tree.account(container.user))
     mode = 0o1777 if inner == container.environment.get("TMPDIR") else 0o755
     tree.make_directory(tree.inner(os.path.dirname(path) if is_file else path), account, mode)
     return replace(spec, options={**spec.options, "path": path})

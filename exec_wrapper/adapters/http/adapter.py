@@ -57,6 +57,7 @@ from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.redis.protocol import CommandFailed
+from exec_wrapper.stores.redis.server import DATABASES
 from exec_wrapper.stores.redis.server import NAME as REDIS
 from exec_wrapper.stores.service_state import RestartNeeded, ServiceState, changed_places
 from exec_wrapper.stores.store import DatabaseStore, StoreError, StrayChange, UnsupportedChange
@@ -324,11 +325,11 @@ class GenericAdapter:
     ) -> Tuple[http.HttpReply, bytes]:
         """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
         _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
-        dead_list = self._workers.dead_list(context.timestamp_us)
+        dead_lists = [self._workers.dead_list(context.timestamp_us, database) for database in range(DATABASES)]
         with self._working_on_stores():
             self._undo_strays()
             try:
-                reply = dead_jobs.operate(dead_list, action, ids, verdict.reply, not self._ledger.is_held)
+                reply = dead_jobs.operate(dead_lists, action, ids, verdict.reply, not self._ledger.is_held)
             except CommandFailed as error:
                 self._discard()
                 return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
@@ -345,8 +346,8 @@ class GenericAdapter:
             self._prepare_stores()
         return self._workers.waiting(timestamp_us)
 
-    def _call_redis(self, timestamp_us: int, *command: bytes) -> object:
-        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command)
+    def _call_redis(self, timestamp_us: int, database: int, *command: bytes) -> object:
+        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command, database=database)
 
     def _begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""

@@ -12,16 +12,17 @@ HELD = http.error_reply(503, "busy", "A request is waiting for an outside call. 
 
 
 def operate(
-    dead_list: DeadList, action: str, ids: Sequence[str], reply: http.HttpReply, may_change: bool
+    dead_lists: Sequence[DeadList], action: str, ids: Sequence[str], reply: http.HttpReply, may_change: bool
 ) -> http.HttpReply:
     """List, retry or delete dead jobs, and add them to the `reply` of `Outbox.operate` for the same arguments.
 
     Without `may_change`, a request that would change a job gets `HELD`.
     """
-    result, known = json.loads(b"".join(reply.body or ())), dead_list.ids()
+    result = json.loads(b"".join(reply.body or ()))
+    known = {one: dead_list for dead_list in dead_lists for one in dead_list.ids()}
     wanted = set(ids or (["all"] if action == "list" else []))
-    selected = [one for one in known if wanted & {"all", "failed", one}]
-    jobs = sorted(filter(None, map(dead_list.find, selected)), key=lambda job: job.died_us)
+    selected = [known[one].find(one) for one in known if wanted & {"all", "failed", one}]
+    jobs = sorted(filter(None, selected), key=lambda job: job.died_us)
     result["unknown"] = sorted(set(result["unknown"]) - set(known))
     if action == "list":
         result["failed"] += len(known)
@@ -33,7 +34,7 @@ def operate(
         jobs = [job for job in jobs if action == "delete" or job.error != INTERRUPTED or job.id in wanted]
         result["changed"] += [job.id for job in jobs]
         for job in jobs:
-            (dead_list.retry if action == "retry" else dead_list.delete)(job)
+            (known[job.id].retry if action == "retry" else known[job.id].delete)(job)
     return reply._replace(body=[json.dumps(result).encode()])
 
 

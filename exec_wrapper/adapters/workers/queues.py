@@ -57,7 +57,7 @@ class DeadJob(NamedTuple):
 
 
 class DeadList:
-    """The dead jobs of all workers, including workers that the description no longer has."""
+    """The dead jobs in one database, including those of workers that the description no longer has."""
 
     def __init__(self, call: Call) -> None:
         self._call = call

@@ -42,7 +42,7 @@ class Workers:
     def __init__(
         self, workers: Sequence[Worker], call: Call, run_command: RunCommand, notify: Callable[[Notice], None]
     ) -> None:
-        """`call` takes the agreed time and a Redis command. `run_command` is that of `Service`."""
+        """`call` takes the agreed time, a database and a Redis command. `run_command` is that of `Service`."""
         self._workers = {worker.command.name: worker for worker in workers}
         self._call = call
         self._run_command = run_command
@@ -71,17 +71,17 @@ class Workers:
             raise RequestFailed(str(error)) from error
         return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [body.encode()])
 
-    def dead_list(self, timestamp_us: int) -> DeadList:
-        """Return the dead list for a request with this time."""
-        return DeadList(partial(self._call, timestamp_us))
+    def dead_list(self, timestamp_us: int, database: int) -> DeadList:
+        """Return the dead list in a database, for a request with this time."""
+        return DeadList(partial(self._call, timestamp_us, database))
 
     def _queues(self, worker: Worker, timestamp_us: int) -> WorkerQueues:
-        return WorkerQueues(worker, partial(self._call, timestamp_us), timestamp_us)
+        return WorkerQueues(worker, partial(self._call, timestamp_us, worker.database), timestamp_us)
 
     def _next(self, worker: Worker, timestamp_us: int) -> str:
         queues = self._queues(worker, timestamp_us)
         try:
-            dead_id = self.dead_list(timestamp_us).next_unreported(worker.command.name)
+            dead_id = self.dead_list(timestamp_us, worker.database).next_unreported(worker.command.name)
             return dead_id or (_DUE if queues.has_due_jobs() else next((job.token for job in queues.heads()), ""))
         except CommandFailed as error:  # The service has put a value of another type under one of the keys.
             _logger.warning("worker %r cannot read its queues: %s", worker.command.name, error)
@@ -89,7 +89,7 @@ class Workers:
 
     def _step(self, worker: Worker, token: str, failure: str, context: RequestContext) -> None:
         now_us = context.timestamp_us
-        queues, dead_list = self._queues(worker, now_us), self.dead_list(now_us)
+        queues, dead_list = self._queues(worker, now_us), self.dead_list(now_us, worker.database)
         if token == _DUE:
             queues.queue_due_jobs()
         elif token and token == dead_list.next_unreported(worker.command.name):
@@ -109,7 +109,8 @@ class Workers:
                 self._attempt(worker, job, context)
 
     def _attempt(self, worker: Worker, job: Job, context: RequestContext) -> None:
-        queues, dead_list = self._queues(worker, context.timestamp_us), self.dead_list(context.timestamp_us)
+        queues = self._queues(worker, context.timestamp_us)
+        dead_list = self.dead_list(context.timestamp_us, worker.database)
         # If the request is abandoned after an effect, its changes up to that call are kept. The job must then be in
         # the dead list: it has left its queue, and another attempt could repeat the effect.
         dead = _dead_job(worker, job, INTERRUPTED, context)
@@ -134,14 +135,16 @@ class Workers:
         else:
             queues.set_failures(job, 0)
             queues.take(job)
-            self.dead_list(context.timestamp_us).add(_dead_job(worker, job, failure, context), job.content)
+            dead_list = self.dead_list(context.timestamp_us, worker.database)
+            dead_list.add(_dead_job(worker, job, failure, context), job.content)
 
     def _report(self, worker: Worker, dead: DeadJob, context: RequestContext) -> None:
         """Tell the operator about a dead job. Also tell its library, so that nobody waits for the job's result."""
         names = " ".join(filter(None, (dead.id, dead.title)))
         self._notify(Notice(JOB_DEAD, "%s: %s: %s" % (dead.worker, names, dead.error)))
         if worker.preset in (layouts.RQ, layouts.CELERY):
-            self._run(worker, [dead.error], self.dead_list(context.timestamp_us).content(dead), context)
+            content = self.dead_list(context.timestamp_us, worker.database).content(dead)
+            self._run(worker, [dead.error], content, context)
 
     def _run(self, worker: Worker, arguments: List[str], job: bytes, context: RequestContext) -> None:
         command = worker.command

@@ -22,6 +22,7 @@ def main(module: str, error: str = "") -> None:
     if module:
         importlib.import_module(module)
     connection = Redis.from_url(os.environ["REDIS_URL"])
+    connection.connection_pool.connection_kwargs["db"] = int(os.environ.get("SPARE_QUEUE_DATABASE", "0"))
     try:
         job = Job.fetch(sys.stdin.read(), connection)
     except NoSuchJobError:

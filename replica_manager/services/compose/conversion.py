@@ -202,6 +202,8 @@ def _convert_environment(draft: Draft) -> None:
         place = (draft.application, "environment." + re.split(r"[\s:=]", key)[0])
         with draft.notes.at(*place):
             checked(key, VariableName, "the name")
+            if not key.isidentifier() and draft.passwords.has_added_shell:
+                raise Refusal("would be lost in the shell that passes a password to a command; move that to a variable")
             if key in ("LD_PRELOAD", "PYTHONHASHSEED"):
                 draft.notes.add("dropped", *place, "the cell sets this variable")
             elif draft.passwords.should_hide(key, value):

@@ -5,6 +5,7 @@ import posixpath
 import re
 from typing import Any, Final
 
+from exec_wrapper.stores.redis.server import DATABASES
 from replica_manager.services.compose.document import parse_documents
 from replica_manager.services.compose.draft import Draft, option_values, simple_commands
 from replica_manager.services.compose.forms import Service, command_of, mapping, sequence, texts
@@ -92,7 +93,7 @@ def convert_worker(draft: Draft, name: str) -> None:
     user, directory = draft.take(name, "user"), draft.take(name, "working_dir", "")
     if "redis" not in draft.description:
         raise Refusal("a worker takes its jobs from Redis; add a Redis service, and make it the broker")
-    _check_broker(draft, preset, words)
+    database = _queue_database(draft, name, preset, words)
     *before, _ = simple_commands(service)
     changes = [one[-1] for one in before if one[0] == "cd"] + option_values(words, "--workdir")
     directory = posixpath.join(directory, *changes)
@@ -104,6 +105,7 @@ def convert_worker(draft: Draft, name: str) -> None:
         )
     app, queues = {"rq": _rq, "celery": _celery, "sidekiq": _sidekiq}[preset](draft, name, words)
     others = [one for one in draft.description.get("worker", []) if one["preset"] == preset]
+    others = [one for one in others if one.get("database", 0) == database]
     if not queues and preset != "rq":
         draft.notes.add(
             "check", name, "command", "names no queue; add all but the default one to `queues` in [[worker]]"
@@ -114,21 +116,37 @@ def convert_worker(draft: Draft, name: str) -> None:
         return
     worker: dict[str, Any] = {"name": re.sub("[^a-z0-9]+", "-", name.lower()).strip("-")[:40], "preset": preset}
     worker |= {"app": app, "queues": queues, "user": user, "directory": directory and posixpath.normpath(directory)}
+    worker["database"] = database
     draft.append("worker", {key: value for key, value in worker.items() if value})
     draft.notes.add(
         "converted", name, "", f"[[worker]] for {', '.join(queues)}; other options of its command are dropped"
     )
 
 
-def _check_broker(draft: Draft, preset: str, words: list[str]) -> None:
+def _queue_database(draft: Draft, name: str, preset: str, words: list[str]) -> int:
     options = {"rq": ("-u", "--url"), "celery": ("-b", "--broker"), "sidekiq": ()}[preset]
-    urls = [(options[1], url) for url in option_values(words, *options)]
+    urls = [(options[1], url) for url in option_values(words, *options)[-1:]]
     urls += [(key, draft.environment[key]) for key in _QUEUE_VARIABLES[preset] if draft.environment.get(key)]
-    for source, url in urls if preset == "rq" else urls[:1]:  # RQ's runner always reads REDIS_URL.
-        if not url.startswith("redis://") or re.search(r"/0*[1-9][0-9]*(\?|$)|[?&]db=[1-9]", url):
-            raise Refusal(f"queues must be in database 0 of Redis; give {source} the form redis://HOST/0 everywhere")
-    if preset == "celery" and urls and urls[0][0] == "--broker":
-        draft.environment.setdefault("CELERY_BROKER_URL", urls[0][1])
+    source, url = urls[0] if urls else ("", "redis://")
+    database = _database_in(source, url)
+    if preset == "rq":  # Its runner connects to this server.
+        _database_in("REDIS_URL", draft.environment.get("REDIS_URL") or url)
+    if source == "--broker":
+        shared = draft.environment.setdefault("CELERY_BROKER_URL", url)
+        if _database_in("CELERY_BROKER_URL", shared) != database:
+            raise Refusal("all Celery workers share CELERY_BROKER_URL; give it and each --broker the same database")
+    if source not in (*options, "RQ_REDIS_URL", "CELERY_BROKER_URL"):  # The application's code decides.
+        advice = f"takes jobs from database {database} of Redis; if they are in another, set `database` in [[worker]]"
+        draft.notes.add("check", name, "command", advice)
+    return database
+
+
+def _database_in(source: str, url: str) -> int:
+    found = re.fullmatch(r"redis://(?:.*@)?[^/?]*/?([0-9]{0,9})/*(\?.*)?", url)
+    database = int([*re.findall(r"[?&]db=([0-9]{1,9})", found[2] or ""), found[1] or 0][0]) if found else DATABASES
+    if database >= DATABASES:
+        raise Refusal(f"queues must be in Redis; give {source} the form redis://HOST/N, with N below {DATABASES}")
+    return database
 
 
 def _rq(draft: Draft, name: str, words: list[str]) -> tuple[str, list[str]]:

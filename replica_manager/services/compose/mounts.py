@@ -44,6 +44,8 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
                 raise Refusal(f"is also mounted at {twins[0]['target']}; use one path everywhere")
             if reason := _convert(draft, name, mount):
                 draft.notes.add("dropped", name, f"volumes: {target}", reason)
+            elif mount["type"] == "bind" and draft.project.files.is_directory(mount["source"]):
+                _hide_image_files(draft, name, target, [one for _, one in mounts.values()])
     for name in names:
         for key in ("secrets", "configs"):
             for grant in draft.take(name, key, {}).values():
@@ -79,6 +81,8 @@ def _convert(draft: Draft, name: str, mount: Mount) -> str:
     if is_within(target, "/run/secrets") and draft.project.files.is_file(source):
         _add_file(draft, target, source)
     elif target in (*_SCRATCH, "/var/log") or (is_within(target, *_SCRATCH) and not source):
+        if target not in (*_SCRATCH, "/var/log"):
+            _add_directory(draft, "writable", target)
         return "logs and temporary files are not replicated or imported"
     elif is_within(target, *_SCRATCH):
         raise Refusal("this directory is empty whenever a domain starts; use a path such as /data, or remove the mount")
@@ -87,8 +91,8 @@ def _convert(draft: Draft, name: str, mount: Mount) -> str:
     elif posixpath.basename(target) in ("log", "logs") or is_within(target, "/var/log"):
         if is_within(target, *draft.description.get("state", [])):
             draft.append("state_exclude", checked(target, GuestPath))
-        else:  # The image may lack the directory.
-            draft.append("step", _directory_step(checked(target, GuestPath)))
+        is_file = draft.project.files.is_file(source)
+        _add_directory(draft, "writable", posixpath.dirname(target) if is_file else target)
         return "logs are not replicated or imported"
     elif mount["type"] == "bind":
         return _convert_bind(draft, name, mount)
@@ -97,8 +101,18 @@ def _convert(draft: Draft, name: str, mount: Mount) -> str:
     return ""
 
 
-def _directory_step(path: str) -> dict[str, Any]:
-    return {"name": f"creating {path}", "run": f"mkdir -p -m 1777 {path}", "user": "0", "before_start": True}
+def _add_directory(draft: Draft, key: str, path: str) -> None:
+    draft.description["container"].setdefault(key, []).append(checked(path, GuestPath, "the path"))
+
+
+def _hide_image_files(draft: Draft, name: str, target: str, mounts: list[Mount]) -> None:
+    """A bind mount hides the image's files, whereas `[[file]]` and `state` keep them."""
+    is_copied = any(file["path"] == target for file in draft.description.get("file", []))
+    if is_copied and any(one["type"] == "volume" and is_within(one["target"], target) for one in mounts):
+        advice = "also keeps the image's files, which a volume below it needs; remove any others with a [[step]]"
+        draft.notes.add("check", name, f"volumes: {target}", advice)
+    elif is_copied:
+        _add_directory(draft, "emptied", target)
 
 
 def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
@@ -155,7 +169,10 @@ def _add_file(draft: Draft, target: str, source: str) -> None:
 
 def _add_state(draft: Draft, name: str, mount: Mount) -> None:
     target = checked(mount["target"], GuestPath, "the path")
-    if is_within(target, *draft.description.get("state", [])):
+    is_nested = is_within(target, *draft.description.get("state", []))
+    if (is_nested or mount["type"] != "volume") and not _DATA_FILE.search(target):
+        _add_directory(draft, "writable", target)  # Only a volume has its owner from the image.
+    if is_nested:
         return
     draft.append("state", target)
     if mount["type"] != "tmpfs":

@@ -57,6 +57,8 @@ class Passwords:
         self.files: dict[str, bytes] = {}
         self.variables: dict[str, str] = {}
         """The file of each secret variable."""
+        self.has_added_shell = False
+        """Whether a command now starts through `sh`, which may drop variables with a dot or a hyphen."""
         pairs, names = set(project.substituted), [project.name, *project.services]
         for service in project.services.values():
             pairs |= {*service["environment"].items(), ("", " ".join(command_of(service)))}
@@ -107,7 +109,10 @@ class Passwords:
         for before, word in zip(["", *words], words, strict=False):
             is_value = re.fullmatch(r"--?[\w.-]+", before) and not word.startswith("-") and is_secret(before, word)
             quoted.append(f'"{self._reference(word)}"' if is_value or self._spans(word) else shlex.quote(word))
-        return words if " ".join(quoted) == shlex.join(words) else ["sh", "-c", f"exec {' '.join(quoted)}"]
+        if " ".join(quoted) == shlex.join(words):
+            return words
+        self.has_added_shell = True
+        return ["sh", "-c", f"exec {' '.join(quoted)}"]
 
     def _hide_in_script(self, script: str) -> str:
         result, position = "", 0

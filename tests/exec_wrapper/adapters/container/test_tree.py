@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters.container.preparation import prepare_tree
 from exec_wrapper.adapters.container.tree import Account, Tree
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.protocol.description import Container, Description, StoreSpec
 
 pytestmark = pytest.mark.needs("root")
 
@@ -64,3 +66,18 @@ def test_writing_a_file_leaves_its_other_names_alone(tree: Tree) -> None:
     Path(tree.root, "sendmail").hardlink_to(tree.write("/busybox", b"all"))
     tree.write("/sendmail", b"one")
     assert tree.read("/busybox") == b"all"
+
+
+def test_directories_are_emptied_and_made_writable_without_following_their_links(tree: Tree, tmp_path: Path) -> None:
+    root, kept = Path(tree.root), tmp_path / "kept"
+    kept.touch()
+    for name in ("config", "data"):
+        tree.write(f"/{name}/old/file", b"")
+        (root / name / "directory").symlink_to(tmp_path)
+        (root / name / "link").symlink_to(kept)
+    container = Container(tree.root, "app", emptied=["/config", "/none"], writable=["/data", "/data/a/b", "/run/app"])
+    stores = [StoreSpec("files", "data", {"path": f"{root}/data"})]
+    prepare_tree(Description("shop", "tcp:127.0.0.1:80", stores=stores, container=container))
+    assert list((root / "config").iterdir()) == []
+    assert {(root / one).stat().st_uid for one in ("data", "data/old/file", "data/a", "data/a/b", "run/app")} == {1000}
+    assert (kept.stat().st_uid, tmp_path.stat().st_uid) == (0, 0)

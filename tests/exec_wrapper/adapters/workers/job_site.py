@@ -16,6 +16,7 @@ from rq import Queue, Retry
 
 app = Celery("job_site", broker=os.environ["REDIS_URL"], backend=os.environ["REDIS_URL"])
 connection = Redis.from_url(os.environ["REDIS_URL"])
+other_database = Redis.from_url(os.environ["REDIS_URL"] + "?db=3")
 
 
 def note(text):
@@ -49,6 +50,7 @@ def rq_result(job_id):
 
 ACTIONS = {
     "rq": lambda text: Queue(connection=connection).enqueue(note, text).id,
+    "rq-other": lambda text: Queue(connection=other_database).enqueue(note, text).id,
     "rq-later": lambda text: Queue(connection=connection).enqueue_in(timedelta(seconds=30), note, text).id,
     "rq-retry": lambda text: Queue(connection=connection).enqueue(note, text, retry=Retry(1, 30)).id,
     "rq-result": rq_result,

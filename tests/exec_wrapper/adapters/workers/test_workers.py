@@ -42,6 +42,15 @@ WORKERS = [
     worker("celery", runner_command("celery", "job_site", str(RUNNERS)), "celery"),
     worker("sidekiq", runner_command("sidekiq", "active_jobs.rb", str(RUNNERS)), "default"),
     worker("", ["sh", "-ec", SCRIPT], "jobs", 5000),
+    Worker(
+        Command(
+            "other", runner_command("rq", None, str(RUNNERS)), "root", {"SPARE_QUEUE_DATABASE": "3"}, HERE, 120_000
+        ),
+        "rq",
+        ["default"],
+        attempts_max=1,
+        database=3,
+    ),
 ]
 
 
@@ -126,6 +135,16 @@ def test_a_job_commits_once(jobs: Jobs, kind: str) -> None:
     assert (jobs.drain(), jobs.outbox("list")["items"]) == (["hello"], [])
     if kind in ("rq", "celery"):
         assert jobs.ask(f"{kind}-result", job_id) == [{"rq": "finished", "celery": "SUCCESS"}[kind], "hello"]
+
+
+@pytest.mark.long
+def test_a_job_in_another_database_outlives_a_cache_in_the_first(jobs: Jobs) -> None:
+    jobs.enqueue("rq-other", "raise")
+    assert jobs.drain() == []
+    jobs.shell('touch "$NOTES/repaired"; redis-cli -u "$REDIS_URL" FLUSHDB')
+    (dead,) = jobs.outbox("list")["items"]
+    assert jobs.outbox("retry", dead["id"]) == {"unknown": [], "changed": [dead["id"]]}
+    assert (jobs.drain(), jobs.ask("redis", "DBSIZE")) == (["raise"], "0")
 
 
 @pytest.mark.long

@@ -139,7 +139,7 @@ def test_all_refusals_come_at_once() -> None:
     project = web(ports=[1, 2], devices=["/dev/dri"], volumse=[], volumes=["/a.sock:/a"], environment=variables) | {
         "search": {"image": "elasticsearch:8"},
         "beat": {"image": "shop", "command": "celery -A shop beat"},
-        "jobs": {"image": "shop", "command": "celery -A shop worker -b redis://cache/1", "environment": ["DB=b"]},
+        "jobs": {"image": "shop", "command": "celery -A shop worker -b redis://cache/16", "environment": ["DB=b"]},
         "cache": {"image": "redis", "command": "--port 1"},
         "second": {"image": "valkey/valkey"},
         "db": {"image": "postgis/postgis"},
@@ -196,6 +196,11 @@ def test_a_command_does_the_same_without_its_password(command: list[str]) -> Non
         ("python -m celery --app=a.b worker -l info -Q x,y", {"preset": "celery", "app": "a.b", "queues": ["x", "y"]}),
         ("sh -c 'cd /a && exec rq worker $$QUEUE'", {"preset": "rq", "queues": ["q"], "directory": "/a"}),
         ("bundle exec sidekiq -r a.rb -q x,2 -q y", {"preset": "sidekiq", "app": "a.rb", "queues": ["x", "y"]}),
+        ("rq worker -u redis://cache/1?db=2", {"preset": "rq", "queues": ["default"], "database": 2}),
+        (
+            "celery -A a -b redis://cache/3 worker -Q x",
+            {"preset": "celery", "app": "a", "queues": ["x"], "database": 3},
+        ),
         ("bin/sidekiq -C jobs.yml", {"preset": "sidekiq", "queues": ["mail", "low"]}),
     ],
 )
@@ -205,6 +210,24 @@ def test_a_worker_keeps_its_queues(command: str, worker: dict[str, Any]) -> None
     jobs = {"build": {"context": "."}, "command": command, "environment": ["QUEUE=q"]}
     description, _ = convert(web(build=".") | {"jobs": jobs, "cache": {"image": "redis"}})
     assert description["worker"] == [{"name": "jobs", **worker}]
+
+
+def test_a_variable_may_have_dots_unless_an_added_shell_would_drop_it() -> None:
+    variables = {"server.base-url": "/a", "db.password": PASSWORD}
+    assert "server.base-url: would be lost" in refusal(web(environment=variables, command=f"shop --token {PASSWORD}"))
+    description, _ = convert(web(environment=variables))
+    assert description["environment"] == {"server.base-url": "/a"}
+    assert description["secret_environment"] == {"db.password": "db_password"}
+
+
+def test_mounts_hide_files_and_provide_directories() -> None:
+    Path("config").mkdir()
+    Path("config/mine.json").touch()
+    volumes = ["./config:/config:ro", "./data:/data", "a:/a", "b:/a/b", "logs:/a/logs", "./config:/c:ro", "/c/vendor"]
+    description, output = convert(web(volumes=volumes, tmpfs=["/run", "/run/shop"]))
+    assert description["container"]["emptied"] == ["/config"]
+    assert description["container"]["writable"] == ["/a/b", "/a/logs", "/data", "/run/shop"]
+    assert "/c: also keeps the image's files" in output
 
 
 def test_mounted_source_is_not_state_but_its_database_is() -> None:
