@@ -133,7 +133,9 @@ def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
         elif not notes.of("refused"):
             # The build may add a volume for sessions. The old container has no such directory to copy.
             declared = replace(service.container, volumes=list(image.config.volumes))
-            add_image_volumes(draft, resolve(replace(service, container=declared), image.config).state)
+            add_image_volumes(
+                draft, resolve(replace(service, container=declared), image.config).state, image.config.volumes
+            )
     except RecipeInvalid as error:
         hint = "Name it with --port." if "`port`" in error.hint else error.hint
         notes.add("check" if hint.startswith("Set ") else "refused", name, "image", f"{error} {hint}")

@@ -3,6 +3,7 @@
 import posixpath
 import re
 import shlex
+from collections.abc import Iterable
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -18,7 +19,10 @@ Mount = dict[str, Any]
 _SCRATCH: Final = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa: S108 - in the guest
 _DATA_FILE: Final = re.compile(r"\.(db3?|sqlite3?)$")
 _CODE_FILE: Final = re.compile(r"\.(py|php|rb|ru|[mc]?js|ts|pl|psgi|jar|war)$|^(package\.json|Gemfile)$")
-_SETTINGS_FILE: Final = re.compile(r"\.(conf|cfg|cnf|ini|toml|ya?ml|json|xml|env|properties|sh|html|pem|crt|key)$")
+_SETTINGS_FILE: Final = re.compile(
+    r"(\.(conf|cfg|cnf|ini|toml|ya?ml|json|xml|env|properties|sh|html|pem|crt|key|htaccess)|htpasswd)$"
+)
+_UNUSED_FILE: Final = re.compile(r"^(\.git(keep|ignore)|\.keep|\.DS_Store|README(\.\w+)?)$|\.(example|sample|dist)$")
 _DATA_DIRECTORY: Final = re.compile(r"(?i)upload|media|data|storage|files|attachment|content")
 
 
@@ -138,9 +142,14 @@ def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
         _add_file(draft, target, source)
     else:
         _add_state(draft, name, mount)
-        if has_code or (names and all(map(_SETTINGS_FILE.search, names))):  # The build's first start needs them.
+        used = [one for one in names if not _UNUSED_FILE.search(one)]
+        settings = list(filter(_SETTINGS_FILE.search, used))
+        if has_code or (settings and settings == used):  # The build's first start needs them.
             _add_file(draft, target, source)
-            advice = "is state, so a new image does not change its files; if it is only read, remove it from `state`"
+            advice = "is state, so a new image does not change its files; if it is only read, mount it with `:ro`"
+            draft.notes.add("check", name, key, advice)
+        elif settings:
+            advice = f"is not copied; if the first start needs a file such as {settings[0]}, add a [[file]]"
             draft.notes.add("check", name, key, advice)
     return ""
 
@@ -179,10 +188,14 @@ def _add_state(draft: Draft, name: str, mount: Mount) -> None:
         draft.copies[target] = name
 
 
-def add_image_volumes(draft: Draft, volumes: list[str]) -> None:
-    """Add the volumes that the image declares. Docker has kept their data even if the compose file omits them."""
+def add_image_volumes(draft: Draft, volumes: list[str], declared: Iterable[str]) -> None:
+    """Add the outermost of the `declared` volumes. Docker has kept their data even if the compose file omits them."""
+    mounts, state = draft.project.services[draft.application].get("volumes", {}), draft.description.get("state", [])
     for volume in volumes:
-        if posixpath.basename(volume) in ("log", "logs"):
+        writable = [*state, *(one for one in declared if one != volume)]
+        # As state, a read-only mount would keep its old files when a new image has changed them.
+        is_read_only = mounts.get(volume, {}).get("read_only") and not any(is_within(one, volume) for one in writable)
+        if is_read_only or posixpath.basename(volume) in ("log", "logs"):
             draft.append("state_exclude", volume)
         else:
             draft.copies.setdefault(volume, draft.application)

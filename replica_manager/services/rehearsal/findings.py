@@ -349,7 +349,8 @@ class Result:
             "The replay got other statuses than the recorded session.": Cause.COVERAGE in causes,
             "No client's request succeeded.": self.is_complete and not has_succeeded,
             "The service refused every request for a change.": unsafe and not any(one.is_change for one in unsafe),
-            f"{unwritten}: use the service through --listen.": self.unwritten_stores,
+            f"{unwritten}: use the service through --listen. A directory that is only read need not be replicated: "
+            "remove it from `state`, and name it in `state_exclude` if it is an image's volume.": self.unwritten_stores,
         }
         return [text for text, applies in doubts.items() if applies]
 

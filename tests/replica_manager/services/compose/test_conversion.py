@@ -251,3 +251,22 @@ def test_an_image_is_a_project_of_one_service_but_a_mistyped_word_is_not() -> No
     assert "wordpress" in CliRunner().invoke(new, ["a", "--from", "wordpres", "--offline"]).output
     CliRunner().invoke(new, ["a", "--from", "shop:1", "--port", "81", "--offline"], catch_exceptions=False)
     assert 'image = "shop:1"\nport = 81' in Path("a/service.toml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("names", "is_copied", "is_reported"),
+    [
+        ([".htpasswd"], True, False),
+        ([".gitignore", "README.md", "shop.cfg", "shop.cfg.sample"], True, False),
+        (["shop.cfg", "shop.db"], False, True),
+        ([".gitkeep"], False, False),
+    ],
+)
+def test_settings_in_a_writable_directory_reach_the_first_start_or_are_reported(
+    names: list[str], is_copied: bool, is_reported: bool
+) -> None:
+    Path("own").mkdir()
+    for name in names:
+        Path("own", name).touch()
+    description, output = convert({"web": {"image": "127.0.0.1:9/shop:1", "ports": [80], "volumes": ["./own:/own"]}})
+    assert (description["state"], "file" in description, "shop.cfg" in output) == (["/own"], is_copied, is_reported)

@@ -61,6 +61,20 @@ def test_only_volumes_that_the_old_container_has_are_imported(tmp_path: Path) ->
     assert "spare service import --files /data=old-data/data\n" in result.output
 
 
+@pytest.mark.slow
+def test_a_volume_of_the_image_is_no_state_if_it_is_mounted_read_only(tmp_path: Path) -> None:
+    volumes: dict[str, object] = {"/config": {}, "/site": {}, "/themes": {}, "/themes/own": {}}
+    write_image(tmp_path / "app.tar", {"app": DYNAMIC}, Cmd=["/app"], ExposedPorts={"80": {}}, Volumes=volumes)
+    (tmp_path / "config").mkdir()
+    (tmp_path / "config" / "shop.ini").touch()
+    mounts = ["./config:/config:ro", "./config:/site:ro", "media:/site/media", "./config:/themes:ro"]
+    project = {"services": {"web": {"image": "docker-archive:app.tar", "volumes": mounts}}}
+    (tmp_path / "compose.yaml").write_text(json.dumps(project))
+    result = CliRunner().invoke(new, [str(tmp_path / "shop"), "--from", str(tmp_path)], catch_exceptions=False)
+    assert 'state_exclude = ["/config"]' in (tmp_path / "shop" / "service.toml").read_text()
+    assert "--files /config" not in result.output
+
+
 _PROJECT = """
 services:
   web:
