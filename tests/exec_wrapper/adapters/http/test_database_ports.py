@@ -11,6 +11,7 @@ import pytest
 
 from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.http.late_work import DATABASE_WAIT_S
 from images.services.databases import script_files, script_steps
 from images.services.schema import Database, ServiceDescription
 from replica_manager.lab.loopback_ports import free_port
@@ -151,3 +152,9 @@ def test_a_lane_knows_the_database_threads_for_which_it_need_not_wait(server):
             server.site.read_in_every_lane(slow)
         seen.result()
     until(lambda: not shim.threads_of_other_lanes())
+
+
+def test_a_write_after_a_long_query_belongs_to_its_request(server):
+    sleep = f"{'pg_' * (server.kind == 'postgresql')}sleep({DATABASE_WAIT_S * 0.6})"
+    work = server.sql(f"SELECT {sleep}, {sleep}", "INSERT INTO notes VALUES (3)")
+    assert server.site.execute(f"__import__('threading').Thread(target=lambda: {work}).start()").update
