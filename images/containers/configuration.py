@@ -14,7 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
-from exec_wrapper.stores.files.selection import Exclusions
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
 from images.services.schema import Account, Argument, Container, GuestPath, ServiceDescription
@@ -122,7 +121,8 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
         message = f"`state_exclude` has {stray[0]}, which is not inside a volume or a state directory."
         raise RecipeInvalid(message, "Correct or remove it: other paths are not replicated anyway.")
     for pattern in excluded:
-        if lost := [one for one in service.state if Exclusions([pattern]).covers(one[1:].encode())]:
+        covered = "[^/]*".join(map(re.escape, pattern.split("*"))) + "/"
+        if lost := [one for one in service.state if re.match(covered, one + "/")]:
             message = f"`state` has {lost[0]}, but {pattern} in `state_exclude` would keep it from being replicated."
             raise RecipeInvalid(message, "Exclude only the paths beside it.")
     # Docker creates the directory of every volume, so it is needed even if it is not a store.
