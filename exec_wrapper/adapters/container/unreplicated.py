@@ -9,6 +9,7 @@ import os
 import time
 from collections import deque
 from contextlib import contextmanager, suppress
+from itertools import chain
 from typing import Callable, Deque, Generator, Iterator, Optional, Set, Tuple
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
@@ -19,8 +20,10 @@ from exec_wrapper.stores.files.selection import selections
 
 _logger = logging.getLogger(__name__)
 
-PAUSE_S, STEP_S = 1.0, 0.005
-"""The search takes one step after each pause, which limits it to 0.5% of the time."""
+PAUSE_S, STEP_S = 1.0, 0.1
+"""The least time between two steps, and the most processor time of one."""
+_SHARE = 0.005
+"""A step takes this share of the time since the last one, so that the search also advances with few requests."""
 _PERIODS_MAX = 1024
 _REPORTS_MAX = 4
 _CLOCK_REALTIME_COARSE = 5
@@ -70,19 +73,23 @@ class UnreplicatedFiles:
         """Take a step if one is due."""
         if self._container is None or time.monotonic() < self._stepped_s + PAUSE_S:
             return
+        end_s = time.thread_time() + min(STEP_S, _SHARE * (time.monotonic() - self._stepped_s))
         self._stepped_s = time.monotonic()
         if self._search is None and self._is_search_due:
             self._search, self._is_search_due = self._examine_files(self._container), False
         try:
             for _ in self._search or ():
-                if time.monotonic() >= self._stepped_s + STEP_S:
+                if time.thread_time() >= end_s:
                     return
         except OSError as error:  # A client may cause this, for example with a very long path.
             _logger.warning("cannot search the container for unreplicated files: %s", error.strerror)
         self._search = None
 
     def _examine_files(self, container: RunningContainer) -> Generator[None, None, None]:
-        for inner, entry in container.tree.files(skipped=self._skipped):
+        tree = container.tree
+        system = {tree.resolve("/usr")} - self._skipped  # It has most of the files and seldom data, so it comes last.
+        rest = tree.files("/usr", self._skipped) if system else ()
+        for inner, entry in chain(tree.files(skipped=self._skipped | system), rest):
             if len(self._reported) == _REPORTS_MAX:
                 return
             with suppress(FileNotFoundError):
