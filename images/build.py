@@ -67,7 +67,7 @@ STEP_COUNT: Final = 7
 FREE_MIB_MIN: Final = 1024
 """Free space that a build needs in addition to three times the recipe's disk size."""
 _TOOLS: Final = {"mmdebstrap": "mmdebstrap", "unshare": "util-linux", "setpriv": "util-linux"}
-_CONTAINER_IN_MEMORY_MIB_MAX: Final = 256
+_CONTAINER_IN_MEMORY_MIB_MAX: Final = 512
 """With a larger container image, the build works on the disk, so that its memory does not grow with the image."""
 _REMOVAL_TRIES: Final = 5
 _OUTPUT_LINES_SHOWN: Final = 12
