@@ -82,6 +82,7 @@ def write_image(target: Path, *layers: Path | Files, architecture: str = "amd64"
         }
         rootfs = {"type": "layers", "diff_ids": [f"sha256:{file_digest(path)}" for path in archives.values()]}
         image = {"architecture": architecture, "os": "linux", "config": config, "rootfs": rootfs}
+        image["history"] = [{"created": "2020-01-01T00:00:00Z"}] * len(layers)  # buildah needs an entry for each layer.
         manifest = [{"Config": "config.json", "Layers": list(archives)}]
         described = {"manifest.json": json.dumps(manifest), "config.json": json.dumps(image)}
         return write_archive(target, described | archives)
