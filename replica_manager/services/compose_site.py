@@ -89,11 +89,11 @@ def create_compose_site(
     notes, name = Notes(), cell_name(directory, "site")
     project = _read(origin, name, notes)
     draft = convert(project, name, str(directory.resolve()), choices, notes) if project.services else None
+    _require_no_refusal(project, notes)
+    assert draft is not None
     with ExitStack() as undo:
-        if draft is not None:
-            _examine(draft, progress, undo)
+        _examine(draft, progress, undo)
         _require_no_refusal(project, notes)
-        assert draft is not None
         files = _write_site(directory, draft, driver, undo)
         for finding in check_description(directory / DESCRIPTION_FILE):
             text = f"{finding.message}; {finding.suggestion or 'change the compose file'}"
@@ -130,7 +130,7 @@ def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
         replaced = [file["path"] for file in draft.description.get("file", [])]
         if obstacle := container_programs.obstacle(image, service.container, service.environment, replaced):
             notes.refuse_alone(name, "image", f"{obstacle} {container_programs.REMEDY}")
-        elif not notes.of("refused"):
+        else:
             # The build may add a volume for sessions. The old container has no such directory to copy.
             declared = replace(service.container, volumes=list(image.config.volumes))
             add_image_volumes(

@@ -41,6 +41,7 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
                 draft.notes.add("refused", name, "volumes", problem)
             elif other["read_only"] and not mount["read_only"]:
                 mounts[mount["target"]] = name, mount
+    kept: list[tuple[str, Mount]] = []
     for target, (name, mount) in sorted(mounts.items()):
         with draft.notes.at(name, f"volumes: {target}"):
             twins = [one for _, one in mounts.values() if one["source"] and _origin(one) == _origin(mount)]
@@ -48,8 +49,12 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
                 raise Refusal(f"is also mounted at {twins[0]['target']}; use one path everywhere")
             if reason := _convert(draft, name, mount):
                 draft.notes.add("dropped", name, f"volumes: {target}", reason)
-            elif mount["type"] == "bind" and draft.project.files.is_directory(mount["source"]):
+                continue
+            kept.append((name, mount))
+            if mount["type"] == "bind" and draft.project.files.is_directory(mount["source"]):
                 _hide_image_files(draft, name, target, [one for _, one in mounts.values()])
+    for name, mount in kept:
+        _report_sharing(draft, name, mount, [one for _, one in kept])
     for name in names:
         for key in ("secrets", "configs"):
             for grant in draft.take(name, key, {}).values():
@@ -59,6 +64,22 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
 
 def _origin(mount: Mount) -> tuple[str, str]:
     return mount["source"], mount.get("subpath", "")
+
+
+def _report_sharing(draft: Draft, name: str, mount: Mount, mounts: list[Mount]) -> None:
+    """Name the other ways to a mount's files. In a cell, each mount is a copy of its own."""
+    key, origin = f"volumes: {mount['target']}", PurePosixPath(*_origin(mount))
+    volume = draft.project.resources["volumes"].get(mount["source"], {})
+    if volume.get("driver_opts") or volume.get("driver") not in (None, "local"):  # The options may have a password.
+        advice = "becomes a copy in the cell, without its `driver` and `driver_opts`; nothing outside shares its files"
+        draft.notes.add("check", name, key, advice)
+    for other in mounts:
+        outer = PurePosixPath(*_origin(other))
+        if other["source"] and outer in origin.parents and not (mount["read_only"] and other["read_only"]):
+            alias = posixpath.join(other["target"], origin.relative_to(outer))
+            if alias != mount["target"]:
+                advice = f"no longer shares its files with {alias}; the application must use only one of these paths"
+                draft.notes.add("check", name, key, advice)
 
 
 def _mounts_of(draft: Draft, name: str) -> list[Mount]:
@@ -181,9 +202,8 @@ def _add_state(draft: Draft, name: str, mount: Mount) -> None:
     is_nested = is_within(target, *draft.description.get("state", []))
     if (is_nested or mount["type"] != "volume") and not _DATA_FILE.search(target):
         _add_directory(draft, "writable", target)  # Only a volume has its owner from the image.
-    if is_nested:
-        return
-    draft.append("state", target)
+    if not is_nested:
+        draft.append("state", target)
     if mount["type"] != "tmpfs":
         draft.copies[target] = name
 
@@ -202,12 +222,24 @@ def add_image_volumes(draft: Draft, volumes: list[str], declared: Iterable[str])
 
 
 def add_file_imports(draft: Draft) -> None:
-    """Name the commands that move the files. A copy of a directory includes the mounts below it."""
-    for target, name in draft.copies.items():
-        if not is_within(target, *draft.copies.keys() - {target}):
-            copy = f"old-data/{target.strip('/').replace('/', '-')}"
-            draft.notes.add("data", name, target, f"cp --archive {shlex.quote(f'{name}:{target}')} {shlex.quote(copy)}")
+    """Name the commands that move the files. A copy of a directory includes its own service's mounts below it."""
+    for target, name in sorted(draft.copies.items()):
+        top = min(one for one in (*draft.copies, *draft.description.get("state", [])) if is_within(target, one))
+        copy = f"old-data/{top.strip('/').replace('/', '-')}"
+        above = max((one for one in draft.copies if one != target and is_within(target, one)), default="")
+        if target == top:
+            _add_copy(draft, name, target, copy)
             draft.imports.extend(["--files", f"{target}={copy}"])
+        elif draft.copies.get(above) != name:
+            advice = f"the commands below may miss its files; copy them too, and import them as a part of {top}"
+            draft.notes.add("check", name, f"volumes: {target}", advice)
+
+
+def _add_copy(draft: Draft, name: str, target: str, copy: str) -> None:
+    """Unless SQLite was closed, its last commits are in its log, or its journal must undo a partial one."""
+    for suffix in ("", "-wal", "-journal") if _DATA_FILE.search(target) else ("",):
+        command = shlex.join(["cp", "--archive", f"{name}:{target}{suffix}", copy + suffix])
+        draft.notes.add("data", name, target, f"{command} || true  # it need not exist" if suffix else command)
 
 
 def granted_content(draft: Draft, key: str, source: str) -> bytes:

@@ -230,8 +230,10 @@ class _Server:
             self._add_scripts(init)
         if self._kind == "redis":
             name, client = shlex.quote(self._name), f"{self._image.product}-cli"
-            draft.notes.add("data", self._name, "", f"exec {name} {client} save  # with --askpass if it has a password")
-            self._add_import("--redis", f"cp {name}:/data/dump.rdb", "redis.rdb")
+            # The server's own file may be anywhere, and an old one would be copied if SAVE failed.
+            dump = f"exec {name} {client} --rdb /tmp/spare.rdb  # with --askpass if it has a password"
+            draft.notes.add("data", self._name, "", dump)
+            self._add_import("--redis", f"cp {name}:/tmp/spare.rdb", "redis.rdb")
 
     def _add_scripts(self, paths: list[str]) -> None:
         for path in paths:

@@ -2,8 +2,10 @@
 
 import json
 import os
+import sqlite3
 import subprocess
 import tomllib
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -270,3 +272,35 @@ def test_settings_in_a_writable_directory_reach_the_first_start_or_are_reported(
         Path("own", name).touch()
     description, output = convert({"web": {"image": "127.0.0.1:9/shop:1", "ports": [80], "volumes": ["./own:/own"]}})
     assert (description["state"], "file" in description, "shop.cfg" in output) == (["/own"], is_copied, is_reported)
+
+
+def test_the_printed_commands_copy_the_commits_in_the_log_of_sqlite() -> None:
+    with closing(sqlite3.connect("site.db")) as database:
+        database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
+        _, output = convert(web(volumes=["./site.db:/app/site.db"]))
+        copies = [line for line in output.splitlines() if line.startswith(("  old cp", "  mkdir"))]
+        subprocess.run(["sh", "-ec", "\n".join(['old() { cp "${3#web:/app/}" "$4"; }', *copies])], check=True)
+    with closing(sqlite3.connect("old-data/app-site.db")) as copy:
+        assert copy.execute("SELECT * FROM t").fetchall() == [(7,)]
+
+
+def test_redis_is_dumped_into_a_new_file() -> None:
+    _, output = convert(web() | {"cache": {"image": "redis:7", "command": "--dbfilename other.rdb"}})
+    assert "redis-cli --rdb /tmp/spare.rdb" in output
+    assert "old cp cache:/tmp/spare.rdb old-data/redis.rdb" in output
+
+
+def test_files_that_are_no_longer_shared_are_reported() -> None:
+    mounts = ["./a:/a", "./a/up:/public:rw", "./a/same:/a/same", "./a/logs:/var/log", "nas:/nas", "own:/own", "/new"]
+    volumes = {"nas": {"driver_opts": {"type": "cifs", "o": f"password={PASSWORD}"}}, "own": {"driver": "local"}}
+    _, output = convert(json.dumps({"services": web(volumes=mounts), "volumes": volumes}))
+    assert "/public: no longer shares its files with /a/up" in output
+    assert "/nas: becomes a copy" in output
+    assert output.count("shares its files") == 2
+
+
+def test_a_mount_that_no_copy_includes_is_reported() -> None:
+    job = {"image": "shop", "command": "shop migrate", "volumes": ["c:/a/c"]}
+    _, output = convert(web(volumes=["a:/a", "b:/a/b", "d:/t/d"], tmpfs="/t") | {"migrate": job})
+    assert [line.split(": ")[2] for line in output.splitlines() if "may miss" in line] == ["/a/c", "/t/d"]
+    assert "spare service import --files /a=old-data/a\n" in output

@@ -52,6 +52,14 @@ def test_the_image_is_examined_at_once(
         open_container(container, tmp_path / "shop", catalog, lambda _: pytest.fail("it is fetched again"))
 
 
+def test_a_refused_project_fetches_no_image(tmp_path: Path) -> None:
+    write_image(tmp_path / "app.tar", {"app": GO}, Cmd=["/app"])
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: 'docker-archive:app.tar', privileged: true}}")
+    result = CliRunner().invoke(new, [str(tmp_path / "shop"), "--from", str(tmp_path)])
+    assert "web: privileged" in str(result.exception)
+    assert "app.tar" not in result.output
+
+
 @pytest.mark.slow
 def test_only_volumes_that_the_old_container_has_are_imported(tmp_path: Path) -> None:
     config = {"Env": ["PHP_INI_DIR=/etc/php"], "ExposedPorts": {"80": {}}, "Volumes": {"/data": {}}}
