@@ -5,6 +5,8 @@ A host and an image may be of different releases, so these names are fixed. Some
 
 ADAPTER_COMMAND = ("python3", "-m", "exec_wrapper.adapters")
 DESCRIBE_COMMAND = ("python3", "-m", "exec_wrapper.adapters.stores.describe")
+OUTSIDE_DOMAIN_VARIABLE = "SPARE_OUTSIDE_DOMAIN"
+"""Set in a build and in a temporary instance, where the guest's root user is that of the host."""
 
 NOTES_LOGGER = "exec_wrapper.adapters.dumps"
 """The host shows the lines of this logger to the operator."""

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol import groups
-from exec_wrapper.protocol.image_interface import CONTAINER_DIGEST_PATH
+from exec_wrapper.protocol.image_interface import CONTAINER_DIGEST_PATH, OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_ENDINGS
 from exec_wrapper.stores.redis import server as redis
@@ -73,7 +73,7 @@ chmod -R u=rwX,g=rX,o= {SECRETS_DIRECTORY}
 """
 # Like a domain, the steps get only a loopback interface: installers try to phone home, and request their own site.
 _SET_UP: Final = (
-    "unshare --net --ipc --uts sh -ec "
+    f"{OUTSIDE_DOMAIN_VARIABLE}=1 unshare --net --ipc --uts sh -ec "
     "'busybox ip link set lo up; busybox hostname spare; exec python3 -m exec_wrapper.adapters setup'"
 )
 # `initdb` gives an object id to each installed locale, and states depend on those ids. So an image gets only its own.

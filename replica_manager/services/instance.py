@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
+from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from images.catalog import Catalog, Image
 from images.container_root import sandbox_root
 from replica_manager.hypervisor.lxc.container_disk import UPPER, WORK, create_container_disk
@@ -66,7 +67,7 @@ class Instance:
             raise InstanceFailed(f"An image cannot run here, because {obstacle.problem}.", obstacle.remedy)
         base = sandbox_root(catalog, image)
         self._binds = dict(binds or {})
-        self.environment = {"SPARE_IMAGE": image.image_id, **(environment or {})}
+        self.environment = {"SPARE_IMAGE": image.image_id, OUTSIDE_DOMAIN_VARIABLE: "1", **(environment or {})}
         self._files = contextlib.ExitStack()
         self._directory = self._files.enter_context(disposable_directory("spare-instance-"))
         self._disk = self._directory / "disk"
