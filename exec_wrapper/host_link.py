@@ -1,7 +1,7 @@
 """The wrapper's main loop: read from the channel, run the session, and send the responses.
 
 The loop is single-threaded, with two exceptions: a second thread streams a concurrent snapshot, and a `LanePool` serves
-the reads of an adapter with several lanes. A lock serializes the writes.
+the reads of an adapter with several lanes. Any thread of the adapter may send a notice. A lock serializes the writes.
 """
 
 import logging
@@ -15,7 +15,7 @@ from exec_wrapper.inbox import Inbox
 from exec_wrapper.lane_pool import LanePool
 from exec_wrapper.links import Channel, Link
 from exec_wrapper.protocol.framing import bounded_text, encode_frame
-from exec_wrapper.protocol.wire import Failed, Hello, WrapperHello
+from exec_wrapper.protocol.wire import Failed, Hello, Notice, WrapperHello
 from exec_wrapper.service_adapter import ServiceAdapter
 from exec_wrapper.session import Session
 from exec_wrapper.state_stream import PartReader, StateStream, ThreadStream
@@ -59,6 +59,8 @@ class HostLink:
         self._stream_failure: Optional[BaseException] = None
         if hasattr(adapter, "use_detaching"):
             adapter.use_detaching(self._pool.detach if self._pool is not None else lambda _lane: False)
+        if hasattr(adapter, "use_notice_sender"):
+            adapter.use_notice_sender(self._send_notice)
 
     def serve(self) -> int:
         """Serve until the adapter fails; return the exit code."""
@@ -156,6 +158,15 @@ class HostLink:
             raise LinkClosed("no replica manager is connected")
         with self._write_lock:
             channel.write(data)
+
+    def _send_notice(self, notice: Notice) -> bool:
+        """Return False if no manager accepts notices now."""
+        with self._write_lock, suppress(LinkClosed):  # No answer to another `Hello` comes between check and write.
+            channel = self._channel
+            if channel is not None and self._session.wants_notices:
+                channel.write(encode_frame(notice))
+                return True
+        return False
 
     def _send_last(self, frame: bytes = b"") -> None:
         try:

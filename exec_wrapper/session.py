@@ -115,7 +115,7 @@ class Session:
         self._frame_bytes_max = 0
         self._part_bytes_max = 0
         self._wants_updates = True
-        self._wants_notices = False
+        self.wants_notices = False
         self._scrubber: Optional[Scrubber] = None
         self._handlers: Dict[type, Callable[..., None]] = {
             Execute: self._execute,
@@ -191,7 +191,7 @@ class Session:
         self._drop_stream()
         self._inbox.disconnected()
         self.reads.disconnected()
-        self._wants_notices = False
+        self.wants_notices = False
         self._held.clear()
         self._output.clear()
 
@@ -206,7 +206,7 @@ class Session:
         self.reads.reply_bytes_max = message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES
         self._frame_bytes_max = message.frame_bytes_max
         self._part_bytes_max = message.state_part_bytes_max
-        self._wants_updates, self._wants_notices = True, False
+        self._wants_updates, self.wants_notices = True, False
         self._scrubber = None
         adapter = self._adapter
         if isinstance(adapter, Rewindable):
@@ -251,12 +251,12 @@ class Session:
         if message.token == DETACH_TOKEN:
             self.reads.allow_detaching()
         if message.token == NOTICES_TOKEN:
-            self._wants_notices = hasattr(self._adapter, "take_notices")
+            self.wants_notices = hasattr(self._adapter, "take_notices")
             self.emit_notices()
 
     def emit_notices(self) -> None:
         """Append the adapter's notices to the output, if the manager has asked for them."""
-        if self._wants_notices:
+        if self.wants_notices:
             self._output.extend(map(encode_frame, self._adapter.take_notices()))  # type: ignore[attr-defined]
 
     # ── reads ──

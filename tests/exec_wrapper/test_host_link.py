@@ -3,16 +3,19 @@
 import logging
 import threading
 import time
+from collections.abc import Callable
 
 import pytest
 
 from exec_wrapper.host_link import SLOW_STEP_S, failure_text
 from exec_wrapper.protocol.wire import (
+    NOTICES_TOKEN,
     TEXT_BYTES_MAX,
     CancelState,
     Executed,
     Failed,
     NextPart,
+    Notice,
     Ping,
     Pong,
     SetPart,
@@ -187,3 +190,24 @@ def test_a_failure_text_is_one_bounded_line() -> None:
     """Kind and message, whatever the message is."""
     assert failure_text(ValueError("x")) == "ValueError: x"
     assert len(failure_text(ValueError("x" * 5000)).encode()) == TEXT_BYTES_MAX
+
+
+class Noticing(RecordingAdapter):
+    def take_notices(self) -> list[Notice]:
+        return []
+
+    def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
+        self.send = send
+
+
+def test_an_idle_wrapper_sends_a_notice_only_to_a_manager_that_has_asked() -> None:
+    channel, adapter, notice = MemoryChannel(), Noticing(), Notice("kind", "text")
+    with serving(adapter, channel):
+        for _ in range(2):
+            channel.say(HELLO)
+            channel.hear()
+            assert not adapter.send(notice)
+            channel.say(Ping(NOTICES_TOKEN))
+            assert channel.hear() == [Pong(NOTICES_TOKEN)]
+            assert adapter.send(notice)
+            assert channel.hear() == [notice]

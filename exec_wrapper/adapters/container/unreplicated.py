@@ -1,18 +1,21 @@
 """Finds data that requests have left in a container outside its stores, where the next recovery loses it.
 
-An image may have more directories than inotify can watch, so the tree is searched in short steps during idle time. A
-file counts if its change time falls into a period of requests. What a start writes, the next start writes again.
+An image may have more directories than inotify can watch, so a thread searches the tree after requests. A file counts
+if its change time falls into a period of requests. What a start writes, the next start writes again.
 """
 
 import logging
+import math
 import os
+import threading
 import time
 from collections import deque
 from contextlib import contextmanager, suppress
 from itertools import chain
-from typing import Callable, Deque, Generator, Iterator, Optional, Set, Tuple
+from typing import Callable, Deque, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
+from exec_wrapper.adapters.container.tree import Tree
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.wire import UNREPLICATED_FILE, Notice
 from exec_wrapper.stores.files.names import is_data
@@ -20,10 +23,11 @@ from exec_wrapper.stores.files.selection import selections
 
 _logger = logging.getLogger(__name__)
 
-PAUSE_S, STEP_S = 1.0, 0.1
-"""The least time between two steps, and the most processor time of one."""
-_SHARE = 0.005
-"""A step takes this share of the time since the last one, so that the search also advances with few requests."""
+SHARE = 0.005
+"""The share of one processor that the search takes, both on average and while requests arrive."""
+QUIET_S = 1.0
+"""After this long without a request, the search runs at full speed. It then rests longer before the next one."""
+_STEP_FILES = 100
 _PERIODS_MAX = 1024
 _REPORTS_MAX = 4
 _CLOCK_REALTIME_COARSE = 5
@@ -36,24 +40,30 @@ class UnreplicatedFiles:
     def __init__(
         self, description: Description, container: Optional[RunningContainer], notify: Callable[[Notice], None]
     ) -> None:
-        self._container = container
+        """`notify` is called in another thread."""
         self._notify = notify
         self._skipped = {top for store in selections(description) for top in store.tops()}
+        self._lock = threading.Lock()
+        self._periods: Deque[List[float]] = deque(maxlen=_PERIODS_MAX)
+        """The begin of the first request and the end of the last, for each start of the application."""
+        self._is_period_open = False
+        self._request_count = 0
+        self._due, self._closed = threading.Event(), threading.Event()
+        self._reported: Set[str] = set()
+        self._thread: Optional[threading.Thread] = None
         if container is not None:
             self._skipped.update(
                 container.view.points, map(container.tree.resolve, ("/var/log", *container.spec.excluded))
             )
-        self._periods: Deque[Tuple[float, float]] = deque(maxlen=_PERIODS_MAX)
-        self._is_period_open = self._is_search_due = False
-        self._search: Optional[Generator[None, None, None]] = None
-        self._stepped_s = 0.0
-        self._reported: Set[str] = set()
+            self._thread = threading.Thread(target=self._run, args=(container.tree,), name="unreplicated", daemon=True)
+            self._thread.start()
 
     def close(self) -> None:
         """Abandon the current search."""
-        if self._search is not None:
-            self._search.close()
-            self._search = None
+        self._closed.set()
+        self._due.set()
+        if self._thread is not None:
+            self._thread.join(1)  # `notify` blocks while a virtual machine has no manager.
 
     def note_start(self) -> None:
         """Disregard what was written since the last request, because the application has started."""
@@ -61,44 +71,58 @@ class UnreplicatedFiles:
 
     @contextmanager
     def during_request(self) -> Iterator[None]:
-        """Take what is written during the block for a request's data."""
-        begin_s = self._periods.pop()[0] if self._is_period_open else time.clock_gettime(_CLOCK_REALTIME_COARSE)
+        """Take what is written during the block for a request's data. Several lanes may be in such a block."""
+        with self._lock:
+            if not self._is_period_open:
+                self._periods.append([time.clock_gettime(_CLOCK_REALTIME_COARSE), math.inf])
+            self._periods[-1][1], self._is_period_open = math.inf, True
+            self._request_count += 1
         try:
             yield
         finally:
-            self._periods.append((begin_s, time.time()))
-            self._is_period_open = self._is_search_due = True
+            with self._lock:
+                self._request_count -= 1
+                if not self._request_count:
+                    self._periods[-1][1] = time.time()
+            if not self._due.is_set():
+                self._due.set()
 
-    def maybe_search(self) -> None:
-        """Take a step if one is due."""
-        if self._container is None or time.monotonic() < self._stepped_s + PAUSE_S:
-            return
-        end_s = time.thread_time() + min(STEP_S, _SHARE * (time.monotonic() - self._stepped_s))
-        self._stepped_s = time.monotonic()
-        if self._search is None and self._is_search_due:
-            self._search, self._is_search_due = self._examine_files(self._container), False
-        try:
-            for _ in self._search or ():
-                if time.thread_time() >= end_s:
-                    return
-        except OSError as error:  # A client may cause this, for example with a very long path.
-            _logger.warning("cannot search the container for unreplicated files: %s", error.strerror)
-        self._search = None
+    def _run(self, tree: Tree) -> None:
+        rested_s = 0.0
+        while len(self._reported) < _REPORTS_MAX and self._due.wait():
+            if self._closed.wait(max(QUIET_S, rested_s - time.monotonic())):
+                return
+            self._due.clear()
+            begin_s, used_s = time.monotonic(), time.thread_time()
+            try:
+                self._search(tree)
+            except OSError as error:  # A client may cause this, for example with a very long path.
+                _logger.warning("cannot search the container for unreplicated files: %s", error.strerror)
+            rested_s = begin_s + (time.thread_time() - used_s) / SHARE
 
-    def _examine_files(self, container: RunningContainer) -> Generator[None, None, None]:
-        tree = container.tree
+    def _search(self, tree: Tree) -> None:
         system = {tree.resolve("/usr")} - self._skipped  # It has most of the files and seldom data, so it comes last.
         rest = tree.files("/usr", self._skipped) if system else ()
-        for inner, entry in chain(tree.files(skipped=self._skipped | system), rest):
-            if len(self._reported) == _REPORTS_MAX:
-                return
+        used_s = time.thread_time()
+        for count, (inner, entry) in enumerate(chain(tree.files(skipped=self._skipped | system), rest), 1):
             with suppress(FileNotFoundError):
                 if self._is_from_request(entry) and is_data(inner) and os.path.dirname(inner) not in self._reported:
                     self._reported.add(os.path.dirname(inner))
                     self._notify(Notice(UNREPLICATED_FILE, inner))
-            yield
+            if count % _STEP_FILES == 0:
+                earlier_s, used_s = used_s, time.thread_time()
+                self._yield_to_requests(time.monotonic() + (used_s - earlier_s) / SHARE)
+            if self._closed.is_set() or len(self._reported) == _REPORTS_MAX:
+                return
+
+    def _yield_to_requests(self, until_s: float) -> None:
+        while time.time() < self._periods[-1][1] + QUIET_S and (left_s := until_s - time.monotonic()) > 0:
+            if self._closed.wait(min(left_s, QUIET_S)):
+                return
 
     def _is_from_request(self, entry: "os.DirEntry[str]") -> bool:
         changed_s = entry.stat(follow_symlinks=False).st_ctime
-        is_recent = changed_s >= self._periods[0][0] and entry.is_file(follow_symlinks=False)
-        return is_recent and any(begin_s <= changed_s <= end_s for begin_s, end_s in self._periods)
+        if changed_s < self._periods[0][0] or not entry.is_file(follow_symlinks=False):
+            return False
+        with self._lock:
+            return any(begin_s <= changed_s <= end_s for begin_s, end_s in self._periods)

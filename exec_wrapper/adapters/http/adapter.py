@@ -108,7 +108,6 @@ class GenericAdapter:
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
         self._strays = Strays(self._service.shim, self._notices.append)
-        self._unreplicated = UnreplicatedFiles(description, self._service.container, self._notices.append)
         prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
         self.lanes = min(configured_lanes(), LANES_MAX)
@@ -118,6 +117,8 @@ class GenericAdapter:
         self._ledger = self._keeper.ledger
         self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse)
         self._service.exits = self._exits
+        self._send_notice: Callable[[Notice], bool] = lambda _notice: False
+        self._unreplicated = UnreplicatedFiles(description, self._service.container, self._notify_now)
         try:
             self._state.start(self._service)
             unmigrated = self._try_migration()
@@ -137,6 +138,14 @@ class GenericAdapter:
         """Return what the operator should learn about the service, once."""
         own = [self._notices.popleft() for _ in range(len(self._notices))]
         return own + self._exits.take_notices() + self._keeper.take_report()
+
+    def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
+        """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
+        self._send_notice = send
+
+    def _notify_now(self, notice: Notice) -> None:
+        if not self._send_notice(notice):
+            self._notices.append(notice)
 
     # ── requests ──
 
@@ -177,7 +186,6 @@ class GenericAdapter:
 
         Calling this is optional.
         """
-        self._unreplicated.maybe_search()
         context, self._last_write = self._last_write, None
         if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
             return
@@ -665,7 +673,10 @@ class GenericAdapter:
         if parsed is None:
             return None
         bytes_max = self._result_bytes_max
-        reply = http.find_refusal(self._description.refusals, parsed) or self._lanes.read(parsed, context, bytes_max)
+        reply = http.find_refusal(self._description.refusals, parsed)
+        if reply is None:
+            with self._unreplicated.during_request():
+                reply = self._lanes.read(parsed, context, bytes_max)
         if reply is None:
             return None
         self._failures.count(reply)
