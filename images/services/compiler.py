@@ -188,6 +188,7 @@ def compile_recipe(
         ),
         steps=(
             RecipeStep("preparing the root file system", _CLEAN_UP),
+            *_directory_steps(service, directory),
             *_locale_steps(service),
             *host_steps(service),
             *outside.steps_before_set_up(service),
@@ -352,6 +353,27 @@ def source_files(source: Path) -> Iterator[Path]:
             yield from source_files(entry)
         else:
             yield entry
+
+
+def empty_directories(source: Path) -> Iterator[Path]:
+    """Yield the innermost directories below a source that hold nothing to copy, in a fixed order."""
+    for entry in sorted(source.iterdir()) if source.is_dir() else ():
+        if entry.name not in _SKIPPED_SOURCES and entry.is_dir() and not entry.is_symlink():
+            yield from [entry] if _SKIPPED_SOURCES.issuperset(os.listdir(entry)) else empty_directories(entry)
+
+
+def _directory_steps(service: ServiceDescription, directory: Path) -> Iterator[RecipeStep]:
+    """The overlay holds only files. An empty directory replaces nothing that a package has installed."""
+    root = STAGED_FILES if service.container else ""
+    paths = [
+        f"{root}{file.path}/{path.relative_to(directory / file.source)}"
+        for file in service.file
+        if file.source is not None
+        for path in empty_directories(directory / file.source)
+    ]
+    if paths:
+        script = f'for path in {shlex.join(paths)}; do [ -e "$path" ] || [ -L "$path" ] || mkdir -p "$path"; done'
+        yield RecipeStep("creating empty directories", f"umask 022; {script}")
 
 
 def _npm_lock(service: ServiceDescription) -> File | None:

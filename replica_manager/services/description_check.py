@@ -20,6 +20,7 @@ from images.npm import read_lock
 from images.services.compiler import (
     REDIS_COMMAND,
     database_server,
+    empty_directories,
     file_endings,
     read_prefixes,
     source_files,
@@ -414,7 +415,7 @@ def _source_problem(source: Path, directory: Path) -> str:
     if (directory / SECRETS_DIRECTORY_NAME).resolve().is_relative_to(source.resolve()):
         return f"{source} contains the site's secrets; move the code into a subdirectory"
     files = list(source_files(source)) if source.is_dir() else [source]
-    if not files:
+    if not files and not any(empty_directories(source)):
         return f"the directory {source} has no files"
     other = next((file for file in files if not file.is_file()), None)
     return f"{other} is not a regular file; create links to directories in a [[step]]" if other else ""

@@ -18,7 +18,7 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
 from exec_wrapper.protocol.description import Container, Description, Process, StoreSpec
 from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
-from exec_wrapper.stores.files.selection import FILE_ENDINGS, selections
+from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, selections
 
 _notes = logging.getLogger(NOTES_LOGGER)
 
@@ -94,6 +94,9 @@ def prepare_tree(description: Description) -> Description:
     for inner in sorted(container.writable):
         _make_writable(tree, inner, paths, account)
     _move_files(tree, paths, account)
+    for path in paths:
+        if not os.path.isdir(path):
+            _give_state_file(path, account)
     _configure_servers(tree)
     if tree.resolve(PHP_SESSIONS) in paths and (settings := container.environment.get("PHP_INI_DIR")):
         os.chmod(tree.resolve(PHP_SESSIONS), 0o1777)  # noqa: S103 - like /tmp, which it replaces
@@ -125,12 +128,23 @@ def _make_writable(tree: Tree, inner: str, volumes: List[str], account: Account)
         else:  # Only the entry point knows which user it will become.
             tree.make_directory(inner, account, 0o1777)
         return
-    status = os.stat(path)
-    permission = stat.S_IWGRP if status.st_gid in account.groups else stat.S_IWOTH
-    if account.user_id not in (0, status.st_uid) and not status.st_mode & permission:
+    if not _can_write(account, path):
         for parent, _, names in os.walk(path):
             for name in (".", *names):
                 os.lchown(os.path.join(parent, name), account.user_id, account.group_id)
+
+
+def _can_write(account: Account, path: str) -> bool:
+    status = os.lstat(path)
+    permission = stat.S_IWGRP if status.st_gid in account.groups else stat.S_IWOTH
+    return account.user_id in (0, status.st_uid) or bool(status.st_mode & permission)
+
+
+def _give_state_file(path: str, account: Account) -> None:
+    """SQLite creates its journal beside the file, and other programs replace the file by renaming another."""
+    for one in (os.path.dirname(path), path, *(path + suffix for suffix in SQLITE_SUFFIXES)):
+        if os.path.lexists(one) and not _can_write(account, one):
+            os.lchown(one, account.user_id, account.group_id)
 
 
 def _creator(path: str, account: Account) -> Account:
@@ -143,10 +157,12 @@ def _creator(path: str, account: Account) -> Account:
 
 def _move_files(tree: Tree, volumes: List[str], account: Account) -> None:
     """Add the description's files. In a volume, they and their new directories belong to the container's user."""
-    for inner, entry in list(Tree(tree.root + ".files").files()):
+    staged = Tree(tree.root + ".files")
+    for inner in (staged.inner(path) for path, _, _ in os.walk(staged.root)):
         is_state = any(is_below(tree.resolve(inner), volume) for volume in volumes)
-        for parent in reversed(Path(inner).parents) if is_state else ():
-            tree.make_directory(str(parent), account)
+        tree.make_directory(inner, account if is_state else None)
+    for inner, entry in list(staged.files()):
+        is_state = any(is_below(tree.resolve(inner), volume) for volume in volumes)
         path = tree.write(inner, Path(entry.path).read_bytes(), stat.S_IMODE(entry.stat().st_mode))
         if is_state or not entry.stat().st_mode & stat.S_IROTH:
             os.chown(path, account.user_id, account.group_id)

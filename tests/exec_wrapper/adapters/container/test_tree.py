@@ -81,3 +81,20 @@ def test_directories_are_emptied_and_made_writable_without_following_their_links
     assert list((root / "config").iterdir()) == []
     assert {(root / one).stat().st_uid for one in ("data", "data/old/file", "data/a", "data/a/b", "run/app")} == {1000}
     assert (kept.stat().st_uid, tmp_path.stat().st_uid) == (0, 0)
+
+
+def test_empty_directories_of_the_description_are_added(tree: Tree) -> None:
+    for name in ("data/a/b", "code/plugins"):
+        Path(f"{tree.root}.files", name).mkdir(parents=True)
+    stores = [StoreSpec("files", "data", {"path": f"{tree.root}/data"})]
+    prepare_tree(Description("shop", "tcp:127.0.0.1:80", stores=stores, container=Container(tree.root, "app")))
+    assert [Path(tree.root, one).stat().st_uid for one in ("data/a", "data/a/b", "code/plugins")] == [1000, 1000, 0]
+
+
+def test_the_user_can_write_a_state_file_and_its_journal(tree: Tree) -> None:
+    for name in ("/code/site.db", "/code/main.py", "/other/main.py"):
+        tree.write(name, b"")
+    stores = [StoreSpec("files", one, {"path": f"{tree.root}/{one}/site.db"}) for one in ("code", "other")]
+    prepare_tree(Description("shop", "tcp:127.0.0.1:80", stores=stores, container=Container(tree.root, "app")))
+    owners = {"code": 1000, "code/site.db": 1000, "code/main.py": 0, "other": 1000}
+    assert {one: Path(tree.root, one).stat().st_uid for one in owners} == owners
