@@ -82,10 +82,15 @@ public final class Sessions {
         if (sessions != null) sessions.live.clear();
     }
 
-    public static void onSet(Object manager, String name, Object value) {
-        if (isInMemory(manager) && value != null && !(value instanceof Serializable))
+    public static void onSet(Object manager, String name, Object value) throws Exception {
+        if (!isInMemory(manager) || name == null || value == null) return;
+        if (!(value instanceof Serializable))
             throw new IllegalArgumentException("SPARE cannot store the session attribute " + name + "; make "
                     + value.getClass().getName() + " Serializable");
+        // Tomcat removes such an attribute whenever it writes the session, which would be after this request.
+        if (!(Boolean) invoke(manager, "willAttributeDistribute", name, value))
+            throw new IllegalArgumentException("SPARE cannot store the session attribute " + name + "; let the manager's"
+                    + " sessionAttributeNameFilter and sessionAttributeValueClassNameFilter admit it");
     }
 
     public static void refuse() {

@@ -14,6 +14,7 @@ import java.util.*;
 import java.util.concurrent.*;
 import java.util.stream.*;
 import org.apache.catalina.authenticator.NonLoginAuthenticator;
+import org.apache.catalina.session.StandardManager;
 import org.apache.catalina.startup.Tomcat;
 
 /** An embedded Tomcat, in which /NAME?ARGUMENT returns the result of one experiment. */
@@ -44,6 +45,9 @@ public class Probe extends HttpServlet {
         var context = tomcat.addContext("", null);
         context.getPipeline().addValve(new NonLoginAuthenticator());
         Tomcat.addServlet(context, "probe", new Probe()).addMapping("/");
+        var manager = new StandardManager();
+        manager.setSessionAttributeNameFilter("(?!filtered).*");
+        context.setManager(manager);
         tomcat.start();
     }
 
@@ -89,6 +93,7 @@ public class Probe extends HttpServlet {
             case "/add-later": SCHEDULER.schedule(() -> cart.add(argument), 100, TimeUnit.MILLISECONDS); return "";
             case "/add-object": cart.add(new Object()); break;
             case "/set-object": session.setAttribute("lock", new Object()); break;
+            case "/set-filtered": session.setAttribute("filtered", "text"); break;
             case "/login": request.login("ann", "secret"); return session.getId();
             case "/logout": session.invalidate(); break;
             default:

@@ -163,6 +163,7 @@ def test_mail_has_equal_ids_and_boundaries(cell: Cell) -> None:
 def test_a_session_that_cannot_be_stored_fails_its_request(cell: Cell) -> None:
     session = ask(cell, "/new")
     assert b"cannot store the session attribute lock" in cell.order(get("/set-object", session)).reply
+    assert b"sessionAttributeNameFilter" in cell.order(get("/set-filtered", session)).reply
     assert cell.order(get("/add-object", session)).reply.startswith(b"HTTP/1.1 502")
     assert ask(cell, "/show", session) == "null []"
 
