@@ -10,6 +10,7 @@ import posixpath
 import re
 import shutil
 import stat
+import subprocess
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -84,6 +85,24 @@ class Context:
         ]
         tools.run(command, f"build {self.dockerfile}", secrets=arguments, hint=_HINT)
         return f"dir:{work}/built"
+
+    def warn_about_volumes(self, volumes: Sequence[str], tools: Tools) -> None:
+        """Report the built image's volumes in which buildah may have undone a `RUN`, as BuildKit does not.
+
+        Source: buildah-build(1), `--compat-volumes`. Versions without that option always undo such changes.
+        """
+        *earlier, last = re.split(r"(?im)^\s*RUN\s", self.dockerfile.read_text("latin-1").replace("\\\n", ""))
+        late = " ".join(re.findall(r"(?im)^\s*VOLUME\s.*", last))
+        early = [path for path in volumes if path not in map(posixpath.normpath, re.findall(r'/[^\s",]*', late))]
+        if not earlier or not early or "$" in late:
+            return
+        usage = subprocess.run(["buildah", "build", "--help"], capture_output=True, check=False).stdout
+        if b"--compat-volumes" not in usage:
+            tools.progress.announce(
+                f"this buildah discards what RUN writes to a declared volume ({str(early)[1:-1][:200]}); "
+                "if the Dockerfile does that, move VOLUME to its end, or build it with Docker",
+                is_warning=True,
+            )
 
     def _first(self, names: Sequence[str]) -> Path | None:
         return next((self.directory / name for name in names if (self.directory / name).is_file()), None)

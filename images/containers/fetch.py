@@ -61,6 +61,8 @@ def open_container(
             tools = Tools(work, pin.with_suffix(".log"), progress)
             built = Source(source.build(tools)) if isinstance(source, Context) else source
             image = _fetch(built, pinned if built.repository else "", container.tls_verify, cached, tools)
+            if isinstance(source, Context):
+                source.warn_about_volumes(image.config.volumes, tools)
             progress.note(image.digest)
         if _fingerprint(source) == fingerprint:  # If not, the image may be that of either version.
             write_whole(pin, f"{image.digest} {fingerprint}".encode(), 0o600)

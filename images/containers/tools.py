@@ -88,6 +88,7 @@ def credential_files() -> list[Path]:
         Path(f"/run/containers/{os.getuid()}/auth.json"),
         Path(variables.get("XDG_CONFIG_HOME") or home / ".config", "containers/auth.json"),
         Path(variables.get("DOCKER_CONFIG") or home / ".docker", "config.json"),
+        home / ".dockercfg",
     ]
 
 
@@ -95,6 +96,7 @@ def _credentials() -> Iterator[str]:
     for path in credential_files():
         # The tools report a file that they cannot use.
         with suppress(OSError, ValueError, LookupError, AttributeError, TypeError):
-            for entry in json.loads(path.read_bytes())["auths"].values():
+            document = json.loads(path.read_bytes())
+            for entry in document.get("auths", document).values():  # `.dockercfg` has the entries at its top.
                 password = base64.b64decode(entry.get("auth", "")).decode(errors="replace").partition(":")[2]
                 yield from filter(None, (entry.get("auth"), password, entry.get("identitytoken")))

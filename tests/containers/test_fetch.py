@@ -4,6 +4,7 @@ import base64
 import hashlib
 import json
 import os
+import shutil
 import struct
 import subprocess
 import tarfile
@@ -130,7 +131,8 @@ def test_a_private_registry_needs_a_login_that_is_stored_nowhere(tmp_path: Path,
     assert_no_credentials(tmp_path)
 
 
-def test_credentials_that_a_registry_repeats_are_not_shown(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_credentials_that_a_registry_repeats_are_not_shown(tmp_path: Path, monkeypatch, is_legacy: bool) -> None:
     class Echo(BaseHTTPRequestHandler):
         timeout = 1  # The client first tries TLS, whose greeting need not end a line.
 
@@ -144,7 +146,11 @@ def test_credentials_that_a_registry_repeats_are_not_shown(tmp_path: Path, monke
 
     with HTTPServer(("127.0.0.1", 0), Echo) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        log_in(tmp_path / "auth.json", f"127.0.0.1:{server.server_port}", monkeypatch)
+        if is_legacy:
+            (tmp_path / ".dockercfg").write_text(json.dumps({f"127.0.0.1:{server.server_port}": {"auth": TOKEN}}))
+            monkeypatch.setenv("HOME", str(tmp_path))
+        else:
+            log_in(tmp_path / "auth.json", f"127.0.0.1:{server.server_port}", monkeypatch)
         with pytest.raises(BuildFailed, match=r"got Basic \[secret\] for \[secret\]") as caught:
             fetch(tmp_path, f"127.0.0.1:{server.server_port}/shop")
         server.shutdown()
@@ -246,6 +252,21 @@ def test_a_dockerfile_is_built_again_only_if_its_context_changes(tmp_path, canar
         with pytest.raises(BuildFailed, match="RUN false"):
             fetch(site, None, build=keys["build"])
     assert_no_credentials(site)
+
+
+@pytest.mark.long
+@pytest.mark.needs("buildah", "runc", "/bin/busybox")
+def test_what_a_dockerfile_writes_to_a_volume_is_kept_or_reported(tmp_path: Path) -> None:
+    shutil.copy("/bin/busybox", tmp_path / "sh")
+    (tmp_path / "Dockerfile").write_text(
+        "FROM scratch\nCOPY sh /bin/\nWORKDIR /early\nWORKDIR /late\nVOLUME /early\n"
+        'RUN echo > /early/seed; echo > /late/seed\nVOLUME ["/late/"]\n'
+    )
+    reports = []
+    image = open_container(Container(build="."), tmp_path, catalog_of(tmp_path), reports.append)
+    warnings = "".join(report.detail for report in reports if report.is_warning)
+    for volume in ("/early", "/late"):
+        assert (f"{volume}/seed" in entries(image)) != (volume in warnings)
 
 
 @pytest.mark.long
