@@ -7,14 +7,15 @@
     a set-user-ID file for a database     the processes of the guest cannot gain privileges
     /proc/sys, the hooks, the shim        read-only mounts; see `view`
 
-Both functions run between fork and exec.
+All functions run between fork and exec.
 
-Source: capabilities(7); ptrace(2), "Ptrace access mode checking".
+Source: capabilities(7); ptrace(2), "Ptrace access mode checking"; seccomp(2).
 """
 
 import ctypes
 import errno
 import os
+import struct
 
 from exec_wrapper.adapters.container.tree import Account
 
@@ -35,6 +36,12 @@ _CAP_LEASE = 28
 _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP, _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT = 8, 24, 38, 47
 _PR_CAP_AMBIENT_RAISE = 2
 _CAPABILITY_VERSION = 0x20080522
+_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER = 22, 2
+_LOAD, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
+_NUMBER_OFFSET, _ARCHITECTURE_OFFSET = 0, 4
+_AMD64, _FIRST_X32_CALL = 0xC000003E, 0x40000000
+_ALLOW, _FAIL = 0x7FFF0000, 0x50000
+_RECEIVING_CALLS = {"recvmsg": 47, "recvmmsg": 299, "seccomp": 317, "io_uring_setup": 425, "pidfd_getfd": 438}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _prctl, _capget, _capset = _libc.prctl, _libc.capget, _libc.capset
@@ -61,6 +68,19 @@ def stay_out_of_reach(account: Account) -> None:
     _set_inheritable(1 << _CAP_LEASE)
     _check(_prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_LEASE, 0, 0))
     _check(_prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+
+
+def refuse_descriptors() -> None:
+    """Let the system calls fail through which a process can get a descriptor from another one."""
+    refuse = (_RETURN, 0, 0, _FAIL | errno.ENOSYS)
+    program = [(_LOAD, 0, 0, _ARCHITECTURE_OFFSET), (_JUMP_IF_EQUAL, 1, 0, _AMD64), refuse]
+    program += [(_LOAD, 0, 0, _NUMBER_OFFSET), (_JUMP_IF_AT_LEAST, 0, 1, _FIRST_X32_CALL), refuse]
+    for number in _RECEIVING_CALLS.values():
+        program += [(_JUMP_IF_EQUAL, 0, 1, number), refuse]
+    program.append((_RETURN, 0, 0, _ALLOW))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in program))
+    header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(code)))
+    _check(_prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(header), 0, 0))
 
 
 def _become(account: Account) -> None:

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Callable, Dict, List, Optional
 
 from exec_wrapper.adapters.container import privileges
+from exec_wrapper.adapters.container.databases import DatabaseConfinement
 from exec_wrapper.adapters.container.server import Launch, companions, parse_launch
 from exec_wrapper.adapters.container.tree import Account, Tree
 from exec_wrapper.adapters.container.view import CONSOLE, View
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.protocol.description import Description, Process
+from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 
 _LANE_PORT_BASE = 61000
 """As in preload/container.c."""
@@ -38,6 +40,8 @@ class RunningContainer:
         if description.has_own_network:  # As in Docker, any user may listen on port 80.
             Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0", encoding="ascii")
         with ExitStack() as resources:
+            is_outside_domain = OUTSIDE_DOMAIN_VARIABLE in os.environ
+            self.databases = DatabaseConfinement(description, resources) if is_outside_domain else None
             self._launch_path.unlink(missing_ok=True)
             self._launch = resources.enter_context(self._launch_path.open("x+b")).fileno()
             os.fchmod(self._launch, 0o622)

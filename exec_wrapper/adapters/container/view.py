@@ -7,6 +7,7 @@ administrator; the container reaches them by TCP.
 import os
 import shutil
 import stat
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Iterable, List
 
@@ -14,6 +15,7 @@ from exec_wrapper.adapters.container.tree import Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import mounts
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
+from exec_wrapper.stores.files.selection import selections
 
 CONSOLE = "/dev/console"
 """A named pipe for the container's output. Unlike the guest's console, any user can open it again as /dev/stdout."""
@@ -33,8 +35,11 @@ class View:
         """The guest's paths of the mounts."""
         self.volumes = [spec.options["path"] for spec in description.stores if spec.kind == "files"]
         self.check_volumes()
-        mounts.bind(tree.root, tree.root, os.ST_NODEV)
+        self._layers = ExitStack()
         try:
+            self._cover_tree()
+            self._pin(store.directory for store in selections(description))
+            self._cover_tree()
             self._mount_processes()
             self._mount_devices()
             self._mount_secrets(description)
@@ -50,7 +55,23 @@ class View:
 
     def close(self) -> None:
         """Remove all mounts."""
-        mounts.unmount(self._tree.root, even_if_busy=True)
+        self._layers.close()
+
+    def _cover_tree(self) -> None:
+        mounts.bind(self._tree.root, self._tree.root, os.ST_NODEV)
+        self._layers.callback(mounts.unmount, self._tree.root, even_if_busy=True)
+
+    def _pin(self, directories: Iterable[str]) -> None:
+        """Keep the container from removing or renaming these directories and those above them.
+
+        Linux refuses that for a mount point, even if the mount is covered. Covered mounts are not on any path, so a
+        file can still be renamed into a volume.
+        """
+        paths = {str(one) for directory in directories for one in (directory, *Path(directory).parents)}
+        for path in sorted(filter(self._tree.contains, paths - {self._tree.root})):
+            if not os.path.lexists(path):  # It may have been lost in a power failure.
+                os.mkdir(path)
+            mounts.bind(path, path)
 
     def check_volumes(self) -> None:
         """Raise `StartFailed` if a volume's path has a link. Its store would follow that in the guest."""

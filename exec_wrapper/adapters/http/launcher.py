@@ -98,7 +98,7 @@ class Launcher:
         container, environment = self._container_of(spec), self.environment(spec, preload)
         if container is None:
             place = (spec.user, environment, spec.working_directory)
-            return spawn(command, *place, orphan_signal, tag, is_beside_container=bool(self.container), **options)
+            return spawn(command, *place, orphan_signal, tag, self._confinement_of(spec), **options)
         account = container.tree.account(spec.user)
         has_terminal = "stdin" in options and options["stdin"] is None and os.isatty(0)
         enter = container.entrance(account, spec.working_directory, has_terminal)
@@ -119,6 +119,13 @@ class Launcher:
         options = {"executable": launch.program, "env": {**launch.environment, **own}}
         return _start(launch.command, enter, tag, signal.SIGKILL, stdout=output, stderr=output, **options)
 
+    def _confinement_of(self, spec: Spec) -> Optional[Callable[[Account], None]]:
+        if self.container is None:
+            return None
+        if isinstance(spec, Process) and spec.is_database and self.container.databases:
+            return self.container.databases.enter
+        return stay_out_of_reach
+
     def _container_of(self, spec: Spec) -> Optional[RunningContainer]:
         assert not spec.root or self.container, "a description with a root has a container"
         return self.container if spec.root else None
@@ -131,12 +138,12 @@ def spawn(
     working_directory: str,
     orphan_signal: int = signal.SIGKILL,
     tag: int = 0,
-    is_beside_container: bool = False,
+    confine: Optional[Callable[[Account], None]] = None,
     **options: Any,
 ) -> "subprocess.Popen[bytes]":
     """Start a program of the guest; see `Launcher.spawn`."""
     account = _account(user)
-    enter = partial(stay_out_of_reach, account) if is_beside_container else None
+    enter = partial(confine, account) if confine else None
     if enter is None and account.user_id != os.getuid():
         options.update(user=account.user_id, group=account.group_id, extra_groups=account.groups)
     environment = {**_GUEST_ENVIRONMENT, "HOME": account.home, "USER": user, **environment}
@@ -165,7 +172,9 @@ def _start(
     try:
         return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
     except subprocess.SubprocessError as error:
-        raise StartFailed("cannot confine %s; a container needs root with all capabilities" % command[0]) from error
+        raise StartFailed(
+            "cannot confine %s; a container needs Linux 5.12, and root with all capabilities" % command[0]
+        ) from error
 
 
 def _account(user: str) -> Account:

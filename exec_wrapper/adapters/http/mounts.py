@@ -1,14 +1,18 @@
 """The mounts of lanes and containers. Every function needs root and raises `OSError`.
 
-Source: mount(2), mount_namespaces(7).
+Source: mount(2), mount_setattr(2), mount_namespaces(7).
 """
 
 import ctypes
 import os
+from typing import Sequence
 
+NO_LINKS = 0x100
+"""A flag for `bind`: no path may lead through a symbolic link on this mount."""
 _CLONE_NEWNS = 0x20000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1, 0x20, 0x1000, 0x4000, 0x40000
 _MNT_DETACH = 0x2
+_SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE = 442, -100, 0x8000
 _LOCKED_FLAGS = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC
 """A container may not clear these in a remount. They have the same values as the `MS_` flags."""
 
@@ -47,6 +51,23 @@ def mount_read_only(path: str) -> None:
 def mount_writable(path: str) -> None:
     """Cover a file or a directory in a read-only view with a writable view of itself."""
     _mount_view(path, 0)
+
+
+def seal(writable: Sequence[str], devices: Sequence[str]) -> None:
+    """Make all mounts but `writable` read-only, and all but `devices` unusable. Only for a private namespace."""
+    for path in devices:
+        _mount(path, path, _MS_BIND)
+    _change("/", added=os.ST_RDONLY | os.ST_NODEV)
+    for path in writable:
+        _change(path, removed=os.ST_RDONLY)
+    for path in devices:
+        _change(path, removed=os.ST_NODEV)
+
+
+def _change(path: str, added: int = 0, removed: int = 0) -> None:
+    attributes = (ctypes.c_uint64 * 4)(added, removed)
+    size = ctypes.c_size_t(ctypes.sizeof(attributes))
+    _check(_libc.syscall(_SYS_MOUNT_SETATTR, _AT_FDCWD, os.fsencode(path), _AT_RECURSIVE, attributes, size), path)
 
 
 def _mount_view(path: str, flags: int, source: str = "") -> None:

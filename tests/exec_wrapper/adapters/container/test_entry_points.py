@@ -138,7 +138,6 @@ def test_a_scheduler_is_reported_and_its_writes_are_attributed(box: Box, caplog:
     [
         (f"exec /busybox env -i {SERVER}", "python3.*has not loaded the shim"),
         ("exec /busybox httpd -f", "/busybox listens on port 80 and is static"),
-        (f"rmdir /data; ln -s /srv /data; exec {SERVER}", "turned /data into a link"),
     ],
 )
 @pytest.mark.needs("/bin/busybox")

@@ -40,12 +40,12 @@ def test_a_migration_is_reported_until_an_upgrade_has_kept_it(box: Box) -> None:
 
 
 @pytest.mark.parametrize("operation", [offline.migrate, complaint])
-def test_a_volume_that_a_migration_turns_into_a_link_is_not_followed(box: Box, operation) -> None:
+def test_a_volume_that_is_a_link_on_the_disk_is_not_followed(box: Box, operation) -> None:
     old, outside = offline.set_up(prepare_tree(box.describe(f"exec {SERVER}"))), box.place / "outside"
     outside.mkdir()
     (outside / "kept").touch()
-    command = Command("migration", ["sh", "-c", f"rmdir /data; ln -s {outside} /data"], root=str(box.root))
-    for _ in range(2):  # The link is still there at the next start.
-        with pytest.raises(StartFailed, match="turned /data into a link"):
-            operation(replace(old, container=replace(old.container, migrations=[command])))
+    (box.root / "data").rmdir()
+    (box.root / "data").symlink_to(outside)
+    with pytest.raises(StartFailed, match="turned /data into a link"):
+        operation(old)
     assert (outside / "kept").exists()
