@@ -125,7 +125,7 @@ class Customer:
         expect(page.locator("p")).to_have_text(f"Items sold: {count}")
 
         def has_all_invoices() -> bool:
-            assert page.goto("/").ok
+            assert page.goto("/").ok, page.content()
             return page.locator("li a").count() == count
 
         until(has_all_invoices, "the worker has written the invoice", BOOT_TIMEOUT_S)
