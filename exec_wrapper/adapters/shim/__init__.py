@@ -374,7 +374,11 @@ class Shim:
 
     def sleeps(self) -> Dict[int, float]:
         """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""
-        return {sleep.thread: sleep.due_ns / 1e9 for sleep in self._page.sleeps if sleep.thread}
+        return {
+            sleep.thread: abs(sleep.due_ns) / 1e9
+            for sleep in self._page.sleeps
+            if sleep.thread and (sleep.due_ns >= 0 or self.has_loop_work)
+        }
 
     def take_stray_writer(self) -> Optional[str]:
         """Return the process that has written to a store without a request since the last call, if there is one."""

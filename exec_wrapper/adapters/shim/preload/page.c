@@ -64,7 +64,8 @@ struct shared_page {
     int32_t idle_acceptor;            /* the last of them to ask for its next connection, until it gets one */
     uint32_t member_count;
     int32_t members[MEMBERS_MAX]; /* older processes that joined; the adapter waits until their threads are idle */
-    struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX]; /* threads that will go on working for the request */
+    /* Threads that will go on working for the request. A negated time counts only while there is `loop_work`. */
+    struct sleep { int64_t thread, due_ns; } sleeps[SLEEPS_MAX];
     uint32_t may_have_loop; /* a member is not known to be synchronous */
     uint32_t loop_work;     /* the unfinished tasks, and the loops with timers, that the hooks have reported */
     uint32_t had_loop_work; /* they have reported any */
@@ -137,7 +138,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     int64_t last_wall_ns; /* the last value of the wall clock; 0 if the real clock was read */
     const void *reader;
     unsigned read_count, empty_wait_count;
-    int64_t late_work_ends_ns;
+    int64_t late_work_ends_ns, task_work_ends_ns;
     struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
     bool runs_loop;   /* a hook has reported tasks or timers of this request */
     bool has_written; /* to a store, during this request */
@@ -157,7 +158,7 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 
 static void enter(uint64_t generation) {
     self.generation = generation;
-    self.waited_ns = self.ticks_ns = self.late_work_ends_ns = 0;
+    self.waited_ns = self.ticks_ns = self.late_work_ends_ns = self.task_work_ends_ns = 0;
     self.read_count = self.empty_wait_count = self.has_written = self.runs_loop = 0;
     self.loop_timers = NULL;
     self.is_root = !is_database && !geteuid();

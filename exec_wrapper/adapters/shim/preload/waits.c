@@ -28,6 +28,12 @@ struct wait {
     struct timespec deadline; /* in real time */
 };
 
+static bool ends_in_time(const struct wait *wait, int64_t *end_ns) {
+    int64_t now_ns = real_ns(CLOCK_MONOTONIC);
+    if (!*end_ns) *end_ns = now_ns + LATE_WORK_NS_MAX;
+    return now_ns + wait->length_ns <= *end_ns;
+}
+
 /* Whether a thread that is about to wait will continue the request's work. A thread that polls, and a new one that
  * waits in a pool, look the same at first. So a thread gets only LATE_WORK_NS_MAX, unless it sleeps after a write. */
 static bool continues_request(const struct wait *wait) {
@@ -39,9 +45,16 @@ static bool continues_request(const struct wait *wait) {
     if (has_accepted() && !(wait->kind == FOR_TIME && sleeps_for_request)) return false;
     if (wait->kind == FOR_TIME && self.has_written) return true;
     if (wait->kind != FOR_TIME && self.born_generation != wait->generation) return false;
-    int64_t now_ns = real_ns(CLOCK_MONOTONIC);
-    if (!self.late_work_ends_ns) self.late_work_ends_ns = now_ns + LATE_WORK_NS_MAX;
-    return now_ns + wait->length_ns <= self.late_work_ends_ns;
+    return ends_in_time(wait, &self.late_work_ends_ns);
+}
+
+/* An older thread of a pool may wait on behalf of a task, or for its next job. So the adapter waits for it only while
+ * a task of the request is unfinished. */
+static bool may_continue_task(const struct wait *wait) {
+    if (!page->loop_work || self.is_timer || self.runs_loop || has_accepted()) return false;
+    if (wait->kind == FOR_TIME || self.born_generation == wait->generation) return false;
+    if (wait->kind == FOR_CONDITION && wait->length_ns <= LOCK_WAIT_NS_MAX) return false;
+    return ends_in_time(wait, &self.task_work_ends_ns);
 }
 
 static void announce(struct wait *wait) {
@@ -58,6 +71,10 @@ static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
     if (length_ns <= 0 || !is_application()) return wait;
     wait.start_ns = monotonic_ns();
     if (wait.generation && continues_request(&wait)) announce(&wait);
+    else if (wait.generation && may_continue_task(&wait)) {
+        announce(&wait);
+        if (wait.sleep) wait.sleep->due_ns *= -1;
+    }
     return wait;
 }
 

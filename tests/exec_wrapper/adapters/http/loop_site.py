@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +33,12 @@ async def timer(name):
 async def executor(name):
     await asyncio.get_running_loop().run_in_executor(None, time.sleep, 0.03)
     await sleep(name)
+
+
+async def pooled(name):
+    """From the second request on, the executor's thread is older than the request."""
+    await asyncio.to_thread(threading.Event().wait, 0.2)
+    write(name)
 
 
 async def blocking(name):

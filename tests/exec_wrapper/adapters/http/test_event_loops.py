@@ -80,7 +80,8 @@ def uvicorn(request: pytest.FixtureRequest, shim_library: str) -> Iterator[Gener
 
 
 @pytest.mark.parametrize(
-    "page", ["sleep", "task", "timer", "blocking", "timeout", "unregistered", "queue", "leftovers", "executor"]
+    "page",
+    ["sleep", "task", "timer", "blocking", "timeout", "unregistered", "queue", "leftovers", "executor", "pooled"],
 )
 def test_a_request_includes_its_own_late_work_and_no_other(uvicorn: GenericAdapter, page: str) -> None:
     assert f"by-{page}".encode() in repeatable(uvicorn, f"/{page}").update
