@@ -97,6 +97,14 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
     return None
 
 
+def part_in_question(reply: bytes, differences: Sequence[Difference]) -> bytes:
+    """Return the part of a reply on which restarted instances must agree, if the differences come from memory.
+
+    A header that changes with each start, such as a rate limit's, must not make a stale body look random.
+    """
+    return split_reply(reply).body if any(one.place == BODY for one in differences) else reply
+
+
 def cause_from_trials(
     is_repeatable: bool, differences: Sequence[Difference], is_like_warm: bool | None = None
 ) -> Diagnosis:

@@ -45,6 +45,7 @@ from replica_manager.services.rehearsal.diagnosis import (
     compare_replies,
     context_of,
     differing_headers,
+    part_in_question,
 )
 from replica_manager.services.rehearsal.findings import (
     DIAGNOSTIC,
@@ -393,7 +394,8 @@ class Rehearsal:
         results = set()
         for _ in range(_TRIAL_COUNT):
             replica.restart()
-            results.add(replica.execute(self._transcript.request(number))[:2])
+            execution = replica.execute(self._transcript.request(number))
+            results.add((part_in_question(execution.reply, differences), execution.update))
             if len(results) > 1:
                 return cause_from_trials(False, differences)
         is_like_warm = results.pop()[1] == self._transcript.update(number)

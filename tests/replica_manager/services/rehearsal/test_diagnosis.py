@@ -11,6 +11,7 @@ from replica_manager.services.rehearsal.diagnosis import (
     cause_from_evidence,
     cause_from_trials,
     compare_replies,
+    part_in_question,
 )
 from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
 from replica_manager.services.rehearsal.observer import count_outside_calls, ignores_preloading
@@ -22,6 +23,13 @@ REPLAY = Observation(1_800_000_010.2, 1_800_000_010.4)
 
 def reply(body: bytes, header: bytes = b"X: 1", status: int = 200) -> bytes:
     return b"HTTP/1.1 %d OK\r\n%s\r\nContent-Length: %d\r\n\r\n%s" % (status, header, len(body), body)
+
+
+def test_a_header_that_changes_with_each_start_does_not_make_a_stale_body_random() -> None:
+    first, second, stale = reply(b"new", b"Reset: 1"), reply(b"new", b"Reset: 2"), reply(b"old", b"Reset: 3")
+    in_body, in_head = compare_replies(first, stale), compare_replies(first, second)
+    assert part_in_question(first, in_body) == part_in_question(second, in_body) != part_in_question(stale, in_body)
+    assert part_in_question(first, in_head) != part_in_question(second, in_head)
 
 
 def test_the_body_is_compared_before_its_length_and_after_decompression() -> None:
