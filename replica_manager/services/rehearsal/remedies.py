@@ -162,8 +162,10 @@ def _replies(finding: Finding) -> Iterator[Remedy]:
     if finding.cause is Cause.FRAMING:
         yield Remedy((Setting(("replies", "framing"), ("git",), extends=True),), _Rank.REPLIES, "")
     headers = [one.removeprefix(places.HEADER) for one in finding.subjects if one.startswith(places.HEADER)]
-    dropped = tuple(filter(_DIAGNOSTIC_HEADER.fullmatch, headers))
-    if finding.subject.removeprefix(places.HEADER) in dropped:
+    # A rate limiter that keeps its window in memory keeps its count there too, even if the counts happened to be equal.
+    headers += [re.sub(r"(?i)(?<=limit-)reset\Z", "Remaining", one) for one in headers]
+    dropped = tuple({one.lower(): one for one in headers if _DIAGNOSTIC_HEADER.fullmatch(one)}.values())
+    if finding.subject.removeprefix(places.HEADER).lower() in map(str.lower, dropped):
         cost = f"Clients no longer get {', '.join(dropped)}."
         yield Remedy((Setting(("replies", "drop_headers"), dropped, extends=True),), _Rank.REPLIES, cost)
 

@@ -171,6 +171,12 @@ def test_a_log_that_only_changes_write_to_is_data(logs_reads: bool) -> None:
     assert bool(recommended(searched(service))) == logs_reads
 
 
+def test_the_count_of_a_rate_limit_is_dropped_with_its_window() -> None:
+    remedy = proposed(divergence(Cause.START_TIME, "header X-RateLimit-Reset"))[0]
+    assert '"X-RateLimit-Reset"' in remedy
+    assert '"X-RateLimit-Remaining"' in remedy
+
+
 def test_only_logs_caches_and_diagnostic_headers_are_left_out() -> None:
     def is_left_out(subject: str, content: bytes = b"text") -> bool:
         finding = divergence(Cause.RANDOM, places.generalize(subject))
