@@ -33,6 +33,8 @@ pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS, "build
 
 EXAMPLE = PROJECT_ROOT / "docs/examples/compose"
 PASSWORD = "not-the-default-4711"
+EMULATED = "request_timeout_s = 300\n"
+"""Each job imports the application, which takes about half a minute in an emulated machine."""
 NEXT_DOCKERFILE = """\
 ARG BASE
 FROM ${BASE}
@@ -86,11 +88,12 @@ class Shop:
         document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": mode == "spare"}
         (self.directory / "spare.toml").write_text(config_text(document))
-        self.build("1")
+        self.build("1", EMULATED if driver == "libvirt" else "")
         return ProbeCell(self.directory / "spare.toml").running()
 
-    def build(self, tag: str) -> None:
-        (self.directory / "service.toml").write_text(self.generated["service.toml"].replace("/shop:1", f"/shop:{tag}"))
+    def build(self, tag: str, settings: str = "") -> None:
+        description = self.generated["service.toml"].replace("/shop:1", f"/shop:{tag}")
+        (self.directory / "service.toml").write_text(settings + description)
         spare(self.directory, "image", "build", ".")
 
 
@@ -114,6 +117,7 @@ def shop(directory: Path, catalog: Catalog) -> Iterator[Shop]:
 class Customer:
     def __init__(self, browser: Browser, cell: ProbeCell) -> None:
         self.page = open_page(browser, f"http://{cell.config.gateway.address}")
+        self.page.set_default_timeout(1000 * BOOT_TIMEOUT_S)
         self._invoices: list[str] = []
 
     def order(self) -> None:
