@@ -90,7 +90,7 @@ class Service:
         root = description.container.root if description.container else ""
         patterns = [pattern.removeprefix(root) for pattern in shim_patterns(self._stores)]
         first_shim = first.shim if first else None
-        self.shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns, first_shim)
+        self.shim: Shim = Shim(description.shim_path, Path(description.run_directory), lane, patterns, first_shim)
         self.shim.set_terminators(tcp_addresses(description))
         self.shim.set_database_ports(tcp_ports(description.processes))
         if description.agreed_monotonic_clock:

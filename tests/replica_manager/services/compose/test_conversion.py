@@ -95,6 +95,7 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
             "image": "127.0.0.1:9/shop:1",
             "command": ["gunicorn", "-w", "1", "--timeout", "90", "shop"],
             "port": 8000,
+            "restart_on_rewind": True,
             "hosts": ["web", "sql"],
             "migrate": [["shop", "migrate"], ["shop", "seed"]],
         },
