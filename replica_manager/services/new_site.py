@@ -63,6 +63,10 @@ request_bytes_max = 67108864
 # A replica that is this much slower than another one is suspected.
 stall_start_ms = 2000
 """
+_RESTART_TIME: Final = """\
+# In a dispute, a passive replica must start the application and vote within this time.
+stall_max_ms = 120000
+"""
 _DATABASE_CELL: Final = f"""\
 # A cell on this machine: two servers and a witness, which tolerate one fault.
 # docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
@@ -198,7 +202,7 @@ def require_absent(paths: Iterable[Path]) -> None:
 def container_cell(name: str, driver: str, address: str) -> str:
     """Return the file of a cell for the image `name`, which `spare cell up` alone serves at `address`."""
     cell = _CELL.format(cell=name, image=name, driver=driver, isolation=_isolation(driver))
-    return locate_pages(cell + _GATEWAY.format(address=address) + "always = true\n")
+    return locate_pages(cell + _RESTART_TIME + _GATEWAY.format(address=address) + "always = true\n")
 
 
 def _isolation(driver: str) -> str:
