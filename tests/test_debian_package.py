@@ -76,6 +76,7 @@ def test_systemd_accepts_every_unit(root: Path, tmp_path: Path) -> None:
     names = [unit.name.replace("@.", "@0.") for unit in units]
     templates = {f"spare-{job}@.{kind}" for job in ("renew", "backup") for kind in ("service", "timer")}
     assert {unit.name for unit in units} == {unit.name for unit in UNITS.glob("spare-*")} | templates
+    (tmp_path / "system/unicorn.service").symlink_to("/dev/null")  # Debian's unit has an invalid line.
     assert output("systemd-analyze", "verify", "--man=no", *names, SYSTEMD_UNIT_PATH=f"{tmp_path}/system:") == ""
 
 
@@ -138,7 +139,7 @@ def test_a_release_candidate_has_a_tilde_only_in_its_debian_version(tmp_path: Pa
 def test_the_manual_has_the_programs_of_the_tutorial(root: Path) -> None:
     manual = root / "usr/share/doc/spare-replication"
     assert (manual / "runbook.md").is_file()
-    assert {path.name for path in manual.rglob("*.py")} == {"client.py", "notes.py"}
+    assert {path.name for path in manual.rglob("*.py")} == {"client.py", "notes.py", "migrate.py", "shop.py"}
 
 
 def test_a_version_that_debian_would_misorder_is_refused(tmp_path: Path) -> None:
