@@ -50,7 +50,7 @@ def place_order() -> ResponseReturnValue:
 
 @app.get("/invoices/<name>")
 def show_invoice(name: str) -> ResponseReturnValue:
-    """Send an invoice to whoever knows its random name."""
+    """Send an invoice to any client that knows its random name."""
     return send_from_directory(INVOICES, name)
 
 
