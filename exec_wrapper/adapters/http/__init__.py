@@ -9,7 +9,7 @@ Requests. A request ends when the single worker answers a probe and the work tha
 since services write after replying; the client waits for that work too. A failed request is undone and gets a fixed
 reply, because any client could crash a worker on every replica. The service's database connections are closed first,
 since a statement outlives its client. Workers must not be recycled, since a vanished worker counts as a crash. A change
-between requests is undone, because no vote covers it (`strays`).
+between requests is undone, because no vote covers it (`upkeep`, `strays`).
 
 Reads. Requests with a prefix from the description are first tried with writes prevented; see `lanes`.
 
