@@ -90,7 +90,17 @@ def _mounts_of(draft: Draft, name: str) -> list[Mount]:
         mounts |= draft.project.services.get(other, {}).get("volumes", {})
     for target in (posixpath.normpath(one.partition(":")[0]) for one in draft.take(name, "tmpfs", [])):
         mounts[target] = {"type": "tmpfs", "source": "", "target": target, "read_only": False}
-    return list((mounts | draft.take(name, "volumes", {})).values())
+    return [_as_bind(draft, one) for one in (mounts | draft.take(name, "volumes", {})).values()]
+
+
+def _as_bind(draft: Draft, mount: Mount) -> Mount:
+    """A volume may stand for a directory of the host. Docker fills that from the image only if it is empty."""
+    options = draft.project.resources["volumes"].get(mount["source"], {}).get("driver_opts") or {}
+    flags, device = set(str(options.get("o")).split(",")), str(options.get("device"))
+    if not (flags & {"bind", "rbind"} and device.startswith("/") and draft.project.files.names(device)):
+        return mount
+    source = posixpath.normpath(f"{device}/{mount.get('subpath', '')}")
+    return mount | {"type": "bind", "source": source, "subpath": "", "read_only": mount["read_only"] or "ro" in flags}
 
 
 def _convert(draft: Draft, name: str, mount: Mount) -> str:
@@ -164,7 +174,7 @@ def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
     else:
         _add_state(draft, name, mount)
         used = [one for one in names if not _UNUSED_FILE.search(one)]
-        settings = list(filter(_SETTINGS_FILE.search, used))
+        settings = [one for one in used if _is_setting(draft, mount, one)]
         if has_code or (settings and settings == used):  # The build's first start needs them.
             _add_file(draft, target, source)
             advice = "is state, so a new image does not change its files; if it is only read, mount it with `:ro`"
@@ -173,6 +183,11 @@ def _convert_bind(draft: Draft, name: str, mount: Mount) -> str:
             advice = f"is not copied; if the first start needs a file such as {settings[0]}, add a [[file]]"
             draft.notes.add("check", name, key, advice)
     return ""
+
+
+def _is_setting(draft: Draft, mount: Mount, name: str) -> bool:
+    is_likely = name == "config" or (is_within(mount["target"], "/etc") and not _DATA_FILE.search(name))
+    return bool(_SETTINGS_FILE.search(name)) or (is_likely and draft.project.files.is_file(f"{mount['source']}/{name}"))
 
 
 def _convert_code(draft: Draft, name: str, mount: Mount) -> str:

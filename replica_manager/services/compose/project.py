@@ -317,6 +317,9 @@ def _inherit(values: Mapping[str, str | None], scope: _Scope) -> dict[str, str]:
 def _resource(keys: dict[str, Any], scope: _Scope) -> dict[str, Any]:
     if "file" in keys:
         return keys | {"file": scope.place.resolve(text(keys["file"]))}
+    options = mapping(keys.get("driver_opts"))
+    if options.get("device") and {"bind", "rbind"} & set(text(options.get("o") or "").split(",")):
+        return keys | {"driver_opts": options | {"device": scope.place.resolve(text(options["device"]))}}
     if "environment" in keys and text(keys["environment"]) in scope.variables:
         return keys | {"content": scope.variables[keys["environment"]]}
     return keys

@@ -300,6 +300,28 @@ def test_files_that_are_no_longer_shared_are_reported() -> None:
     assert output.count("shares its files") == 2
 
 
+@pytest.mark.parametrize(
+    ("target", "names", "is_copied"),
+    [
+        ("/settings", ["a.ini"], True),
+        ("/settings", ["config"], True),
+        ("/etc/shop", ["users"], True),
+        ("/etc/shop", ["users", "shop.db"], False),
+        ("/etc/shop", ["a.ini", "uploads/photo"], False),
+        ("/etc/shop", [], False),
+        ("/data", ["users"], False),
+    ],
+)
+def test_settings_are_copied_from_the_directory_of_a_volume(target: str, names: list[str], is_copied: bool) -> None:
+    for name in names:
+        Path("own", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("own", name).touch()
+    volumes = {"named": {"driver_opts": {"type": "none", "o": "bind", "device": "./own"}}}
+    description, _ = convert(json.dumps({"services": web(volumes=[f"named:{target}"]), "volumes": volumes}))
+    assert description["state"] == [target]
+    assert description.get("file", []) == [{"path": target, "source": "../../own"}] * is_copied
+
+
 def test_a_mount_that_no_copy_includes_is_reported() -> None:
     job = {"image": "shop", "command": "shop migrate", "volumes": ["c:/a/c"]}
     _, output = convert(web(volumes=["a:/a", "b:/a/b", "d:/t/d"], tmpfs="/t") | {"migrate": job})
