@@ -242,7 +242,8 @@ class Shim:
         for name, first, separator in (
             ("LD_PRELOAD", self._library, ":"),
             ("PYTHONPATH", str(PYTHON_HOOK), ":"),
-            ("NODE_OPTIONS", '--require "%s"' % (_HOOKS / "node.cjs"), " "),
+            # Scripts run `node $NODE_OPTIONS`, where quotes would become part of the path.
+            ("NODE_OPTIONS", ('--require="%s"' if " " in str(_HOOKS) else "--require=%s") % (_HOOKS / "node.cjs"), " "),
             ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
             ("PERL5OPT", "-I%s -MSpareHook" % _HOOKS, " "),
             *([("JAVA_TOOL_OPTIONS", _JAVA_OPTIONS.read_text("ascii"), " ")] if _JAVA_OPTIONS.exists() else ()),

@@ -69,6 +69,12 @@ def test_a_hook_does_no_harm_without_the_shim(shim: Shim, language: str) -> None
     assert (done.stderr, len(done.stdout.splitlines())) == (b"", 2)
 
 
+@pytest.mark.parametrize("line", ["node $NODE_OPTIONS", 'node "$NODE_OPTIONS"', "ruby $RUBYOPT", "perl $PERL5OPT"])
+def test_a_script_may_pass_the_options_as_arguments(shim: Shim, line: str) -> None:
+    need(line.partition(" ")[0])
+    subprocess.run(["sh", "-c", f"{line} -e 0"], env=shim.preloaded({"PATH": os.environ["PATH"]}), check=True)
+
+
 def test_the_sitecustomize_of_the_application_runs_too(shim: Shim, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("NAME = 'own'; print('loaded')")
     code = "import sitecustomize, sys; print(sitecustomize.NAME, '_spare_hook' in sys.modules)"
