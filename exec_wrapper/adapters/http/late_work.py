@@ -17,6 +17,8 @@ DATABASE_WAIT_S = 5.0
 """For this long after a message, any thread of a database may work for the request. Then only those that it asked."""
 JAVA_TASKS_S = 5.0
 """A task in Java that only waits after this time is taken for endless."""
+START_WORK_S = 5.0
+"""An application that is still busy this long after it began to listen may never become idle."""
 PROCESSES_MAX = 64
 _POLL_S_MAX = 0.02
 _RESCANS_MAX = 8
@@ -136,6 +138,19 @@ class LateWork:
     def _is_master(self, process_id: int) -> bool:
         """Whether a process of the service starts workers on its own, and not for the request."""
         return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
+
+
+def await_idle_start(process_ids: Callable[[], List[int]]) -> None:
+    """Wait until none of the processes runs. Many servers listen first, and then load their data and routes."""
+    deadline_s = time.monotonic() + START_WORK_S
+    earlier: Dict[int, table.ThreadInfo] = {}
+    while time.monotonic() < deadline_s:
+        threads = _threads(process_ids())
+        if any(one.is_running for one in threads.values()):
+            time.sleep(_POLL_S_MAX)
+        elif threads == earlier:
+            return
+        earlier = threads
 
 
 def _threads(process_ids: Iterable[int]) -> Dict[int, table.ThreadInfo]:

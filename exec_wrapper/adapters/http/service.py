@@ -26,7 +26,7 @@ from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import WAIT_STEP_S, OnWait, await_close, exchange
 from exec_wrapper.adapters.http.framings import rewrite_reply
-from exec_wrapper.adapters.http.late_work import LateWork
+from exec_wrapper.adapters.http.late_work import LateWork, await_idle_start
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
@@ -83,6 +83,7 @@ class Service:
         if lane and description.container:
             description = lane_description(description, lane)
         self._description = description
+        self._lane = lane
         # The dynamic loader only warns about a missing library, and without the shim the replicas would diverge.
         if any(spec.preload for spec in description.processes) and not os.path.exists(description.shim_path):
             raise StartFailed("the shim %s is missing; rebuild the image" % description.shim_path)
@@ -142,6 +143,8 @@ class Service:
                 self._await_barrier(started_s + timeout_s)
                 if self.container and not self._application[0].launch and self.container.may_be_proxy(self._tag):
                     self._await_upstream(started_s + timeout_s)
+                if not any(process.spec.replace_workers for process in self._application):
+                    await_idle_start(self._starting_ids)
                 if self.container:
                     self.container.view.check_volumes()
                 return
@@ -150,6 +153,10 @@ class Service:
                 if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
                     raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
             time.sleep(_POLL_S)
+
+    def _starting_ids(self) -> List[int]:
+        """An additional lane starts without the databases, which the other lanes keep busy."""
+        return process_table.tagged(self._tag) + ([] if self._lane else self._database_ids())
 
     def _await_upstream(self, deadline_s: float) -> None:
         """A web server in a container listens before the application behind it does."""

@@ -116,6 +116,21 @@ def test_node_timers_after_the_reply_belong_to_the_request(sites: Sites) -> None
     assert (b"by-node" in first.update, execute(adapter, get("/by-node"))) == (True, first)
 
 
+@pytest.mark.needs("node")
+def test_a_server_that_listens_before_it_has_loaded_its_data_gets_no_request_until_then(sites: Sites) -> None:
+    description = sites.describe()
+    script = """
+    let page = "loading";
+    require("http").createServer((_, reply) => reply.end(page)).listen(process.argv[1], async () => {
+      for (let count = 0; count < 2000; count++) await require("fs").promises.readdir("/");
+      page = "loaded";
+    });"""
+    command = ["node", "-e", script, description.http_address.removeprefix("unix:")]
+    process = replace(description.processes[0], command=command, restart_on_rewind=True)
+    adapter = sites.start(replace(description, processes=[process], restart_after="request"))
+    assert [execute(adapter, get("/")).reply[-6:] for _ in range(2)] == [b"loaded"] * 2
+
+
 def test_a_request_that_never_ends_is_undone_at_the_timeout(sites: Sites) -> None:
     adapter = sites.start(unruly(sites))
     # The second page must reply within its timeout. Only its daemon is late.
