@@ -8,14 +8,17 @@ import hashlib
 import os
 import posixpath
 import re
+import shlex
 import shutil
 import stat
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
+from images.containers import volume_runtime
 from images.containers.sources import is_loopback
 from images.containers.tools import Tools, credential_files, require
 from images.errors import RecipeInvalid
@@ -77,7 +80,7 @@ class Context:
             *(f"--registries-conf={work}/registries", "build", "--format=docker", "--platform=linux/amd64"),
             # With `--isolation=chroot`, a base image's programs could reach this machine's files.
             *("--isolation=oci", "--network=host", "--cap-drop=CAP_MKNOD,CAP_NET_RAW"),
-            *(["--runtime=runc"] if shutil.which("runc") else []),  # Unlike crun, it supports every layout of cgroups.
+            *_runtime_options(work),
             *([] if container.tls_verify else ["--tls-verify=false"]),
             *([f"--target={container.target}"] if container.target else []),
             *(f"--build-arg={argument}" for argument in arguments),
@@ -85,24 +88,6 @@ class Context:
         ]
         tools.run(command, f"build {self.dockerfile}", secrets=arguments, hint=_HINT)
         return f"dir:{work}/built"
-
-    def warn_about_volumes(self, volumes: Sequence[str], tools: Tools) -> None:
-        """Report the built image's volumes in which buildah may have undone a `RUN`, as BuildKit does not.
-
-        Source: buildah-build(1), `--compat-volumes`. Versions without that option always undo such changes.
-        """
-        *earlier, last = re.split(r"(?im)^\s*RUN\s", self.dockerfile.read_text("latin-1").replace("\\\n", ""))
-        late = " ".join(re.findall(r"(?im)^\s*VOLUME\s.*", last))
-        early = [path for path in volumes if path not in map(posixpath.normpath, re.findall(r'/[^\s",]*', late))]
-        if not earlier or not early or "$" in late:
-            return
-        usage = subprocess.run(["buildah", "build", "--help"], capture_output=True, check=False).stdout
-        if b"--compat-volumes" not in usage:
-            tools.progress.announce(
-                f"this buildah discards what RUN writes to a declared volume ({str(early)[1:-1][:200]}); "
-                "if the Dockerfile does that, move VOLUME to its end, or build it with Docker",
-                is_warning=True,
-            )
 
     def _first(self, names: Sequence[str]) -> Path | None:
         return next((self.directory / name for name in names if (self.directory / name).is_file()), None)
@@ -127,6 +112,21 @@ class Context:
             else:
                 copy.mkdir()
                 shutil.copymode(path, copy)
+
+
+def _runtime_options(work: Path) -> list[str]:
+    """Choose the OCI runtime, and put `volume_runtime` in front of it if this buildah needs that."""
+    runtime = shutil.which("runc")  # Unlike crun, it supports every layout of cgroups.
+    if b"--compat-volumes" in subprocess.run(["buildah", "build", "--help"], capture_output=True, check=False).stdout:
+        return [f"--runtime={runtime}"] if runtime else []
+    command = [sys.executable, "-I", "-S", volume_runtime.__file__, f"{work}/storage", runtime or "crun"]
+    script = work / "runtime"
+    script.write_text(  # buildah asks for the container's state many times, which needs no interpreter.
+        f'#!/bin/sh\ncase " $* " in *" --bundle "*) exec {shlex.join(command)} "$@";; esac\n'
+        f'exec {shlex.quote(command[-1])} "$@"\n'
+    )
+    script.chmod(0o700)
+    return [f"--runtime={script}"]
 
 
 def _patterns(text: str) -> list[tuple[bool, list[str]]]:

@@ -12,6 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.catalog import Catalog
 from images.containers import cache
 from images.containers.cache import ContainerImage
@@ -19,7 +22,7 @@ from images.containers.configuration import parse_configuration
 from images.containers.dockerfile import Context
 from images.containers.sources import Source, parse_source
 from images.containers.tools import Tools, require
-from images.containers.unpacking import flatten
+from images.containers.unpacking import flatten, has_directory
 from images.errors import BuildFailed, RecipeInvalid
 from images.layers import exclusive
 from images.progress import Report, open_progress
@@ -61,8 +64,6 @@ def open_container(
             tools = Tools(work, pin.with_suffix(".log"), progress)
             built = Source(source.build(tools)) if isinstance(source, Context) else source
             image = _fetch(built, pinned if built.repository else "", container.tls_verify, cached, tools)
-            if isinstance(source, Context):
-                source.warn_about_volumes(image.config.volumes, tools)
             progress.note(image.digest)
         if _fingerprint(source) == fingerprint:  # If not, the image may be that of either version.
             write_whole(pin, f"{image.digest} {fingerprint}".encode(), 0o600)
@@ -115,7 +116,10 @@ def _fetch(source: Source, pinned: str, tls_verify: bool, cached: Path, tools: T
     if not source.repository and current_digest() != digest:
         raise BuildFailed(f"{source.name} changed while it was read.", "Build again.")
     config = parse_configuration(tools.skopeo("inspect", "--config", "--raw", f"oci:{layout}"))
-    return cache.add(cached, ContainerImage(digest, config, tree, flatten(layout, tree, tools)))
+    size_mib = flatten(layout, tree, tools)
+    if PHP_SESSIONS not in config.volumes and has_directory(tools, PHP_SESSIONS):  # as with Debian's or Ubuntu's PHP
+        config = replace(config, volumes=[*config.volumes, PHP_SESSIONS])
+    return cache.add(cached, ContainerImage(digest, config, tree, size_mib))
 
 
 @contextmanager

@@ -28,6 +28,9 @@ _HINTS: Final = {
     ),
     ("no image found in",): "Domains run linux/amd64. Build the image for that platform too.",
     ("dial tcp",): "Check that this machine reaches the registry, or use docker-archive:FILE.",
+    ("discards what RUN writes",): (
+        "Without overlay storage, this buildah would discard what RUN writes to a volume. Move VOLUME below each RUN."
+    ),
     ("cgroups in hybrid mode",): "crun does not work on this machine. Run: apt-get install runc",
 }
 

@@ -49,6 +49,16 @@ def flatten(layout: str, target: Path, tools: Tools) -> int:
     return (size_bytes >> 20) + 1
 
 
+def has_directory(tools: Tools, inner: str) -> bool:
+    """Return whether the image that `flatten` has unpacked has this directory, with no link on the way."""
+    path = tools.directory / "root"
+    for name in inner.split("/"):
+        path /= name
+        if path.is_symlink() or not path.is_dir():
+            return False
+    return True
+
+
 def _walk(directory: str, depth: int = 0) -> Iterator[str]:
     if depth > DEPTH_MAX:
         raise BuildFailed(f"The container image nests more than {DEPTH_MAX} directories.", "Remove them from it.")

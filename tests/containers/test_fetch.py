@@ -213,6 +213,14 @@ def test_the_tree_is_made_fit_for_a_domain_and_kept_only_as_a_private_archive(tm
     assert not [path for path in tmp_path.rglob("*") if path.lstat().st_mode & 0o6000]
 
 
+@pytest.mark.parametrize("is_link", [False, True])
+def test_the_session_directory_of_a_packaged_php_is_a_volume(tmp_path: Path, is_link: bool) -> None:
+    (tmp_path / "sessions").mkdir()
+    files = {"var/lib/php": link(tmp_path)} if is_link else {"var/lib/php/sessions": directory()}
+    write_image(tmp_path / "app.tar", files)
+    assert fetch(tmp_path).config.volumes == ([] if is_link else ["/var/lib/php/sessions"])
+
+
 def test_a_file_that_is_no_image_is_named(tmp_path: Path) -> None:
     with pytest.raises(RecipeInvalid, match="There is no file"):
         fetch(tmp_path)
@@ -256,17 +264,25 @@ def test_a_dockerfile_is_built_again_only_if_its_context_changes(tmp_path, canar
 
 @pytest.mark.long
 @pytest.mark.needs("buildah", "runc", "/bin/busybox")
-def test_what_a_dockerfile_writes_to_a_volume_is_kept_or_reported(tmp_path: Path) -> None:
+@pytest.mark.parametrize("driver", ["overlay", "vfs"])
+@pytest.mark.parametrize("declaration", ["VOLUME /data", "VOLUME $PLACE/\nFROM base"], ids=["own", "inherited"])
+def test_what_a_dockerfile_writes_to_a_volume_is_kept(tmp_path, monkeypatch, driver: str, declaration: str) -> None:
+    monkeypatch.setenv("STORAGE_DRIVER", driver)
     shutil.copy("/bin/busybox", tmp_path / "sh")
     (tmp_path / "Dockerfile").write_text(
-        "FROM scratch\nCOPY sh /bin/\nWORKDIR /early\nWORKDIR /late\nVOLUME /early\n"
-        'RUN echo > /early/seed; echo > /late/seed\nVOLUME ["/late/"]\n'
+        f"FROM scratch AS base\nENV PLACE=/data\nCOPY sh /bin/\nCOPY Dockerfile /data/old\n{declaration}\n"
+        "RUN rm /data/old && echo > /data/seed && chown 33 /data\n"
+        "RUN --mount=type=bind,target=/context cp /context/Dockerfile /data/copy\n"
     )
-    reports = []
-    image = open_container(Container(build="."), tmp_path, catalog_of(tmp_path), reports.append)
-    warnings = "".join(report.detail for report in reports if report.is_warning)
-    for volume in ("/early", "/late"):
-        assert (f"{volume}/seed" in entries(image)) != (volume in warnings)
+    try:
+        image = fetch(tmp_path, None, build=".")
+    except BuildFailed as error:
+        if (driver, declaration) == ("vfs", "VOLUME /data") and "Move VOLUME" in error.hint:
+            return
+        raise
+    found = entries(image)
+    assert {path for path in found if path.startswith("/data/")} == {"/data/seed", "/data/copy"}
+    assert (found["/data"].uid, image.config.volumes) == (33, ["/data"])
 
 
 @pytest.mark.long
