@@ -137,6 +137,11 @@ if [ -z "${keeps_data}" ]; then
   cp -a template data
 fi
 """
+_LOAD_TIME_ZONES = """
+  echo 'USE mysql;' >zones.sql
+  mariadb-tzinfo-to-sql --skip-write-binlog /usr/share/zoneinfo >>zones.sql
+  %s <zones.sql
+  rm zones.sql"""
 
 
 def mariadb_server(
@@ -148,8 +153,11 @@ def mariadb_server(
     release: str = OWN_RELEASE,
     *,
     port: int = 0,
+    has_time_zones: bool = False,
 ) -> Tuple[Process, StoreSpec]:
     """Return the server process and the store of a MariaDB database. `settings` are options of `mariadbd`.
+
+    With `has_time_zones`, the server knows the zones of the package tzdata by name.
 
     Raises:
         UsageError: a name is invalid, or a setting would break the capture of changes.
@@ -161,6 +169,8 @@ def mariadb_server(
     defaults, required = MARIADB_DEFAULTS, MARIADB_REQUIRED
     if release != "bookworm":
         defaults, required = {**defaults, **_MARIADB_11_DEFAULTS}, {**required, **_MARIADB_11_REQUIRED}
+    if custom.get("character-set-server", "utf8mb4").lower() != "utf8mb4":  # It has a default collation of its own.
+        defaults = {name: value for name, value in defaults.items() if name != "collation-server"}
     options = ["--%s=%s" % item for item in _merge(defaults, custom, required).items()]
     socket = socket_directory + "/mysqld.sock"
     statements = ["FLUSH PRIVILEGES;", "CREATE DATABASE `%s`;" % database]
@@ -180,6 +190,8 @@ def mariadb_server(
         shlex.join(["mariadb-install-db", *common, "--skip-test-db", "--skip-name-resolve"]),
         _piped(statements, ["/usr/sbin/mariadbd", *common, "--bootstrap"]),
     )
+    if has_time_zones:
+        initialize += _LOAD_TIME_ZONES % shlex.join(["/usr/sbin/mariadbd", *common, "--bootstrap"])
     paths = ["--datadir=%s/data" % directory, "--tmpdir=" + directory, "--socket=" + socket, "--pid-file=mariadb.pid"]
     process = Process(
         name="mariadb",

@@ -155,6 +155,7 @@ def compile_recipe(
     web = web_tier(service)
     database_packages = [package for kind in sql_databases(service) for package in _DATABASE_PACKAGES[kind]]
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
+    database_packages += ["tzdata"] if service.mariadb and service.container else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     generated |= runner_files(service)
     generated |= _MARIADB_11_CLIENT_FILES if _has_mariadb_11(service) else {}
@@ -324,7 +325,7 @@ def database_server(
     user, port = database.user or SERVICE_USER, tcp_port(kind, database, has_container)
     if kind == "postgresql":
         return postgresql_server(database.database, user, settings, release=release, locale=database.locale, port=port)
-    return mariadb_server(database.database, user, settings, release=release, port=port)
+    return mariadb_server(database.database, user, settings, release=release, port=port, has_time_zones=has_container)
 
 
 def file_endings(service: ServiceDescription | None = None) -> tuple[str, ...]:

@@ -53,6 +53,8 @@ VariableName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_.-]*", "the form of a 
 Mode = Annotated[str, _text(r"0[0-7]{3}", "four octal digits, such as 0644")]
 Line = Annotated[str, _text(r"[^\0\r\n]+", "one line")]
 Setting = Line | int | bool
+DatabaseSetting = Annotated[str, _text(r"[^\0\r\n]*", "one line")] | int | bool
+"""It may be empty, as `sql_mode` often is."""
 SettingName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_.-]*", "the form of a setting's name")]
 Script = Annotated[str, _text(r"\s*[^\0\s][^\0]*", "shell commands")]
 _HOST: Final = r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,251}[A-Za-z0-9])?"
@@ -234,7 +236,7 @@ class Database(Struct, frozen=True):
     """Preset: a database server on its default Unix socket. `SERVICE_USER` logs in without a password."""
 
     database: SqlName
-    settings: dict[SettingName, Setting] = {}
+    settings: dict[SettingName, DatabaseSetting] = {}
     """Additional server settings."""
     serve: bool = False
     """PostgreSQL only: the database itself is the service, for the clients of `spare proxy --postgres-listen`."""

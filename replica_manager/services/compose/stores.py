@@ -29,7 +29,7 @@ _KEPT_SETTINGS: Final = re.compile(
     "character_set_server|collation_server|sql_mode|default_time_zone|lower_case_table_names|group_concat_max_len"
     "|transaction_isolation|explicit_defaults_for_timestamp|(innodb_)?ft_m.._(word_len|token_size)|innodb_strict_mode"
     "|timezone|datestyle|intervalstyle|search_path|default_text_search_config|standard_conforming_strings"
-    "|bytea_output|max_locks_per_transaction"
+    "|bytea_output|max_locks_per_transaction|init_connect|(skip_)?character_set_client_handshake"
 )
 """Settings that change the results of queries. The others tune a server for its former machine, or are MySQL's own."""
 
@@ -87,6 +87,7 @@ class _Server:
             self._set_port(self._variable("REDIS_PORT_NUMBER", "VALKEY_PORT_NUMBER"))
         else:
             self._convert_login()
+            self._convert_time_zone()
         if self._kind == "postgresql":
             self._convert_locale()
         if self._unused:
@@ -153,6 +154,18 @@ class _Server:
                     pattern = re.compile(f"(?i){re.escape(prefix[1])}({ending})")
                     yield from ((what, variables[one], one) for one in variables if pattern.fullmatch(one))
 
+    def _convert_time_zone(self) -> None:
+        """The zone decides what `NOW()` stores. An option in the command, which is converted later, overrides it."""
+        key = "timezone" if self._kind == "postgresql" else "default_time_zone"
+        zone = self._variable("TZ").removeprefix(":")
+        if zone in ("UTC", "Etc/UTC"):
+            return
+        if re.fullmatch(r"[A-Z][A-Za-z]+(/[A-Z][\w+-]+)+", zone):
+            self._section.setdefault("settings", {})[key] = zone
+        elif zone or "/etc/localtime" in self._service.get("volumes", {}):
+            advice = f"the cell's server uses UTC unless {key} in `settings` names a zone, such as Europe/Berlin"
+            self._warn("environment: TZ" if zone else "volumes: /etc/localtime", advice)
+
     def _convert_locale(self) -> None:
         """The official image sorts text as en_US does, except on Alpine, whose C library compares code points."""
         words, _ = split_words(self._variable("POSTGRES_INITDB_ARGS"))
@@ -202,7 +215,7 @@ class _Server:
         except UsageError as error:
             self._warn("command", f"{key} is left out: {error}")
             return
-        if not value or "_0900_" in value:
+        if (not value and key != "sql_mode") or "_0900_" in value:
             self._warn("command", f"{key} is left out, because the cell's server does not take this value")
         else:
             self._section.setdefault("settings", {})[key] = value

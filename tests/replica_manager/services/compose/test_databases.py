@@ -1,0 +1,60 @@
+"""A converted database answers as the project's server did."""
+
+from pathlib import Path
+from typing import Any
+
+import pymysql
+import pytest
+
+from exec_wrapper.stores.sql_servers import mariadb_server
+from images.services import compiler
+from images.services.schema import Database
+from tests.exec_wrapper.database_servers import SERVERS, database_server
+from tests.replica_manager.services.compose.test_conversion import convert
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def converted(image: str, zone: str = "", **keys: Any) -> tuple[dict[str, str], str]:
+    server = {"image": image, "environment": {"MYSQL_DATABASE": "site", "TZ": zone}, **keys}
+    description, report = convert({"web": {"image": "127.0.0.1:9/shop", "ports": [80]}, "db": server})
+    return (description.get("mariadb") or description["postgresql"]).get("settings", {}), report
+
+
+@pytest.mark.parametrize(("command", "zone"), [([], "Asia/Tokyo"), (["-c", "TimeZone=Europe/Rome"], "Europe/Rome")])
+def test_the_time_zone_is_that_of_the_command_or_else_of_the_environment(command: list[str], zone: str) -> None:
+    assert converted("postgres:15", "Asia/Tokyo", command=command)[0] == {"timezone": zone}
+
+
+@pytest.mark.parametrize("keys", [{"zone": "CST-8"}, {"volumes": ["/etc/localtime:/etc/localtime:ro"]}])
+def test_a_time_zone_without_a_name_is_reported(keys: dict[str, Any]) -> None:
+    settings, report = converted("mariadb:10", **keys)
+    assert not settings
+    assert "default_time_zone" in report.partition("Check")[2]
+
+
+@pytest.mark.db
+@pytest.mark.long
+def test_mariadb_keeps_its_time_zones_mode_and_character_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    def beside_a_container(name, _user, settings, *directories):
+        def moved(*arguments, release, **keys):
+            return mariadb_server(*arguments, *directories, **keys)
+
+        monkeypatch.setattr(compiler, "mariadb_server", moved)
+        return compiler.database_server("mariadb", Database(name, settings), has_container=True)
+
+    monkeypatch.setitem(SERVERS, "mariadb", beside_a_container)
+    command = '--sql-mode="" --character-set-server=latin1 --skip-character-set-client-handshake'
+    settings, _ = converted("mariadb:10", "Asia/Tokyo", command=command)
+    assert "skip_character_set_client_handshake" in settings
+    with (
+        database_server("mariadb", settings=settings) as store,
+        pymysql.connect(unix_socket=store.options["socket"], user="root", database="site") as connection,
+        connection.cursor() as cursor,
+    ):
+        summer = "HOUR(CONVERT_TZ('2020-07-01 12:00', 'UTC', 'Europe/Berlin'))"
+        cursor.execute(f"SELECT HOUR(FROM_UNIXTIME(60)), {summer}, @@sql_mode, @@collation_database")
+        assert cursor.fetchone() == (9, 14, "", "latin1_swedish_ci")
