@@ -48,6 +48,7 @@ TESTS = (
     "prometheus",  # promtool
     *("nodejs", "ruby", "litmus", "rclone"),  # runtimes that the shim supports, and clients of the example services
     *("libmojolicious-perl", "starman", "puma", "unicorn"),  # servers that the hooks support
+    *("python3-gunicorn", "python3-gevent", "python3-eventlet", "python3-trio"),  # and event loops
     *("python3-rq", "python3-celery", "ruby-sidekiq", "ruby-activejob", "ruby-railties"),  # job queues
     *("curl", "procps", "iproute2"),
     "restic",  # backups to a repository

@@ -1,52 +1,15 @@
-"""Tells the shim about the tasks and timers of a request in asyncio and uvloop.
-
-The adapter sees for itself that a task runs, or waits for a database or an executor. It cannot tell a loop that waits
-for a request's timer from an idle one. Every timer that is set during a request belongs to it, except:
-
-- One that is due more than `LATE_WORK_S_MAX` after the request's start. Only the delays of the request's own timers
-  count towards that, so that a slow replica decides like a fast one.
-- A *tick*: one that follows from the expiry of a timer that is not the request's. Servers and pools have those.
-- A timeout in a task that had one before the request, such as a consumer that waits for its next job.
-"""
+"""Reports the tasks and timers of a request in asyncio and uvloop. `_spare_work` has the rules."""
 
 import sys
-import threading
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any, Callable, Optional, Set
+from typing import Any, Callable, Optional
 from weakref import WeakKeyDictionary
 
-LATE_WORK_S_MAX = 5.0
-_DELAY_S_MIN = 0.001
-"""A shorter delay counts as this, so that every chain of timers reaches the limit."""
 _TIMEOUT_MODULES = ("asyncio.tasks", "asyncio.timeouts", "async_timeout", "anyio.")
 _hook, _asyncio = sys.modules["_spare_hook"], sys.modules["asyncio"]
-
-
-class _Work:
-    """What one request has left to do in one thread."""
-
-    def __init__(self, request: int) -> None:
-        self.request = request
-        self.elapsed_s = 0.0
-        self.timers: Set[_Timer] = set()
-
-    def end_task(self, _task: Any) -> None:
-        self.report(_hook.END_TASK)
-
-    def end_timer(self, timer: "_Timer") -> None:
-        if timer in self.timers:
-            self.timers.remove(timer)
-            if not self.timers:
-                self.report(_hook.END_TIMERS)
-
-    def report(self, call: int) -> None:
-        if _hook.call_shim(_hook.GET_REQUEST) == self.request:
-            _hook.call_shim(call)
-
-
-class _Thread(threading.local):
-    work = _Work(0)
+_work = __import__("_spare_work")
+_thread = _work.thread
 
 
 class _Cause:
@@ -62,7 +25,7 @@ class _Timer:
 
     handle: Any = None
 
-    def __init__(self, loop: Any, work: _Work, due_s: float) -> None:
+    def __init__(self, loop: Any, work: Any, due_s: float) -> None:
         self._loop, self._work, self._due_s = loop, work, due_s
 
     def __getattr__(self, name: str) -> Any:
@@ -83,20 +46,17 @@ class _Timer:
             self._loop.call_soon(self._work.end_timer, self)  # A task that it has woken may set the next one first.
 
 
-_thread = _Thread()
 _first_timeouts: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 """The request in which each task has set its first timeout, or 0. Not every task comes from `create_task`."""
 _cause: ContextVar[Optional[_Cause]] = ContextVar("spare_cause", default=None)
 
 
-def _current_work(loop: Any) -> Optional[_Work]:
+def _current_work(loop: Any) -> Any:
     """Return None unless the running code works for a request."""
     request, cause = _hook.follow_request(), _cause.get()
     if not request or (cause and cause.ticks_in == request) or _asyncio._get_running_loop() is not loop:
         return None
-    if _thread.work.request != request:
-        _thread.work = _Work(request)
-    return _thread.work
+    return _work.work_of(request)
 
 
 def _tick(cause: _Cause, callback: Callable[..., Any], *arguments: Any) -> None:
@@ -105,7 +65,7 @@ def _tick(cause: _Cause, callback: Callable[..., Any], *arguments: Any) -> None:
     callback(*arguments)
 
 
-def _is_older_timeout(loop: Any, callback: Any, work: Optional[_Work]) -> bool:
+def _is_older_timeout(loop: Any, callback: Any, work: Any) -> bool:
     if not str(getattr(callback, "__module__", "")).startswith(_TIMEOUT_MODULES):
         return False
     task, request = _asyncio.current_task(loop), work.request if work else 0
@@ -116,13 +76,11 @@ def _set_timer(loop: Any, delay_s: float, schedule: Callable[..., Any], callback
     work = _current_work(loop)
     if _is_older_timeout(loop, callback, work):
         return schedule(callback, *arguments)
-    # Rounded, because a delay may be the difference of two clock values.
-    due_s = round(work.elapsed_s + max(delay_s, _DELAY_S_MIN), 5) if work else 0
-    if work and due_s <= LATE_WORK_S_MAX:
+    due_s = work and work.due_s(delay_s)
+    if due_s:
         timer = _Timer(loop, work, due_s)
         timer.handle = schedule(timer.expire, callback, *arguments)
-        work.timers.add(timer)
-        work.report(_hook.BEGIN_TIMERS)
+        work.begin_timer(timer)
         return timer
     earlier = _cause.get()
     cause = _Cause(earlier.ticks_in if earlier else 0)
@@ -138,6 +96,9 @@ def _watch_tasks(loop_class: Any) -> None:
         work, task = _current_work(loop), create(loop, *arguments, **options)
         if work:
             work.report(_hook.BEGIN_TASK)
+            parent = _asyncio.current_task(loop)
+            if parent is None or parent in work.own_tasks:
+                work.own_tasks.add(task)
             task.add_done_callback(work.end_task)
         return task
 

@@ -11,13 +11,26 @@ import random
 import socket
 import sys
 from functools import partial, wraps
+from importlib.machinery import PathFinder, SourceFileLoader
 from typing import Any, Callable, Dict
 from weakref import WeakValueDictionary
 
 GET_REQUEST, BEGIN_TIMERS, END_TIMERS, BEGIN_TASK, END_TASK, SET_SYNCHRONOUS = range(0x53500000, 0x53500006)
+BEGIN_JOB, END_JOB, IS_TIMER = range(0x53500007, 0x5350000A)
 call_shim = partial(os.getpriority, os.PRIO_PROCESS)
 """See shim/preload/hooks.c."""
+ThreadLocal = _thread._local
+"""Saved before gevent replaces it with one for each greenlet."""
 
+_WATCHERS = {
+    "anyio.to_thread": ("_spare_executors", "watch_run_sync"),
+    "concurrent.futures.thread": ("_spare_executors", "watch_futures"),
+    "eventlet.hubs.hub": ("_spare_greenlets", "watch_eventlet"),
+    "gevent.hub": ("_spare_greenlets", "watch_gevent"),
+    "trio._core._run": ("_spare_trio", "watch"),
+    "trio.to_thread": ("_spare_executors", "watch_run_sync"),
+}
+"""The function that gets each of these modules once it is loaded."""
 _SEED_BYTES = 37
 """Deliberately unusual: the shim has one stream per read length, so other reads do not shift this one."""
 _UUID_MEMORY = ("_last_timestamp", "_last_timestamp_v6", "_last_timestamp_v7")
@@ -57,7 +70,7 @@ def _reseed() -> None:
 
 def _accept_and_reseed(listener: socket.socket) -> Any:
     connection = _accept(listener)
-    if sys._getframe(1).f_globals.get("__name__") == "gunicorn.workers.sync":
+    if sys._getframe(1).f_globals.get("__name__") == "gunicorn.workers.sync" and "_spare_greenlets" not in sys.modules:
         call_shim(SET_SYNCHRONOUS)
     follow_request()
     return connection
@@ -102,11 +115,28 @@ class _FollowingRandom(random.Random):
     random = _following(random.Random.random)
 
 
+def _adapt(name: str, module: Any) -> None:
+    part, function = _WATCHERS[name]
+    getattr(__import__(part), function)(module)
+
+
+class _AdaptingLoader(SourceFileLoader):
+    def exec_module(self, module: Any) -> None:
+        super().exec_module(module)
+        _adapt(self.name, module)
+
+
 class _ImportWatcher:
-    """It finds no module, but sees libraries being loaded."""
+    """Sees libraries being loaded."""
 
     @staticmethod
-    def find_spec(name: str, *_: Any) -> None:
+    def find_spec(name: str, path: Any = None, *_: Any, **__: Any) -> Any:
+        if name.startswith("_spare_"):  # The application may have replaced its search path.
+            return PathFinder.find_spec(name, [os.path.dirname(__file__)])
+        spec = PathFinder.find_spec(name, path) if name in _WATCHERS else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _AdaptingLoader(name, spec.loader.path)
+            return spec
         if name == "asyncio.runners":  # The classes of event loops are complete by now.
             __import__("_spare_asyncio").install()
         elif name == "celery.app.base":
@@ -114,6 +144,7 @@ class _ImportWatcher:
             __import__("kombu.common").common.oid_from = lambda *_, **__: "spare"
             # A process declares a queue only once, even if the request that has declared it is undone.
             __import__("kombu.entity").entity.Queue.can_cache_declaration = False
+        return None
 
 
 def install() -> None:
@@ -131,3 +162,5 @@ def install() -> None:
     sys.meta_path.insert(0, _ImportWatcher)
     if "asyncio" in sys.modules:  # A .pth file has imported it.
         _ImportWatcher.find_spec("asyncio.runners")
+    for name in _WATCHERS.keys() & sys.modules.keys():
+        _adapt(name, sys.modules[name])

@@ -12,6 +12,9 @@ enum hook_call {
     END_TASK,
     SET_SYNCHRONOUS,          /* this process accepts no connection while it works for a request */
     HAS_AGREED_MONOTONIC,
+    BEGIN_JOB,                /* this thread of a pool runs a job that the request has submitted */
+    END_JOB,
+    IS_TIMER,                 /* returns whether this thread has woken up by itself */
 };
 
 static void set_loop_timers(bool has_timers) {
@@ -32,6 +35,9 @@ static int answer_hook(enum hook_call call) {
     if (call == HAS_AGREED_MONOTONIC) return page && page->monotonic_offset_ns;
     if (!in_application()) return 0;
     if (call == GET_REQUEST) return 1 + self.generation % INT_MAX;
+    if (call == IS_TIMER) return self.is_timer && !has_accepted();
+    if (call == BEGIN_JOB) self.is_timer = false;
+    if (call == BEGIN_JOB || call == END_JOB) return self.runs_job = call == BEGIN_JOB;
     if (process.born_generation == self.generation) return 0; /* The adapter waits for the whole process. */
     page->had_loop_work = self.runs_loop = true;
     if (call == BEGIN_TASK || call == END_TASK)
@@ -43,7 +49,7 @@ static int answer_hook(enum hook_call call) {
 /* The C libraries differ in the type of the first parameter. */
 int override_getpriority(int kind, id_t id) __asm__("getpriority");
 int override_getpriority(int kind, id_t id) {
-    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= HAS_AGREED_MONOTONIC;
+    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= IS_TIMER;
     return is_hook ? answer_hook(id) : REAL(getpriority)(kind, id);
 }
 

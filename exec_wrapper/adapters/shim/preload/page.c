@@ -141,6 +141,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     int64_t late_work_ends_ns, task_work_ends_ns;
     struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
     bool runs_loop;   /* a hook has reported tasks or timers of this request */
+    bool runs_job;    /* a hook has reported that it runs a job of this request */
     bool has_written; /* to a store, during this request */
     bool is_root;     /* when it entered the request */
     bool is_timer;    /* it has woken up by itself, from a wait that no current request began */
@@ -159,7 +160,7 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 static void enter(uint64_t generation) {
     self.generation = generation;
     self.waited_ns = self.ticks_ns = self.late_work_ends_ns = self.task_work_ends_ns = 0;
-    self.read_count = self.empty_wait_count = self.has_written = self.runs_loop = 0;
+    self.read_count = self.empty_wait_count = self.has_written = self.runs_loop = self.runs_job = 0;
     self.loop_timers = NULL;
     self.is_root = !is_database && !geteuid();
 }

@@ -35,7 +35,8 @@ static bool ends_in_time(const struct wait *wait, int64_t *end_ns) {
 }
 
 /* Whether a thread that is about to wait will continue the request's work. A thread that polls, and a new one that
- * waits in a pool, look the same at first. So a thread gets only LATE_WORK_NS_MAX, unless it sleeps after a write. */
+ * waits in a pool, look the same at first. So a thread gets only LATE_WORK_NS_MAX, unless it sleeps after a write,
+ * or a hook knows that it runs a job. A job that waits for events may only be keeping a connection alive. */
 static bool continues_request(const struct wait *wait) {
     if (process.born_generation == wait->generation) return true;
     if (self.is_timer) return false;
@@ -44,6 +45,7 @@ static bool continues_request(const struct wait *wait) {
     bool sleeps_for_request = self.runs_loop || process.is_synchronous || container.kept_count;
     if (has_accepted() && !(wait->kind == FOR_TIME && sleeps_for_request)) return false;
     if (wait->kind == FOR_TIME && self.has_written) return true;
+    if (wait->kind != FOR_EVENTS && self.runs_job) return true;
     if (wait->kind != FOR_TIME && self.born_generation != wait->generation) return false;
     return ends_in_time(wait, &self.late_work_ends_ns);
 }

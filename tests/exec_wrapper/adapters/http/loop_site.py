@@ -5,10 +5,15 @@ import os
 import random
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from queue import Queue
+
+import anyio.to_thread
 
 TASKS, QUEUES = [], []
+JOBS = Queue()
 
 
 def write(name):
@@ -39,6 +44,30 @@ async def pooled(name):
     """From the second request on, the executor's thread is older than the request."""
     await asyncio.to_thread(threading.Event().wait, 0.2)
     write(name)
+
+
+async def long_job(name):
+    """Starlette runs a synchronous background task in this way."""
+    await anyio.to_thread.run_sync(time.sleep, 5.1)
+    await sleep(name)
+
+
+async def overlong_job(_name):
+    await asyncio.to_thread(threading.Event().wait, 3600)
+
+
+async def older_job(name):
+    JOBS.put(name)
+
+
+async def consume_in_thread():
+    pool = ThreadPoolExecutor(1)
+
+    async def take():
+        return await asyncio.get_running_loop().run_in_executor(pool, JOBS.get, True, 3600)
+
+    while name := await asyncio.create_task(take()):
+        write(name)
 
 
 async def blocking(name):
@@ -89,9 +118,10 @@ async def consume():
 async def app(scope, receive, send):
     if scope["type"] == "lifespan":
         QUEUES.append(asyncio.Queue())
-        TASKS.extend(map(asyncio.create_task, (tick(), consume())))
+        TASKS.extend(map(asyncio.create_task, (tick(), consume(), consume_in_thread())))
         for _ in ("startup", "shutdown"):
             await send({"type": (await receive())["type"] + ".complete"})
+        JOBS.put(None)
         return
     await send({"type": "http.response.start", "status": 200})
     await send({"type": "http.response.body", "body": b"%f" % random.random()})
