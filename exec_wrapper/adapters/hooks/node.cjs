@@ -11,6 +11,7 @@ const os = require("os");
 const POOL_BYTES = 6 * 37;
 const LATE_WORK_MS_MAX = 5000;
 const POLL_MS = 5;
+const TICK_MS_MAX = 1000; // A tick that began this long before a request may still be under way.
 // See shim/preload/hooks.c.
 const [GET_REQUEST, BEGIN_TIMERS, END_TIMERS, HAS_AGREED_MONOTONIC] = [0, 1, 2, 6].map((call) => 0x53500000 + call);
 
@@ -67,17 +68,48 @@ Module.prototype._compile = function (source, path, ...given) {
 
 // ---- Timers ----
 
-const requests = new AsyncLocalStorage();
+// Holds a request, or the time of a *tick*: the expiry of a timer that no request waits for.
+const causes = new AsyncLocalStorage();
+const tickMsByCode = new Map();
+const tickCallbacks = new WeakMap();
+let current = {};
+
+const callbackOf = (timer) => tickCallbacks.get(timer._onTimeout) ?? timer._onTimeout;
+const codeOf = (callback) => callback.name + Function.prototype.toString.call(callback);
+
+// A pooled connection or a queue's consumer works for the request in an older context. A loop that polls has such a
+// context too, but never ends. It is recognized by a timer with the same code as one that has just ticked.
+function isForRequest(timer) {
+  const cause = causes.getStore();
+  if (current.number !== callShim(GET_REQUEST) || nowMs() + timer._idleTimeout > current.endMs) return false;
+  if (cause === current) return true;
+  const sinceMs = current.endMs - LATE_WORK_MS_MAX - TICK_MS_MAX;
+  return !(cause?.tickMs >= sinceMs || tickMsByCode.get(codeOf(callbackOf(timer))) >= sinceMs);
+}
+
+function asTick(callback) {
+  function tick(...given) {
+    const tickMs = nowMs();
+    if (!this?._repeat) tickMsByCode.set(codeOf(callback), tickMs);
+    return causes.run({ tickMs }, () => Reflect.apply(callback, this, given));
+  }
+  tickCallbacks.set(tick, callback);
+  return tick;
+}
 
 // This also sees the timers of `timers/promises`. Intervals never end, so they are not waited for.
 createHook({
   init(_id, type, _trigger, timer) {
-    const request = type === "Timeout" && !timer._repeat && requests.getStore();
-    if (!request?.timers || nowMs() + timer._idleTimeout > request.endMs) return;
-    request.timers.push(timer);
-    if (request.hasBarrier && !request.isWatched) {
-      request.isWatched = true;
-      process.nextTick(watch, request);
+    if (type !== "Timeout" || !timer._onTimeout || timer._onTimeout === watch) return;
+    timer._onTimeout = callbackOf(timer); // `refresh` uses a timer again.
+    if (timer._repeat || !isForRequest(timer)) {
+      if (timer.hasRef()) timer._onTimeout = asTick(timer._onTimeout);
+      return;
+    }
+    current.timers.push(timer);
+    if (current.hasBarrier && !current.isWatched) {
+      current.isWatched = true;
+      process.nextTick(watch, current);
     }
   },
 }).enable();
@@ -88,13 +120,12 @@ function watch(request) {
   request.timers = request.timers.filter((timer) => timer.hasRef() && !timer._destroyed);
   request.isWatched = request.timers.length > 0 && nowMs() <= request.endMs;
   callShim(request.isWatched ? BEGIN_TIMERS : END_TIMERS);
-  if (request.isWatched) requests.run({}, () => setTimeout(watch, POLL_MS, request));
+  if (request.isWatched) setTimeout(watch, POLL_MS, request);
 }
 
 // ---- Requests ----
 
 const emit = net.Server.prototype.emit;
-let current = {};
 
 net.Server.prototype.emit = function (name, ...given) {
   const number = name === "connection" && callShim(GET_REQUEST);
@@ -106,7 +137,7 @@ net.Server.prototype.emit = function (name, ...given) {
     current.timers = undefined;
     current = { number, endMs: nowMs() + LATE_WORK_MS_MAX, timers: [] };
   }
-  return requests.run(current, () => emit.call(this, name, ...given));
+  return causes.run(current, () => emit.call(this, name, ...given));
 };
 
 // ---- The monotonic clock ----

@@ -39,6 +39,27 @@ require("http").createServer((request, reply) => {
   if (request.url !== "/") setTimeout(() => require("fs").writeFileSync(process.env.NOTES + "/by-timer", text), 100);
 }).listen("SOCKET");
 """
+NODE_WITH_OLDER_WORK = """
+const fs = require("fs"), { once } = require("events"), { setTimeout: sleep } = require("timers/promises");
+const note = (name) => fs.writeFileSync(`${process.env.NOTES}/by-${name}`, `${Math.random()}`);
+// Like a pooled database connection, it calls back in the context in which it was opened.
+const { port1, port2 } = new MessageChannel(), callbacks = [];
+port2.on("message", () => callbacks.shift()());
+const query = (callback) => port1.postMessage(callbacks.push(callback));
+(async () => { for (;;) await once(process, "job"), await sleep(100), await sleep(100), note("queue"); })();
+
+setInterval(() => setTimeout(() => {}, 100), 40);
+let jitter = 0;
+(function poll() { query(() => setTimeout(poll, 20 + (jitter++ % 9))); })();
+(async () => { for (;;) await new Promise((wake) => setTimeout(() => wake(), 30)), await new Promise(query); })();
+setInterval(() => fs.appendFileSync(process.env.NOTES + "/../times", `${Date.now()} `), 20);
+
+require("http").createServer((request, reply) => {
+  reply.end();
+  if (request.url === "/pooled") query(() => setTimeout(note, 200, "pooled"));
+  if (request.url === "/queue") process.emit("job");
+}).listen("SOCKET");
+"""
 WSGI = """
 import random, time
 def app(request, start):
@@ -107,6 +128,16 @@ def test_mojolicious_has_agreed_form_tokens_and_timers(sites: Sites) -> None:
 @pytest.mark.needs("node")
 def test_node_timers_are_awaited_if_the_barrier_is_a_page(sites: Sites) -> None:
     assert b"by-timer" in repeatable(start(sites, ["node", "-e", NODE]), "/timer").update
+
+
+@pytest.mark.needs("node")
+@pytest.mark.parametrize("page", ["pooled", long("queue")])
+def test_node_timers_are_awaited_behind_older_connections_and_queues_but_not_in_polls(sites: Sites, page: str) -> None:
+    adapter = start(sites, ["node", "-e", NODE_WITH_OLDER_WORK])
+    assert f"by-{page}".encode() in repeatable(adapter, f"/{page}").update
+    seen = Path(adapter._description.environment["NOTES"]).with_name("times").read_text().split()
+    agreed_ms = make_context(adapter.cursor() - 1).timestamp_us // 1000
+    assert (str(agreed_ms) in seen, str(agreed_ms + 4000) in seen) == (True, False)
 
 
 @pytest.mark.parametrize("server", ["sync", *map(long, ("gthread", "waitress", "puma", "unicorn", "starman"))])
