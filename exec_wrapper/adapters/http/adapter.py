@@ -306,9 +306,19 @@ class GenericAdapter(Upkeep):
         """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
         outcome = None
         if self._description.http_address and not self._ledger.is_held:
+            deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
             with self._strays.held():
-                self._prepare_service()
-                outcome = self._attempt_group(members, context)
+                for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+                    self._prepare_service()
+                    outcome = self._attempt_group(members, context)
+                    may_repeat = attempts_left and time.monotonic() < deadline_s
+                    if not (outcome and self._strays.remember_writer() and outcome.update and may_repeat):
+                        break
+                    # To give up would be a dissent, because the timers of other replicas fire at other times.
+                    _logger.info("repeating group %d, because a timer has written during it", context.sequence)
+                    self._strays.expect()
+                    self._service.kill_callers()
+                    self.rewind(context.sequence)
             self._service.resume_application()
         self._last_write = context if outcome else None
         self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
@@ -327,9 +337,7 @@ class GenericAdapter(Upkeep):
             self._end_statements()
             self._undo(WorkerCrashed("a member waits for an answer") if isinstance(error, Parked) else error)
             return None
-        if self._strays.remember_writer():
-            self._strays.expect()
-        elif len(reply) + len(update) + http.ERROR_REPLY_BYTES_MAX <= self._result_bytes_max:
+        if len(reply) + len(update) + http.ERROR_REPLY_BYTES_MAX <= self._result_bytes_max:
             return Outcome(reply, update)
         self._service.kill_callers()
         self.rewind(context.sequence)

@@ -11,6 +11,7 @@ import pytest
 
 from exec_wrapper.adapter_contract import make_context
 from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.description import Barrier
 from exec_wrapper.service_adapter import Outcome
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get
@@ -166,3 +167,26 @@ def test_a_setting_makes_a_value_equal_in_two_processes(sites: Sites, setting: s
     (sites.root / "page.py").write_text(WSGI % f"[{value}]")
     first, second = (execute(start(sites, GUNICORN, sites.root, **{setting: is_set}), get("/")) for _ in range(2))
     assert (first == second) == is_set
+
+
+@pytest.mark.long
+@pytest.mark.needs("node")
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_timer_between_the_members_of_a_group_causes_no_dissent(sites: Sites, monkeypatch, writes: bool) -> None:
+    """The shim reports a poll of a database like a write. A poll may disturb every attempt."""
+    adapter = start(sites, ["node", "-e", NODE])
+    envelope = groups.encode_envelope([get("/a").replace(b"GET", b"POST")] * 2)
+    quiet = execute(adapter, envelope)
+    adapter.rewind(1)
+    gather, reports, notes = adapter._state.gather, [], ["stray"]
+
+    def tick() -> None:
+        if notes:
+            reports.append("node")
+            if writes:
+                Path(adapter._description.environment["NOTES"], notes.pop()).touch()
+        gather()
+
+    monkeypatch.setattr(adapter._state, "gather", tick)
+    monkeypatch.setattr(adapter._service.shim, "take_stray_writer", lambda: reports.pop() if reports else None)
+    assert (b"by-timer" in quiet.update, execute(adapter, envelope)) == (True, quiet)
