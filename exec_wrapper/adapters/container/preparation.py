@@ -28,6 +28,8 @@ _PID_BYTES_MAX = 16
 _FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
 _FPM_SETTINGS = {b"pm": b"static", b"pm.max_children": b"1", b"pm.max_requests": b"0"}
 _PHP_DIRECTORY = re.compile(r".*/etc/php[^/]*(/.*)?/conf\.d|/etc/php\.d")
+_PHP_SESSION_SERVER = re.compile(rb"""(?mi)^[ \t]*session\.save_handler[ \t]*=[ \t"']*(?!files)\w""")
+"""For such a handler, `session.save_path` is the address of a server."""
 _PHP_SETTINGS = b"""\
 ; Added by SPARE. These limits measure real time, which differs between replicas.
 max_execution_time = 0
@@ -98,9 +100,6 @@ def prepare_tree(description: Description) -> Description:
         if not os.path.isdir(path):
             _give_state_file(path, account)
     _configure_servers(tree)
-    if tree.resolve(PHP_SESSIONS) in paths and (settings := container.environment.get("PHP_INI_DIR")):
-        os.chmod(tree.resolve(PHP_SESSIONS), 0o1777)  # noqa: S103 - like /tmp, which it replaces
-        tree.write(settings + "/conf.d/00-spare.ini", b"session.save_path = %s\n" % PHP_SESSIONS.encode())
     scratch = [tree.resolve(one) for one in description.scratch_directories if not tree.contains(one)]
     processes = [_with_real_socket(tree, one) for one in description.processes]
     return replace(description, stores=stores, processes=processes, scratch_directories=scratch)
@@ -180,7 +179,24 @@ def prepare_volume(container: Container, spec: StoreSpec) -> StoreSpec:
     account = _creator(path, tree.account(container.user))
     mode = 0o1777 if inner == container.environment.get("TMPDIR") else 0o755
     tree.make_directory(tree.inner(os.path.dirname(path) if is_file else path), account, mode)
+    if path == tree.resolve(PHP_SESSIONS):
+        _move_php_sessions(tree, container)
     return replace(spec, options={**spec.options, "path": path})
+
+
+def _server_files(tree: Tree) -> List[str]:
+    return [inner for top in ("/etc", "/usr/local/etc") for inner, _ in tree.files(top)]
+
+
+def _move_php_sessions(tree: Tree, container: Container) -> None:
+    """PHP's default is /tmp. TMPDIR cannot change that, because php-fpm clears the environment of its workers."""
+    os.chmod(tree.resolve(PHP_SESSIONS), 0o1777)  # noqa: S103 - like /tmp, which it replaces
+    directories = set(filter(_PHP_DIRECTORY.fullmatch, map(os.path.dirname, _server_files(tree))))
+    if settings := container.environment.get("PHP_INI_DIR"):
+        directories.add(settings + "/conf.d")
+    for inner in directories:
+        if not _PHP_SESSION_SERVER.search(tree.read(os.path.dirname(inner) + "/php.ini")):
+            tree.write(inner + "/00-spare.ini", b"session.save_path = %s\n" % PHP_SESSIONS.encode())
 
 
 def _configure_servers(tree: Tree) -> None:
@@ -188,7 +204,7 @@ def _configure_servers(tree: Tree) -> None:
     for inner in _APACHE_FILES:
         if text := tree.read(inner):
             tree.write(inner, text + _APACHE_SETTINGS)
-    for inner, _ in [*tree.files("/etc"), *tree.files("/usr/local/etc")]:
+    for inner in _server_files(tree):
         if _PHP_DIRECTORY.fullmatch(os.path.dirname(inner)):
             tree.write(os.path.dirname(inner) + "/zzz-spare.ini", _PHP_SETTINGS)
         if _FPM_POOL.fullmatch(inner) and (text := tree.read(inner)):

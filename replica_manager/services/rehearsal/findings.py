@@ -62,7 +62,9 @@ _EXPLANATIONS = {
     Cause.RANDOM: Explanation(
         "random data that does not come from the request's seed",
         (
-            "Use the system's random source in each request. The shim cannot control generators seeded at process "
+            "If the service makes up a key for cookies or form tokens when it starts, give it a fixed one with "
+            "`secrets` and `secret_environment`. "
+            "Otherwise use the system's random source in each request: the shim cannot control generators seeded at "
             "start, /proc or SQL UUID(). If the page is not needed, list it under `refuse`."
         ),
     ),

@@ -6,6 +6,7 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from exec_wrapper.protocol.description import CONTAINER_ROOT, StoreSpec
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from exec_wrapper.stores.files.names import cache_directory as cache_directory
 from exec_wrapper.stores.files.names import is_data as is_data
 from exec_wrapper.stores.files.names import is_database as is_database
@@ -29,6 +30,11 @@ def inner(text: str) -> str:
 def generalize(text: str) -> str:
     """Replace numbers and generated names by `*`."""
     return _VARYING.sub("*", text)
+
+
+def counted_stores(stores: Iterable[StoreSpec]) -> list[str]:
+    """Return the stores that requests should write to. PHP gets one for sessions even if the service has none."""
+    return [store.name for store in stores if inner(store.options.get("path", "")) != PHP_SESSIONS]
 
 
 def file_of(label: str, stores: Iterable[StoreSpec]) -> str:

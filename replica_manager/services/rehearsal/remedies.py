@@ -7,6 +7,7 @@ from enum import IntEnum, auto
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.services.compiler import file_endings, state_directories
 from images.services.schema import ServiceDescription
 from images.services.web_presets import WEB_SECTIONS
@@ -20,6 +21,7 @@ from replica_manager.services.rehearsal.settings import Setting
 class _Rank(IntEnum):
     """The order of the trials. Missing state is first, because it loses data and can look like any other cause."""
 
+    SESSIONS = auto()
     STATE = auto()
     REPLIES = auto()
     EXCLUDED_LOG = auto()
@@ -98,6 +100,9 @@ def _more_state(finding: Finding, result: Result, service: ServiceDescription, r
             proposed.append(paths)
             yield Remedy((Setting(("state",), paths, extends=True),), rank, _STATE_COST, Cause.UNLISTED_FILE)
     needed = read + finding.unlisted_data
+    if service.container and any(path.startswith("/tmp/sess_") for path in needed):  # noqa: S108
+        sessions = Setting(("state",), (PHP_SESSIONS,), extends=True)  # The setup then makes PHP use it.
+        yield Remedy((sessions,), _Rank.SESSIONS, _STATE_COST, Cause.UNLISTED_FILE)
     if any(path.startswith("/tmp/") for path in needed) and "TMPDIR" not in service.environment:  # noqa: S108
         path = f"/var/lib/{service.name}-tmp"
         settings = Setting(("state",), (path,), extends=True), Setting(("environment", "TMPDIR"), path)

@@ -27,7 +27,6 @@ from typing import Final, NamedTuple
 
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
-from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
 from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, UNLISTED_CALL, WARM_UP_FAILED
 from exec_wrapper.stores.fields import read_fields
@@ -310,8 +309,7 @@ class Rehearsal:
         with self._started(WARM) as self._warm:
             self.description = self._warm.description
             self._result.service = self.description.name
-            listed = (store.name for store in self.description.stores if store.options.get("path") != PHP_SESSIONS)
-            self._result.store_writes = dict.fromkeys(listed, 0)
+            self._result.store_writes = dict.fromkeys(places.counted_stores(self.description.stores), 0)
             self._result.disposable_stores = [
                 store.name for store in self.description.stores if places.is_disposable(store.options.get("path", ""))
             ]

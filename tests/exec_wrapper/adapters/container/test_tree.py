@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapters.container.preparation import prepare_tree
+from exec_wrapper.adapters.container.preparation import prepare_tree, prepare_volume
 from exec_wrapper.adapters.container.tree import Account, Tree
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.protocol.description import Container, Description, StoreSpec
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 
 pytestmark = pytest.mark.needs("root")
 
@@ -98,3 +99,13 @@ def test_the_user_can_write_a_state_file_and_its_journal(tree: Tree) -> None:
     prepare_tree(Description("shop", "tcp:127.0.0.1:80", stores=stores, container=Container(tree.root, "app")))
     owners = {"code": 1000, "code/site.db": 1000, "code/main.py": 0, "other": 1000}
     assert {one: Path(tree.root, one).stat().st_uid for one in owners} == owners
+
+
+@pytest.mark.parametrize("handler", ["files", '"files"', "redis"])
+@pytest.mark.parametrize("settings", ["/etc/php83", "/etc/php/8.2/fpm", "/usr/local/etc/php"])
+def test_php_keeps_session_files_in_their_volume(tree: Tree, settings: str, handler: str) -> None:
+    tree.write(f"{settings}/php.ini", f";session.save_handler = user\nsession.save_handler = {handler}\n".encode())
+    tree.write(f"{settings}/conf.d/session.ini", b"")
+    prepare_volume(Container(tree.root, "0"), StoreSpec("files", "sessions", {"path": tree.root + PHP_SESSIONS}))
+    assert (PHP_SESSIONS.encode() in tree.read(f"{settings}/conf.d/00-spare.ini")) == (handler != "redis")
+    assert Path(tree.root + PHP_SESSIONS).stat().st_mode & 0o7777 == 0o1777

@@ -6,6 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from exec_wrapper.protocol.description import CONTAINER_ROOT, StoreSpec
+from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.services.schema import ServiceDescription
 from replica_manager.services.errors import InstanceFailed
 from replica_manager.services.rehearsal import places
@@ -77,6 +79,18 @@ def test_the_mildest_setting_that_helps_is_recommended() -> None:
     assert render_text(search.first, search, "a.toml").endswith("\nsite: no divergences, no warnings; ready")
     document = to_document(search.first, search, "a.toml")
     assert (document["divergences"], document["fixed"][0]["cure"]) == ([], 'restart_after = "write"')
+
+
+def test_php_sessions_in_a_container_get_their_own_volume() -> None:
+    text = 'name = "site"\n[container]\nimage = "site:1"\nport = 80\ncommand = ["run"]\n'
+    assert proposed(unlisted("/tmp/sess_1a2b3c4d5e"), text)[0] == f'"{PHP_SESSIONS}" in state'
+    assert PHP_SESSIONS not in str(proposed(unlisted("/tmp/sessions/1"), text))
+
+
+@pytest.mark.parametrize("root", ["", CONTAINER_ROOT])
+def test_a_service_in_php_need_not_use_sessions(root: str) -> None:
+    stores = [StoreSpec("files", path, {"path": root + path}) for path in ("/data", PHP_SESSIONS)]
+    assert places.counted_stores(stores) == ["/data"]
 
 
 def test_a_cure_corrects_the_cause() -> None:
