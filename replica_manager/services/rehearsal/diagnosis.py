@@ -15,6 +15,7 @@ _ADDRESS: Final = re.compile(rb"0x[57][0-9a-f]{11}\b")
 _DURATION_HEADER: Final = re.compile(
     rb"(?i)([\w-]*(?:runtime|(?:response|process|execution)-time|timing|duration|elapsed)[\w-]*):"
 )
+_DURATION_TEXT: Final = re.compile(rb'(?i)(?:took|elapsed|_ms|(?:generated|rendered) in)[":= ]+\d{1,6}\.\d+.?')
 _HEADER: Final = re.compile(rb"([\w-]+):")
 _WORD: Final = re.compile(rb"\w+")
 _TOKEN_BYTES_MAX: Final = 32
@@ -82,6 +83,8 @@ def cause_from_evidence(differences: Sequence[Difference], warm: Observation, ot
     for difference in differences:
         if header := _header(difference, _DURATION_HEADER):
             return Cause.DURATION, f"the header {header} differs"
+        if difference.place == BODY and any(_matches_at(_DURATION_TEXT, difference)):
+            return Cause.DURATION, "the body differs in a number that is labelled like a duration"
         if token := _real_time_at(difference, other):
             return Cause.CLOCK, f"{token} is the real time of the replay"
     if files := [path for path in warm.read | other.read if not is_disposable(path)]:

@@ -116,7 +116,8 @@ _EXPLANATIONS = {
         "the content is equal, but it is cut into different packets", 'Write framing = ["git"] under [replies].'
     ),
     Cause.DURATION: Explanation(
-        "a header reports how long the request took", "List the header in drop_headers under [replies]."
+        "the reply reports how long the request took",
+        "List the header in drop_headers under [replies]. If the duration is in the body, switch it off.",
     ),
     Cause.START_TIME: Explanation(
         "the result contains a time that the process keeps in memory, such as that of its start",

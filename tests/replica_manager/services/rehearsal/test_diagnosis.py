@@ -100,3 +100,11 @@ def test_dynamic_programs_and_scripts_are_not_called_static() -> None:
 
 def test_calls_without_a_route_and_failed_look_ups_are_counted() -> None:
     assert count_outside_calls("Ip: Forwarding OutNoRoutes\nIp: 2 3\nUdp: InDatagrams NoPorts\nUdp: 50 4\n") == 7
+
+
+@pytest.mark.parametrize("values", [(b"0.0", b"4.99"), (b"5.001", b"5.0")])
+@pytest.mark.parametrize("text", [b'{"search_ms": %s}', b"Rendered in %s s", b'{"took": 1.5, "price": %s}'])
+def test_a_duration_in_the_body_is_recognized(text: bytes, values: tuple[bytes, bytes]) -> None:
+    difference = Difference("reply body", text % values[0], text % values[1])
+    found = cause_from_evidence([difference], Observation(), Observation())
+    assert (found and found[0]) == (None if b"price" in text else Cause.DURATION)
