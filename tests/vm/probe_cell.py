@@ -46,7 +46,8 @@ class ProbeCell(PowerCell):
     def up(self, report: Reporter = ignore) -> None:
         log = self.file.with_name("up.log")
         with self.start_up(log) as process:
-            assert process.wait(BOOT_S) == 0, log.read_text()
+            # At a restart, the two domains of a server boot one after the other.
+            assert process.wait(max(BOOT_S, 2 * self.config.timeouts.boot_ms / 1000)) == 0, log.read_text()
 
     def spare(self, *words: str, codes: tuple[int, ...] = (0,)) -> str:
         return run_spare(self, *words, codes=codes).stdout
