@@ -1,0 +1,84 @@
+"""The request in which the front passes one RPC call to the NFS service. No I/O.
+
+    `R` or `W` | number of signatures (1) | Ed25519 signatures (64 each) | stamp (8) | address size (1) | address | call
+
+The service answers with the RPC reply, with `REFUSED`, or with `encode_too_old`. The last two have had no effect.
+
+A signature stays valid, so whoever has seen a request could send it again. While the service remembers the reply to a
+change, that does no harm. When it forgets one, it raises a floor to that request's stamp, and it refuses every new
+change whose stamp is not above the floor. Only the front can give a call a new stamp. No clock has to be right.
+"""
+
+import hashlib
+import struct
+from typing import Callable, NamedTuple, Optional, Sequence
+
+READ_PREFIX, WRITE_PREFIX = b"R", b"W"
+REFUSED = b""
+"""The answer to a request that is malformed, or lacks the front's signature."""
+SIGNATURE_BYTES = 64
+SIGNATURES_MAX = 2
+"""During a rotation, the front signs with the current and the former key."""
+_HEAD = struct.Struct(">QB")
+_FLOOR_BYTES = 8
+"""Every RPC reply is longer."""
+
+
+class Call(NamedTuple):
+    """One call of an NFS client."""
+
+    address: bytes
+    """The client's IP address, in 4 or 16 bytes."""
+    record: bytes
+    """The RPC call, without record marking."""
+    stamp_us: int = 0
+    """The front's time when it signed."""
+
+
+def encode_payload(call: Call, *, is_read: bool, signers: Sequence[Callable[[bytes], bytes]] = ()) -> bytes:
+    """Return the request, without its label. Each signer takes data and returns its signature."""
+    prefix = READ_PREFIX if is_read else WRITE_PREFIX
+    body = _HEAD.pack(call.stamp_us, len(call.address)) + call.address + call.record
+    data = _signed_data(prefix, body)
+    return b"".join([prefix, bytes([len(signers)]), *(sign(data) for sign in signers), body])
+
+
+def payload_decoder(is_signed: Optional[Callable[[bytes, bytes], bool]]) -> Callable[[bytes], Optional[Call]]:
+    """Return the reverse of `encode_payload`, which gives None for a request that must be `REFUSED`.
+
+    `is_signed` takes data and a signature. Without it, the sender is not checked.
+    """
+
+    def decode(payload: bytes) -> Optional[Call]:
+        prefix = bytes(payload[:1])
+        if len(payload) < 2 or prefix not in (READ_PREFIX, WRITE_PREFIX) or payload[1] > SIGNATURES_MAX:
+            return None
+        start = 2 + payload[1] * SIGNATURE_BYTES
+        body = bytes(payload[start:])
+        if len(body) < _HEAD.size:
+            return None
+        stamp_us, address_bytes = _HEAD.unpack_from(body)
+        end = _HEAD.size + address_bytes
+        if address_bytes not in (4, 16) or len(body) < end:
+            return None
+        if is_signed is not None:
+            data = _signed_data(prefix, body)
+            if not any(is_signed(data, payload[at : at + SIGNATURE_BYTES]) for at in range(2, start, SIGNATURE_BYTES)):
+                return None
+        return Call(body[_HEAD.size : end], body[end:], stamp_us)
+
+    return decode
+
+
+def encode_too_old(floor_us: int) -> bytes:
+    """Return the answer to a change whose stamp is not above the floor."""
+    return floor_us.to_bytes(_FLOOR_BYTES, "big")
+
+
+def decode_too_old(answer: bytes) -> Optional[int]:
+    """Return the floor, or None for any other answer."""
+    return int.from_bytes(answer, "big") if len(answer) == _FLOOR_BYTES else None
+
+
+def _signed_data(prefix: bytes, body: bytes) -> bytes:
+    return b"SPARE NFS request\0" + prefix + hashlib.blake2b(body).digest()
