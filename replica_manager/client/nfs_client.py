@@ -23,8 +23,21 @@ Name = str | bytes
 _NFS: Final = 100003
 _MOUNT: Final = 100005
 _PROCEDURES: Final = {
-    **{"MNT": 1, "GETATTR": 1, "SETATTR": 2, "LOOKUP": 3, "READLINK": 5, "READ": 6, "WRITE": 7, "CREATE": 8},
-    **{"MKDIR": 9, "SYMLINK": 10, "REMOVE": 12, "RMDIR": 13, "RENAME": 14, "LINK": 15, "READDIR": 16},
+    "MNT": 1,
+    "GETATTR": 1,
+    "SETATTR": 2,
+    "LOOKUP": 3,
+    "READLINK": 5,
+    "READ": 6,
+    "WRITE": 7,
+    "CREATE": 8,
+    "MKDIR": 9,
+    "SYMLINK": 10,
+    "REMOVE": 12,
+    "RMDIR": 13,
+    "RENAME": 14,
+    "LINK": 15,
+    "READDIR": 16,
 }
 _AUTH_SYS: Final = 1
 _FILE_SYNC: Final = 2
