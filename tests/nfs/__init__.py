@@ -1,0 +1,1 @@
+"""Tests of the NFS service through the NFS client of Linux."""
