@@ -26,6 +26,7 @@ from images.services import outside
 from images.services.databases import host_steps, script_files, script_steps, sql_databases, tcp_port
 from images.services.front_key import public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
+from images.services.nfs_image import define_nfs
 from images.services.schema import (
     FRONT_KEY,
     SECRETS_DIRECTORY,
@@ -120,6 +121,8 @@ def define_service(
         RecipeInvalid: a secret is unusable.
         OSError: a source cannot be read, or a secret cannot be written.
     """
+    if service.nfs is not None:
+        return define_nfs(service, service.nfs, directory, secrets_directory)
     for variable, name in service.secret_environment.items():
         if name not in service.secrets and not (secrets_directory / name).is_file():
             message = f"{secrets_directory} lacks the file that `secret_environment` names for {variable}."

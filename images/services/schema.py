@@ -261,6 +261,17 @@ class Redis(Struct, frozen=True):
     """As in `Database`."""
 
 
+class Nfs(Struct, frozen=True):
+    """The service is SPARE's own file server, for the clients of `spare proxy --nfs-listen`."""
+
+    export: Annotated[
+        str, _text(rf"(?!.{{256}})(?:/{_SEGMENT})+", "the form /files, at most 255 characters, without a final slash")
+    ] = "/files"
+    quota_mib: Annotated[int, Meta(ge=1, le=262144)] = 512
+    root_squash: bool = True
+    """Whether a client's root acts as the user nobody."""
+
+
 class Http(Struct, frozen=True):
     """Where the service listens, if no preset provides the web server."""
 
@@ -464,6 +475,7 @@ class ServiceDescription(Struct, frozen=True):
     agreed_monotonic_clock: bool = False
     """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
     java: Java | None = None
+    nfs: Nfs | None = None
 
     @property
     def served_database(self) -> str | None:

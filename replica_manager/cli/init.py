@@ -72,7 +72,7 @@ def init(
     from replica_manager.hosts.cell_file import Host
     from replica_manager.hosts.errors import DeployError
     from replica_manager.hosts.new_cell import NewFront, create_cell
-    from replica_manager.services.new_site import database_steps
+    from replica_manager.services.new_site import client_steps
 
     words = " ".join(hosts).replace(",", " ").split()
     if hosts and not words:
@@ -83,6 +83,10 @@ def init(
         raise click.UsageError("--concurrent-writers needs --service postgresql")
     if slot and not hosts:
         raise click.UsageError("--slot needs --hosts")
+    if service == "nfs" and (domains or address or front_hosts):
+        raise click.UsageError(
+            "--domain, --address and --front-hosts do not apply to nfs; run `spare proxy --nfs-listen` on each client"
+        )
     if domains and not hosts:
         raise click.UsageError("--domain needs --hosts")
     if (address or front_hosts) and not domains:
@@ -115,7 +119,7 @@ def init(
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
     click.echo("\nNext, as root:" if not hosts else "\nNext (building the image needs root):")
     enter = [] if directory.samefile(".") else [f"cd {shlex.quote(str(directory))}"]
-    connect = database_steps(service, names[0] if names else "") if service in template_names() else []
+    connect = client_steps(service, names[0] if names else "") if service in template_names() else []
     for step in (*enter, *steps, "spare status", *connect):
         click.echo(f"  {step}")
     return ExitCode.OK

@@ -299,7 +299,7 @@ def _report_problems(deliveries: "Sequence[Delivery]") -> int:
 
 @keys.group()
 def front() -> None:
-    """Replace secrets/front_key, with which the proxy of a PostgreSQL cell signs its requests."""
+    """Replace secrets/front_key, with which the proxy of a PostgreSQL or NFS cell signs its requests."""
 
 
 @front.command("rotate")
@@ -354,5 +354,5 @@ def _front_secrets(config: "Config") -> tuple[Path, list[bytes]]:
         return file, front_secrets(read_secret(file.parent, file.name, is_trimmed=True).encode())
     except OSError as error:
         raise KeysError(
-            f"{file} cannot be read: {error.strerror}; run this in the site of a PostgreSQL cell"
+            f"{file} cannot be read: {error.strerror}; run this in the site of a PostgreSQL or NFS cell"
         ) from error

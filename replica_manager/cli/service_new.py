@@ -65,7 +65,7 @@ def new(
 
     DIRECTORY is created if it is missing. Existing files are never overwritten.
     """
-    from replica_manager.services.new_site import create_site, database_steps
+    from replica_manager.services.new_site import client_steps, create_site
 
     sources = template  # The parameter's name is part of the Python interface.
     if set(sources) <= set(template_names()):
@@ -73,7 +73,7 @@ def new(
             raise click.UsageError(
                 f"the example {sources[-1]} takes only --driver; for a directory, write ./{sources[-1]}"
             )
-        return _announce(directory, create_site(directory, sources[-1], driver), database_steps(sources[-1]))
+        return _announce(directory, create_site(directory, sources[-1], driver), client_steps(sources[-1]))
     from replica_manager.cli.image import ProgressLine
     from replica_manager.services.compose.conversion import Choices
     from replica_manager.services.compose_site import Origin, create_compose_site

@@ -118,10 +118,21 @@ def _instance(
 
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
+    _require_wrapped(site)
     if needs_http:
         _require_http(site)
     with Instance(catalog, site.build(catalog, ProgressLine().show)) as instance:
         yield site, instance
+
+
+def _require_wrapped(site: "Site") -> None:
+    from replica_manager.services.errors import ServiceError
+
+    if site.description.nfs is not None:
+        raise ServiceError(
+            f"This command tries out a wrapped application, but the service {site.description.name} is an NFS server.",
+            "To see its files, start the cell and `spare proxy --nfs-listen`, and mount the export.",
+        )
 
 
 def _require_http(site: "Site") -> None:
@@ -262,6 +273,7 @@ def rehearse(
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
     site = open_site(place, catalog)
+    _require_wrapped(site)
     _require_http(site)
     if fix and site.directory.parent == TEMPLATES.resolve():
         copy = f"spare service new DIRECTORY --from {site.directory.name}"

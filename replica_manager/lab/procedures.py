@@ -293,8 +293,8 @@ def _up_lines(config: Config) -> list[str]:
 
 
 def _client_addresses(config: Config) -> list[str]:
-    if _serves_database(config):
-        return ["`spare proxy --postgres-listen ADDRESS:PORT`"]
+    if option := _listener_option(config):
+        return [f"`spare proxy {option} ADDRESS:PORT`"]
     if url := gateway_url(config):
         return [f"the gateway at {url}"]
     if has_plain_proxy(config):
@@ -302,8 +302,9 @@ def _client_addresses(config: Config) -> list[str]:
     return [server.publish or server.public_address for server in config.server]
 
 
-def _serves_database(config: Config) -> bool:
+def _listener_option(config: Config) -> str:
     try:
-        return load_description(config.path.with_name(DESCRIPTION_FILE)).served_database is not None
+        service = load_description(config.path.with_name(DESCRIPTION_FILE))
     except ConfigError:
-        return False
+        return ""
+    return "--nfs-listen" if service.nfs else "--postgres-listen" if service.served_database else ""

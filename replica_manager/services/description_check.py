@@ -27,7 +27,8 @@ from images.services.compiler import (
     split_refusal,
 )
 from images.services.databases import tcp_port
-from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, ServiceDescription
+from images.services.nfs_image import disk_mib_min
+from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, Nfs, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import NGINX_SECTIONS, WEB_SECTIONS, web_tier
 from images.typed_text import decode_text
@@ -69,6 +70,7 @@ _NOT_WITH_SERVE: Final = (
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
     *("fixed_addresses", "agreed_monotonic_clock"),
 )
+_WITH_NFS: Final = ("name", "summary", "release", "memory_mib", "disk_mib", "secrets", "nfs")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")
 _SHELL_VARIABLES: Final = ("HOME", "IFS", "LANG", "PATH", "PWD", "SITE_URL", "USER", *_ADAPTER_VARIABLES)
 
@@ -99,6 +101,16 @@ def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription 
     parsed = parse(text, ServiceDescription)
     report = Report(find_positions(parsed.text), list(parsed.findings), parsed.broken_keys, bool(parsed.findings))
     service = decode_as(ServiceDescription, parsed.values, report)
+    if service.nfs is None:
+        _check_wrapped(service, path, report)
+    else:
+        _check_nfs(service, service.nfs, report)
+    if path.name == DESCRIPTION_FILE:
+        _check_cell_file(service, path.with_name(CELL_FILE), report)
+    return service, report.in_file_order()
+
+
+def _check_wrapped(service: ServiceDescription, path: Path, report: Report) -> None:
     check_server = _check_web if service.served_database is None else _check_served
     for rule in (
         check_server,
@@ -119,9 +131,19 @@ def _examine(path: Path, edited: str | None = None) -> tuple[ServiceDescription 
     check_java(service, report)
     check_container(service, path.parent, report)
     check_outside(service, path.parent, report)
-    if path.name == DESCRIPTION_FILE:
-        _check_cell_file(service, path.with_name(CELL_FILE), report)
-    return service, report.in_file_order()
+
+
+def _check_nfs(service: ServiceDescription, nfs: Nfs, report: Report) -> None:
+    for key in service.__struct_fields__:
+        if key not in _WITH_NFS and report.is_given((key,)):
+            report.error((key,), "does not apply with [nfs], where the cell runs only the file server", "remove it")
+    if service.secrets != [FRONT_KEY] and not report.is_partial:
+        hint = f'write secrets = ["{FRONT_KEY}"] at the top of the file'
+        report.error(("nfs",), "needs exactly one secret", hint, uses=(("secrets",),))
+    if service.disk_mib < disk_mib_min(nfs):
+        message = f"a quota of {nfs.quota_mib} MiB does not fit a disk of {service.disk_mib} MiB"
+        hint = f"lower it, or write disk_mib = {disk_mib_min(nfs)} at the top of the file"
+        report.error(("nfs", "quota_mib"), message, hint, uses=(("disk_mib",),))
 
 
 def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:

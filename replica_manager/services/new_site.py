@@ -23,6 +23,7 @@ from replica_manager.system.manual import locate_pages
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
 """In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
+NFS_PORT: Final = 2049
 
 RECOVERY_SECTION: Final = """
 [recovery]
@@ -107,10 +108,30 @@ stall_max_ms = 300000
 # A replica that loads a snapshot builds its indexes at the end.
 state_ms = {{timeout_s}}000
 """
-_DATABASE_CLIENTS: Final = f"""
+_NFS_CELL: Final = f"""\
+# A cell on this machine: two servers and a witness, which tolerate one fault.
+# docs/reference/configuration.md lists every key; `spare cell check` finds mistakes.
+[cell]
+name = "{{cell}}"
+
+[service]
+# Built from service.toml by `spare image build .`
+image = "{{image}}"
+# Only the proxy connects to the servers.
+listen = "framed"
+{RECOVERY_SECTION}
+[hypervisor]
+# "libvirt": virtual machines. "lxc": containers, faster and less isolated.
+driver = "{{driver}}"
+{{isolation}}
+[timeouts]
+# A replica that is this much slower than another one is suspected. Removing a large file takes time.
+stall_start_ms = 5000
+"""
+_CLIENTS: Final = """
 [byzantine]
-# `spare cell up` starts a proxy as the first client. `spare proxy --postgres-listen` is the second.
-clients = ["proxy", "{POSTGRES_CLIENT}"]
+# `spare cell up` starts a proxy as the first client. `spare proxy --{client}-listen` is the second.
+clients = ["proxy", "{client}"]
 """
 _GATEWAY: Final = """
 [gateway]
@@ -155,7 +176,7 @@ def create_site(
     """
     source = TEMPLATES / template
     service = load_description(source / DESCRIPTION_FILE)
-    cell = (_DATABASE_CELL if service.served_database else _CELL).format(
+    cell = (_NFS_CELL if service.nfs else _DATABASE_CELL if service.served_database else _CELL).format(
         cell=cell_name(directory, template),
         image=service.name,
         driver=driver,
@@ -165,14 +186,15 @@ def create_site(
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
     cell = adapt(cell)
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
-    if url and not service.served_database:
+    client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
+    if url and not client:
         description = _with_url(description, url)
     if locale is not None:
         description = _with_locale(description, locale)
     contents[directory / DESCRIPTION_FILE] = description.encode()
     given = tomllib.loads(cell)["cell"]
     has_gateway = service.has_rules and "kind" not in given  # hosts have another default
-    cell += _DATABASE_CLIENTS if service.served_database and "mode" in given and "kind" not in given else ""
+    cell += _CLIENTS.format(client=client) if client and "mode" in given and "kind" not in given else ""
     cell += _GATEWAY.format(address=urlsplit(service.url).netloc) if has_gateway else ""
     contents[directory / CELL_FILE] = locate_pages(cell).encode()
     require_absent(contents)
@@ -207,6 +229,21 @@ def container_cell(name: str, driver: str, address: str) -> str:
 
 def _isolation(driver: str) -> str:
     return 'isolation = "none"\n' if driver == "subprocess" else ""
+
+
+def client_steps(template: str, domain: str = "") -> list[str]:
+    """Like `database_steps`, but for an NFS server they lead to a mount."""
+    if (nfs := load_description(TEMPLATES / template / DESCRIPTION_FILE).nfs) is None:
+        return database_steps(template, domain)
+    return [
+        f"spare proxy --nfs-listen 127.0.0.1:{NFS_PORT}  # keeps running; continue in another terminal",
+        mount_command("127.0.0.1", NFS_PORT, nfs.export),
+    ]
+
+
+def mount_command(host: str, port: int, export: str) -> str:
+    """Return the Linux command that mounts an export without asking a portmapper."""
+    return f"mount -t nfs -o vers=3,proto=tcp,port={port},mountport={port},mountproto=tcp,nolock {host}:{export} /mnt"
 
 
 def database_steps(template: str, domain: str = "") -> list[str]:

@@ -36,7 +36,7 @@ def definition_of(site: Site) -> ImageDefinition:
     return define_service(site.description, site.directory, site.secrets_directory)
 
 
-@pytest.mark.parametrize("template", [name for name in template_names() if name != "postgresql"])
+@pytest.mark.parametrize("template", [name for name in template_names() if name not in ("nfs", "postgresql")])
 @pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
 def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: str, driver: str) -> None:
     directory = tmp_path / "2nd Site!"

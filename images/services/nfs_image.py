@@ -1,0 +1,60 @@
+"""The image of a description with `[nfs]`. It runs SPARE's own NFS server, and has no generic adapter."""
+
+import re
+import shlex
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from images.manifest import Manifest
+from images.recipe import ImageDefinition, RecipeFile, RecipeStep, load_recipe
+from images.services.front_key import public_half
+from images.services.schema import FRONT_KEY, SECRETS_DIRECTORY, Nfs, ServiceDescription
+from images.services.secrets import ensure_secrets
+
+DATA_DIRECTORY: Final = "/var/lib/spare-nfs"
+_KEY_FILE: Final = f"{SECRETS_DIRECTORY}/{PUBLIC_KEY}"
+_WRAPPER: Final = 'exec python3 -m exec_wrapper --link "$SPARE_LINK" --image "$SPARE_IMAGE" exec_wrapper.nfs'
+_MINIMAL_RECIPE: Final = "key-value"
+"""Supplies the kernel and the packages, so that both images share their cached layers."""
+_SYSTEM_MIB: Final = 512
+
+
+def define_nfs(service: ServiceDescription, nfs: Nfs, directory: Path, secrets_directory: Path) -> ImageDefinition:
+    """Like `compiler.define_service`. The image holds no secret, only the public half of the front key."""
+    key = public_half(ensure_secrets(secrets_directory, [FRONT_KEY])[FRONT_KEY])
+    recipe = structs.replace(
+        load_recipe(_MINIMAL_RECIPE),
+        name=service.name,
+        summary=service.summary,
+        release=service.release,
+        memory_mib=service.memory_mib,
+        disk_mib=service.disk_mib,
+        entry=f"{_WRAPPER} {shlex.join(adapter_arguments(nfs))}",
+        files=(RecipeFile(_KEY_FILE, key.decode()),),
+        steps=(RecipeStep("creating the data directory", f"mkdir -m 700 {DATA_DIRECTORY}"),),
+        variants={},
+    )
+    return ImageDefinition(service.name, recipe, None, False, directory)
+
+
+def adapter_arguments(nfs: Nfs) -> list[str]:
+    """Return the arguments of `exec_wrapper.nfs` in a domain."""
+    return [
+        *("--directory", DATA_DIRECTORY, "--front-key", _KEY_FILE),
+        *("--export", nfs.export, "--quota-bytes", str(nfs.quota_mib << 20)),
+        *(() if nfs.root_squash else ("--no-root-squash",)),
+    ]
+
+
+def disk_mib_min(nfs: Nfs) -> int:
+    """Return the smallest disk for a quota: the rows, a second copy while a state is loaded, and SQLite's overhead."""
+    return 3 * nfs.quota_mib + _SYSTEM_MIB
+
+
+def quota_bytes_of(manifest: Manifest) -> int | None:
+    """Return the quota of an image, or None if it is not an NFS server."""
+    found = re.match(rf"{re.escape(_WRAPPER)} .*--quota-bytes (\d+)", manifest.entry)
+    return int(found[1]) if found else None

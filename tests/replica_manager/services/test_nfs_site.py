@@ -1,0 +1,87 @@
+"""The site that `spare init --service nfs` creates."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from images.catalog import Catalog
+from images.overlay import PROJECT_ROOT, collect_inputs
+from images.services.front_key import public_half
+from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.services.description_check import check_description
+from replica_manager.services.site import open_site
+from tests.replica_manager.services.test_new_site import definition_of, new_site
+
+
+def run(*words: object) -> str:
+    result = CliRunner().invoke(spare, list(map(str, words)))
+    return f"{result.output}{result.exception or ''}"
+
+
+def edited(directory: Path, old: str, new: str) -> Path:
+    new_site(directory, "nfs")
+    file = directory / "service.toml"
+    file.write_text(file.read_text().replace(old, new))
+    return file
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft"])
+def test_a_new_site_has_a_strict_cell_and_steps_that_end_in_a_mount(tmp_path: Path, mode: str) -> None:
+    *_, proxy, mount = run("init", tmp_path, "--service", "nfs", "--mode", mode).splitlines()
+    assert "spare proxy --nfs-listen 127.0.0.1:2049" in proxy
+    assert mount.endswith("nolock 127.0.0.1:/files /mnt")
+    config = load(tmp_path / "spare.toml")
+    assert (config.service.listen, config.service.determinism) == ("framed", "strict")
+    assert ("nfs" in config.byzantine.clients[1:]) == (mode != "spare")
+    assert check_description(tmp_path / "service.toml") == []
+
+
+def test_the_image_gets_only_the_public_half_of_the_key(tmp_path: Path) -> None:
+    site = new_site(tmp_path, "nfs")
+    secret, definition = site.secret("front_key").encode(), definition_of(site)
+    files = {file.path: file.content for file in collect_inputs(definition, PROJECT_ROOT).files}
+    assert files["/etc/spare/secrets/front_key.pub"] == public_half(secret)
+    assert not any(secret in content for content in files.values())
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "ending"),
+    [
+        ('"/files"', '"/srv/a"', "--export /srv/a --quota-bytes 1073741824"),
+        ("quota_mib = 1024", "quota_mib = 1", "--quota-bytes 1048576"),
+        ("= true", "= false", "--no-root-squash"),
+    ],
+)
+def test_each_setting_reaches_the_server(tmp_path: Path, old: str, new: str, ending: str) -> None:
+    assert definition_of(open_site(edited(tmp_path, old, new), Catalog(tmp_path))).recipe.entry.endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('"/files"', '"/a b"', "the form /files"),
+        ('"/files"', f'"/{"a" * 255}"', "at most 255"),
+        ("quota_mib = 1024", "quota_mib = 2000", "write disk_mib = 6512"),
+        ('["front_key"]', "[]", "needs exactly one secret"),
+        ("[nfs]", 'state = ["/data"]\n[nfs]', "does not apply with [nfs]"),
+        ("[nfs]", "[redis]\n[nfs]", "does not apply with [nfs]"),
+        ("[nfs]", '[[step]]\nname = "a"\nrun = "true"\n[nfs]', "does not apply with [nfs]"),
+    ],
+)
+def test_a_mistake_is_one_error(tmp_path: Path, old: str, new: str, message: str) -> None:
+    (finding,) = check_description(edited(tmp_path, old, new))
+    assert finding.severity == "error"
+    assert message in finding.render("service.toml")
+
+
+@pytest.mark.parametrize("words", [["rehearse"], ["get", "--site"], ["shell", "--site"]])
+def test_commands_for_wrapped_applications_refuse(tmp_path: Path, words: list[str]) -> None:
+    new_site(tmp_path, "nfs")
+    assert "is an NFS server" in run("service", *words, tmp_path)
+
+
+def test_a_front_with_certificates_is_refused(tmp_path: Path) -> None:
+    assert "do not apply to nfs" in run("init", tmp_path, "--service=nfs", "--hosts=a,b,c", "--domain=files.example")
+    assert not any(tmp_path.iterdir())
