@@ -71,6 +71,8 @@ class ServiceAdapter(Protocol):
 
     It may also have the generator `check_disk()`, which looks for damage in its files; see `scrub.steps`. That may be
     advanced in any thread, and also during reads and snapshots, but never during another call.
+
+    It may have the method `limit_results` of `Rewindable` without the other two.
     """
 
     @property

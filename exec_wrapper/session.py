@@ -209,7 +209,7 @@ class Session:
         self._wants_updates, self.wants_notices = True, False
         self._scrubber = None
         adapter = self._adapter
-        if isinstance(adapter, Rewindable):
+        if hasattr(adapter, "limit_results"):
             adapter.limit_results(message.frame_bytes_max - EXECUTED_OVERHEAD_BYTES)
         is_concurrent = self._start_stream is not None
         names = (adapter.service, adapter.version, self._image)

@@ -1,0 +1,224 @@
+"""Makes a `ServiceAdapter` of one function over keys and values."""
+
+from contextlib import closing
+from pathlib import Path
+from typing import Callable, Dict, Iterator, Optional, Sequence, Tuple, Union
+
+from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
+from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
+from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES
+from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
+from exec_wrapper.records.check import check_table
+from exec_wrapper.records.encoding import Update, decode_snapshot, decode_update, encode_snapshot, encode_update
+from exec_wrapper.records.rows import OutsideLabel, Rows, StoreFull, checked_quota
+from exec_wrapper.records.table import Table, connect, write_table
+from exec_wrapper.scrub.steps import Check, until_replaced
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
+from exec_wrapper.state_parts import cut_into_parts
+
+QUOTA_BYTES_DEFAULT = 1 << 30
+STORE_FULL = b"error: the store is full, and nothing was changed; delete data or raise the quota"
+RESULT_TOO_LARGE = b"error: the result exceeds [limits] frame_bytes_max, and nothing was changed; split the request"
+"""Replicas vote on these two replies, so their texts must not change."""
+
+_HEADROOM_BYTES = 64
+"""An update must also fit into the frame that takes it to a passive replica."""
+_NO_CHANGE = Update((), ())
+
+Handle = Callable[[bytes, RequestContext, Rows], bytes]
+
+
+class RecordAdapter:
+    """Runs each request in a transaction, one at a time, and derives its update from the rows that it changes."""
+
+    snapshot: Snapshot = "concurrent"
+    lanes = 1
+
+    def __init__(
+        self,
+        handle: Handle,
+        directory: Union[Path, str],
+        *,
+        service: str,
+        version: str = "1",
+        state_format: int = 1,
+        read_prefixes: Sequence[bytes] = (),
+        quota_bytes: int = QUOTA_BYTES_DEFAULT,
+        is_labelled: bool = False,
+    ) -> None:
+        """Open the store, or create an empty one.
+
+        Args:
+            handle: returns the reply to a request. It must depend only on its arguments, and must not keep `rows`.
+            directory: holds the files of this store alone.
+            service: the name of the service.
+            version: for display only.
+            state_format: the version of the service's keys and values. Rows of lower formats are loaded unchanged.
+            read_prefixes: requests that start with one of these bypass the log, unless they change something.
+            quota_bytes: the quota of a new store. The first change makes it part of the state, so that images with
+                different values still agree. From then on, only a request can change it.
+            is_labelled: whether each request ends with a label; see `protocol.buckets`.
+
+        Raises:
+            UsageError: the quota is out of range.
+        """
+        self.service, self.version, self.state_format = service, version, state_format
+        self.read_prefixes = tuple(read_prefixes)
+        self._handle, self._directory, self._is_labelled = handle, Path(directory).absolute(), is_labelled
+        try:
+            self._first_quota_bytes = checked_quota(quota_bytes)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+        self._table = Table(self._directory)
+        self._cursor = self._table.head.cursor
+        self.limit_results(FRAME_BYTES_MAX - EXECUTED_OVERHEAD_BYTES)
+
+    def limit_results(self, bytes_max: int) -> None:
+        """Refuse each request whose reply and update together do not fit into `bytes_max`."""
+        self._result_bytes_max = bytes_max - _HEADROOM_BYTES
+
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        """Run the service's function, and commit its changes with the cursor."""
+        try:
+            outcome, change = self._run(bytes(request), context)
+            if outcome.update:
+                self._table.commit(context.sequence + 1, change.growth_bytes, change.quota_bytes)
+        finally:
+            self._table.roll_back()
+        self._cursor = context.sequence + 1
+        return outcome
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """Commit a batch. Between deletions of ranges, only the last value of each key is written."""
+        values: Dict[bytes, Optional[bytes]] = {}
+        growth_bytes = quota_bytes = 0
+        try:
+            for _, update in updates:
+                change = decode_update(update)
+                for bounds in change.ranges:
+                    self._flush(values)
+                    self._table.delete_range(*bounds)
+                values.update(change.values)
+                growth_bytes, quota_bytes = growth_bytes + change.growth_bytes, change.quota_bytes or quota_bytes
+            if updates:
+                self._flush(values)
+                self._table.commit(up_to + 1, growth_bytes, quota_bytes)
+        except ValueError as error:
+            raise UpdateNotApplied(str(error)) from error
+        finally:
+            self._table.roll_back()
+        self._cursor = up_to + 1
+
+    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
+        """Return the rows as they are now, from a read transaction of their own."""
+        self._require_format(state_format)
+        parts = self._snapshot_parts(part_bytes_max)
+        next(parts)
+        return parts
+
+    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
+        """Replace the state durably. Nothing changes until the last part has arrived."""
+        self._require_format(state_format)
+        try:
+            quota_bytes, rows = decode_snapshot(parts)
+            write_table(self._directory, rows, point, quota_bytes)
+        except ValueError as error:
+            raise UpdateNotApplied(str(error)) from error
+        self._table.close()
+        self._table, self._cursor = Table(self._directory), point
+
+    def cursor(self) -> int:
+        """Return the cursor."""
+        return self._cursor
+
+    def sync(self) -> int:
+        """Make the state and the cursor durable."""
+        if self._table.head.cursor != self._cursor:
+            self._table.commit(self._cursor)
+        self._table.sync()
+        return self._cursor
+
+    def begin_reads(self) -> None:
+        """Reads need no preparation."""
+
+    def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
+        """Decline a request that changes anything. No other read can see that change, since there is one lane."""
+        try:
+            outcome, _ = self._run(bytes(request), context)
+        finally:
+            self._table.roll_back()
+        return None if outcome.update else outcome.reply
+
+    def end_reads(self, up_to: int) -> None:
+        """Move the cursor past the reads."""
+        self._cursor = up_to + 1
+
+    def check_disk(self) -> Check:
+        """Look for damage in the file."""
+        yield from until_replaced(lambda: self._table, check_table(self._table))
+
+    def close(self) -> None:
+        """Close the files."""
+        self._table.close()
+
+    def _run(self, request: bytes, context: RequestContext) -> Tuple[Outcome, Update]:
+        """Run a request, and leave its transaction open. It may be committed only if there is an update."""
+        handle, buckets, mark = self._handle, ALL_BUCKETS, b""
+        if request.startswith(PREFIX):
+            handle = _handle_operator
+        elif self._is_labelled:
+            label = decode_label(request)
+            if label is None:
+                return _refusal(bytes([INVALID_LABEL]))
+            request, buckets, mark = request[:-LABEL_BYTES], label[1], bytes([ANSWERED])
+        rows = Rows(self._table, self._first_quota_bytes, buckets)
+        try:
+            reply = mark + handle(request, context, rows)
+        except OutsideLabel as outside:
+            return _refusal(bytes(outside.args))
+        except StoreFull:
+            return _refusal(mark + STORE_FULL)
+        change = rows.as_update()
+        update = encode_update(change)
+        if len(reply) + len(update) > self._result_bytes_max:
+            return _refusal(mark + RESULT_TOO_LARGE)
+        return Outcome(reply, update), change
+
+    def _flush(self, values: Dict[bytes, Optional[bytes]]) -> None:
+        for key, value in values.items():
+            self._table.write(key, value)
+        values.clear()
+
+    def _snapshot_parts(self, part_bytes_max: int) -> Iterator[bytes]:
+        """Yield once when the content is fixed, and then the parts."""
+        query = "SELECT key, value FROM records ORDER BY key"
+        with closing(connect(self._table.path)) as database, closing(database.execute(query)) as rows:
+            pieces = encode_snapshot(rows, self._table.head.quota_bytes)
+            yield b""
+            yield from cut_into_parts(pieces, part_bytes_max)
+
+    def _require_format(self, state_format: int) -> None:
+        if state_format > self.state_format:
+            raise AdapterError("state format %d needs a newer version of %s" % (state_format, self.service))
+
+
+def _refusal(reply: bytes) -> Tuple[Outcome, Update]:
+    return Outcome(reply, b""), _NO_CHANGE
+
+
+def _handle_operator(payload: bytes, context: RequestContext, rows: Rows) -> bytes:
+    """Answer the management command `quota [BYTES]`. Servers accept such a payload only from an operator."""
+    request = decode_operator_request(payload)
+    if request is None or (request.kind, request.name) != (COMMAND, "quota") or len(request.arguments) > 1:
+        return _command_reply(2, b"the only management command of this service is: quota [BYTES]\n")
+    for word in request.arguments:
+        if not (word.isascii() and word.isdecimal() and len(word) <= 18 and int(word)):
+            return _command_reply(2, b"give the quota as a positive number of bytes, with at most 18 digits\n")
+        rows.set_quota(int(word))
+    return _command_reply(0, b"%d of %d bytes are used\n" % rows.usage())
+
+
+def _command_reply(exit_status: int, output: bytes) -> bytes:
+    head = b"HTTP/1.1 200 OK\r\n%s: %d\r\nContent-Length: %d\r\n\r\n"
+    return head % (EXIT_STATUS_HEADER, exit_status, len(output)) + output

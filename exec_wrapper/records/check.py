@@ -1,0 +1,73 @@
+"""Looks for damage in the file of a record store. Each step has a new connection, and thus no cached pages."""
+
+import os
+import sqlite3
+from contextlib import closing
+from typing import Any, Callable, Optional, Tuple
+
+from exec_wrapper.records.table import BATCH_BYTES, BATCH_ROWS_MAX, Table, checksum, connect, read_head
+from exec_wrapper.scrub.steps import Check, Damage
+
+_EVICTED_BYTES = 8 << 20
+_ROWS = """
+SELECT rowid, key, value, checksum, (SELECT rowid FROM records WHERE key = own.key)
+FROM records AS own WHERE rowid >= ? ORDER BY rowid
+"""
+_INDEX = "SELECT key, (SELECT key FROM records WHERE rowid = own.rowid) FROM records AS own WHERE key >= ? ORDER BY key"
+_NOT_DAMAGE = ("database is locked", "database or disk is full", "unable to open")
+"""Before Python 3.11, only its text identifies an error of SQLite."""
+
+_Verdict = Optional[Tuple[Any, int]]
+"""Where to continue, and the bytes that were read; None for damage."""
+
+
+def check_table(table: Table) -> Check:
+    """Verify the checksums of the head and of each row, and that the rows and their index match."""
+    if not table.path.exists():
+        raise Damage("%s is missing" % table.path)
+    try:
+        with closing(connect(table.path)) as database:
+            database.execute("PRAGMA wal_checkpoint(PASSIVE)")
+        for descriptor in table.descriptors:  # SQLite reads through the page cache, which would hide damage.
+            for offset in range(0, os.fstat(descriptor).st_size, _EVICTED_BYTES):
+                os.posix_fadvise(descriptor, offset, _EVICTED_BYTES, os.POSIX_FADV_DONTNEED)
+                yield 0
+        with closing(connect(table.path)) as database:
+            read_head(database, table.path)
+            ((last_id, last_key),) = database.execute("SELECT max(rowid), (SELECT max(key) FROM records) FROM records")
+        if (last_id, last_key) != (None, None):
+            if not isinstance(last_id, int) or not isinstance(last_key, bytes):
+                raise Damage("the index in %s is damaged" % table.path)
+            yield from _walk(table, _ROWS, 0, last_id, _check_row)
+            yield from _walk(table, _INDEX, b"", last_key, _check_entry)
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        if str(error).startswith(_NOT_DAMAGE):
+            raise
+        raise Damage("SQLite cannot read %s" % table.path) from error  # Its own message may quote a value.
+
+
+def _walk(table: Table, query: str, start: Any, last: Any, check: Callable[..., _Verdict]) -> Check:
+    """Check batches up to `last`, so that the check ends even if rows are appended faster than it reads them."""
+    while start <= last:
+        size = count = 0
+        with closing(connect(table.path)) as database, closing(database.execute(query, (start,))) as found:
+            for row in found:
+                verdict = check(*row)
+                if verdict is None or verdict[0] <= start:
+                    raise Damage("a row or its index entry in %s is damaged" % table.path)
+                start, size, count = verdict[0], size + verdict[1], count + 1
+                if size >= BATCH_BYTES or count == BATCH_ROWS_MAX:
+                    break
+        if not count:
+            return
+        yield size
+
+
+def _check_row(row_id: int, key: object, value: object, stored: object, indexed_id: object) -> _Verdict:
+    if isinstance(key, bytes) and isinstance(value, bytes) and (stored, indexed_id) == (checksum(key, value), row_id):
+        return row_id + 1, len(key) + len(value)
+    return None
+
+
+def _check_entry(key: object, key_of_row: object) -> _Verdict:
+    return (key + b"\0", len(key)) if isinstance(key, bytes) and key == key_of_row else None

@@ -1,0 +1,121 @@
+"""Updates and snapshots of the record store. No I/O. The decoders raise `ValueError` for malformed input.
+
+Source: docs/internals/formats/records.md.
+"""
+
+import struct
+from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple
+
+UPDATE_MAGIC = b"REC1"
+SNAPSHOT_MAGIC = b"records 1\n"
+ROW_OVERHEAD_BYTES = 32
+"""What a row counts towards the quota besides its key and value. Replies depend on it, so it must not change."""
+QUOTA_BYTES_MAX = 1 << 60
+
+_UPDATE_HEAD = struct.Struct(">4sQqII")
+_QUOTA = struct.Struct(">Q")
+_LENGTHS = struct.Struct(">II")
+_ABSENT = 0xFFFFFFFF
+
+Row = Tuple[bytes, bytes]
+Pair = Tuple[bytes, Optional[bytes]]
+
+
+class Update(NamedTuple):
+    """What one request has changed."""
+
+    ranges: Sequence[Pair]
+    """The start and the end of each deleted range, sorted. They are applied first. An end of None is no limit."""
+    values: Sequence[Pair]
+    """Keys and their new values, sorted. None deletes the key."""
+    growth_bytes: int = 0
+    """The change of the used bytes."""
+    quota_bytes: int = 0
+    """The new quota, or 0 to keep it."""
+
+
+def row_bytes(key: bytes, value: bytes) -> int:
+    """Return what a row counts towards the quota."""
+    return len(key) + len(value) + ROW_OVERHEAD_BYTES
+
+
+def encode_update(update: Update) -> bytes:
+    """Return the encoding, which is empty if nothing has changed."""
+    if not any(update):
+        return b""
+    ranges, values, growth_bytes, quota_bytes = update
+    head = _UPDATE_HEAD.pack(UPDATE_MAGIC, quota_bytes, growth_bytes, len(ranges), len(values))
+    return b"".join([head, *(_encode_pair(*pair) for pair in (*ranges, *values))])
+
+
+def decode_update(data: bytes) -> Update:
+    """Reverse `encode_update`."""
+    if not data:
+        return Update([], [])
+    reader = _Reader([data], "update")
+    magic, quota_bytes, growth_bytes, range_count, value_count = _UPDATE_HEAD.unpack(reader.take(_UPDATE_HEAD.size))
+    if magic != UPDATE_MAGIC:
+        raise ValueError("this is not an update of the record store")
+    ranges = [reader.pair() for _ in range(range_count)]
+    values = [reader.pair() for _ in range(value_count)]
+    reader.require_end()
+    return Update(ranges, values, growth_bytes, quota_bytes)
+
+
+def encode_snapshot(rows: Iterable[Row], quota_bytes: int = 0) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot of `rows`, which are sorted by key. A quota of 0 leaves it to the service."""
+    yield SNAPSHOT_MAGIC + _QUOTA.pack(quota_bytes)
+    for key, value in rows:
+        yield _encode_pair(key, value)
+    yield _encode_pair(b"", None)
+
+
+def decode_snapshot(parts: Iterable[bytes]) -> Tuple[int, Iterator[Row]]:
+    """Return the quota and the rows. The iterator reads `parts` as it goes, and to their end."""
+    reader = _Reader(parts, "snapshot")
+    if reader.take(len(SNAPSHOT_MAGIC)) != SNAPSHOT_MAGIC:
+        raise ValueError("this is not a snapshot of the record store")
+    return _QUOTA.unpack(reader.take(_QUOTA.size))[0], _decode_rows(reader)
+
+
+def _decode_rows(reader: "_Reader") -> Iterator[Row]:
+    previous = None
+    for key, value in iter(reader.pair, (b"", None)):
+        if value is None or (previous is not None and key <= previous):
+            raise ValueError("the snapshot has a key that is out of order or has no value")
+        yield key, value
+        previous = key
+    reader.require_end()
+
+
+def _encode_pair(first: bytes, second: Optional[bytes]) -> bytes:
+    return _LENGTHS.pack(len(first), _ABSENT if second is None else len(second)) + first + (second or b"")
+
+
+class _Reader:
+    """Reads fields that may span several parts."""
+
+    def __init__(self, parts: Iterable[bytes], subject: str) -> None:
+        self._parts, self._subject = iter(parts), subject
+        self._rest = memoryview(b"")
+
+    def take(self, count: int) -> bytes:
+        pieces = []
+        while count > len(self._rest):
+            pieces.append(self._rest)
+            count -= len(self._rest)
+            part = next(self._parts, None)
+            if part is None:
+                raise ValueError("the %s is truncated" % self._subject)
+            self._rest = memoryview(part)
+        pieces.append(self._rest[:count])
+        self._rest = self._rest[count:]
+        return b"".join(pieces)
+
+    def pair(self) -> Pair:
+        first, second = _LENGTHS.unpack(self.take(_LENGTHS.size))
+        return self.take(first), None if second == _ABSENT else self.take(second)
+
+    def require_end(self) -> None:
+        if self._rest or any(self._parts):
+            raise ValueError("the %s has bytes after its end" % self._subject)
