@@ -22,6 +22,11 @@ def signing_key(secret: bytes) -> Ed25519PrivateKey:
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"SPARE SQL front\0" + secret).digest())
 
 
+def signing_keys(line: bytes) -> list[Ed25519PrivateKey]:
+    """Return the keys with which a proxy signs each request."""
+    return [signing_key(one) for one in front_secrets(line)]
+
+
 def public_half(line: bytes) -> bytes:
     """Return the public key of the current secret, in hexadecimal."""
     return signing_key(front_secrets(line)[0]).public_key().public_bytes_raw().hex().encode()

@@ -1,4 +1,4 @@
-"""`spare proxy`: serves HTTP or PostgreSQL clients, and hides server failures from them."""
+"""`spare proxy`: serves HTTP, PostgreSQL or NFS clients, and hides server failures from them."""
 
 import contextlib
 import dataclasses
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from replica_manager.client.failover_client import Dial
     from replica_manager.config.schema import Config
+    from replica_manager.intake.forwarding import IpNetwork
     from replica_manager.protocol.addresses import Address
     from replica_manager.proxy.monitor import ProxyMonitor
     from replica_manager.proxy.server import ProxySettings
@@ -34,6 +35,8 @@ SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
 """The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
 STDOUT, STDERR = 1, 2
 POSTGRES_IDLE_S = 10.0
+NFS_REQUEST_BYTES = 260 * 1024
+"""Enough for the largest call, with its signatures."""
 _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
 
 
@@ -42,7 +45,7 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     "--listen",
     "listen",
     metavar="ADDRESS:PORT",
-    help="Address on which to accept HTTP clients. Required without --framed-listen, --postgres-listen or --outside.",
+    help="Address on which to accept HTTP clients. Required without another kind of client or --outside.",
 )
 @click.option(
     "--inside",
@@ -103,7 +106,7 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     metavar="NAME",
     help=(
         "Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]; with "
-        "--postgres-listen, `postgres` if it is listed]"
+        "--postgres-listen or --nfs-listen, `postgres` or `nfs` if it is listed]"
     ),
 )
 @click.option(
@@ -120,6 +123,18 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     "--postgres-idle-s",
     type=click.FloatRange(0, 86400, min_open=True),
     help=f"Seconds for which an idle transaction may keep others waiting.  [default: {POSTGRES_IDLE_S:g}]",
+)
+@click.option("--nfs-listen", metavar="ADDRESS:PORT", help="Address on which to accept NFS clients and their mounts.")
+@click.option(
+    "--nfs-allow",
+    multiple=True,
+    metavar="NETWORK",
+    help="Admit only NFS clients in this network. May be repeated. Required unless --nfs-listen is a loopback address.",
+)
+@click.option(
+    "--nfs-key",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The secret front_key of the cell's image.  [default: secrets/front_key next to the cell file]",
 )
 @click.option(
     "--outside",
@@ -183,9 +198,12 @@ def proxy(
     postgres_listen: str | None = None,
     postgres_key: Path | None = None,
     postgres_idle_s: float | None = None,
+    nfs_listen: str | None = None,
+    nfs_allow: tuple[str, ...] = (),
+    nfs_key: Path | None = None,
     **http_options: Any,
 ) -> None:
-    """Serve HTTP or PostgreSQL clients, and fail over between servers.
+    """Serve HTTP, PostgreSQL or NFS clients, and fail over between servers.
 
     Runs in the foreground until Ctrl-C or SIGTERM, ideally close to the clients. When a server fails, the proxy retries
     its requests on another one. It uses the framed protocol, so each request is executed at most once. The cell needs
@@ -198,27 +216,30 @@ def proxy(
 
     With --postgres-listen, it accepts the clients of a PostgreSQL cell. They must all use the same proxy.
 
+    With --nfs-listen, it accepts the clients of an NFS cell, and believes the user ids that they state.
+
     Status 503 with Retry-After means that the request was not executed. 502 means that there is no reply; the body
     states whether the request was executed. 504 means that the outcome is unknown.
     """
     from replica_manager.admin.fault_model import fault_model
 
     stop_heartbeat()
-    if listen is None and framed_listen is None and outside is None and postgres_listen is None:
+    if all(one is None for one in (listen, framed_listen, outside, postgres_listen, nfs_listen)):
         raise click.UsageError("Missing option '--listen'.")
     gateway, log_format = _gateway_options(outside, user), None if access_log == "off" else access_log
-    *addresses, metrics = _addresses(listen, framed_listen, postgres_listen, metrics_listen)
+    *addresses, metrics = _addresses(listen, framed_listen, postgres_listen, nfs_listen, metrics_listen)
     if drain_s and metrics is None:
         raise click.UsageError("--drain-s needs --metrics-listen, where the load balancer checks /healthz")
     config = _with_http_options(settings.load(), has_access_log=bool(log_format), **http_options)
     deadline_ms, state_dir = round(_deadline_s(config, deadline_s) * 1000), state_dir or _default_state_dir()
     monitoring = (metrics, log_format, certificate_status, drain_s)
     postgres = _postgres_options(config, postgres_listen, postgres_key, postgres_idle_s)
+    nfs = _nfs_options(config, addresses[-1], nfs_allow, nfs_key)
     options = _Options(
-        addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, postgres, *monitoring
+        addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, postgres, nfs, *monitoring
     )
     is_plain = not any(
-        (gateway, postgres, framed_listen, inside, metrics, log_format, link_key, *http_options.values())
+        (gateway, postgres, nfs, framed_listen, inside, metrics, log_format, link_key, *http_options.values())
     )
     if is_plain and _is_gateway_at(config, listen):
         _wait_beside_gateway(config)
@@ -227,7 +248,7 @@ def proxy(
             raise click.UsageError(
                 f'--link-key does not apply to mode = "{config.cell.mode}": its links use the TLS key of --client'
             )
-        _run_voting(config, options, _client_name(config, client, is_postgres=postgres is not None))
+        _run_voting(config, options, _client_name(config, client, options))
     elif framed_listen is not None or client is not None:
         raise click.UsageError(
             f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
@@ -249,11 +270,16 @@ class _PostgresOptions(NamedTuple):
     readers_keep_turn: bool
 
 
+class _NfsOptions(NamedTuple):
+    key: bytes
+    allowed: "Sequence[IpNetwork]"
+
+
 class _Options(NamedTuple):
     """The checked options that apply in every mode."""
 
     addresses: "Sequence[Address | None]"
-    """For HTTP, the framed protocol and PostgreSQL."""
+    """For HTTP, the framed protocol, PostgreSQL and NFS."""
     inside: bool
     deadline_ms: int
     connections_max: int
@@ -261,6 +287,7 @@ class _Options(NamedTuple):
     state_dir: Path
     gateway: _GatewayOptions | None
     postgres: _PostgresOptions | None
+    nfs: _NfsOptions | None
     metrics_address: "Address | None"
     access_format: str | None
     certificate_status: Path | None
@@ -282,22 +309,55 @@ def _postgres_options(
         if key_file is not None or idle_s is not None:
             raise click.UsageError("--postgres-key and --postgres-idle-s need --postgres-listen")
         return None
+    key = _front_key(config, key_file, "--postgres-key")
+    return _PostgresOptions(
+        key, idle_s or POSTGRES_IDLE_S, config.service.concurrent_writers, config.service.readers_keep_turn
+    )
+
+
+def _nfs_options(
+    config: "Config", address: "Address | None", networks: "Sequence[str]", key_file: Path | None
+) -> _NfsOptions | None:
+    if address is None:
+        if networks or key_file is not None:
+            raise click.UsageError("--nfs-allow and --nfs-key need --nfs-listen")
+        return None
+    from ipaddress import ip_network
+
+    from replica_manager.config.value_rules import network_problem
+    from replica_manager.intake.forwarding import is_among, parse_ip
+    from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS
+
+    for problem in filter(None, map(network_problem, networks)):
+        raise click.BadParameter(problem, param_hint="--nfs-allow")
+    if not networks and address.host != "localhost" and not is_among(parse_ip(address.host), LOOPBACK_NETWORKS):
+        raise click.UsageError(
+            f"an NFS client that reaches {address.text} can act as any user: name the networks that you trust with "
+            "--nfs-allow, or listen on 127.0.0.1"
+        )
+    if config.limits.request_bytes_max < NFS_REQUEST_BYTES:
+        raise click.UsageError(f"--nfs-listen needs a request_bytes_max of at least {NFS_REQUEST_BYTES} in [limits]")
+    return _NfsOptions(_front_key(config, key_file, "--nfs-key"), tuple(map(ip_network, networks)) or LOOPBACK_NETWORKS)
+
+
+def _front_key(config: "Config", key_file: Path | None, option: str) -> bytes:
     from images.services.schema import FRONT_KEY
     from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 
     file = key_file or config.path.parent / SECRETS_DIRECTORY_NAME / FRONT_KEY
     try:
-        key = read_secret(file.parent, file.name, is_trimmed=True)
+        return read_secret(file.parent, file.name, is_trimmed=True).encode()
     except OSError as error:
         message = f"{file} cannot be read: {error.strerror}; name the {FRONT_KEY} with which the cell's image was built"
-        raise click.BadParameter(message, param_hint="--postgres-key") from error
-    return _PostgresOptions(
-        key.encode(), idle_s or POSTGRES_IDLE_S, config.service.concurrent_writers, config.service.readers_keep_turn
-    )
+        raise click.BadParameter(message, param_hint=option) from error
 
 
 def _addresses(
-    listen: str | None, framed_listen: str | None, postgres_listen: str | None, metrics_listen: str | None
+    listen: str | None,
+    framed_listen: str | None,
+    postgres_listen: str | None,
+    nfs_listen: str | None,
+    metrics_listen: str | None,
 ) -> "Sequence[Address | None]":
     http, framed = _parsed(listen, "--listen"), _parsed(framed_listen, "--framed-listen")
     if http is not None and http == framed:
@@ -308,7 +368,10 @@ def _addresses(
     postgres = _parsed(postgres_listen, "--postgres-listen")
     if postgres is not None and postgres in (http, framed, metrics):
         raise click.UsageError("--postgres-listen needs a port of its own")
-    return http, framed, postgres, metrics
+    nfs = _parsed(nfs_listen, "--nfs-listen")
+    if nfs is not None and nfs in (http, framed, metrics, postgres):
+        raise click.UsageError("--nfs-listen needs a port of its own")
+    return http, framed, postgres, nfs, metrics
 
 
 def _run_failover(config: "Config", options: _Options, link_key: Path | None) -> None:
@@ -380,6 +443,7 @@ def _parts(
     config: "Config", options: _Options, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
 ) -> Iterator[tuple[socket.socket | None, socket.socket | None, list[object]]]:
     """Yield the sockets for HTTP and the framed protocol, and the settings of the proxy's other parts."""
+    from replica_manager.proxy.nfs.part import NfsSettings
     from replica_manager.proxy.postgresql.part import PostgresSettings
 
     parts: list[object] = []
@@ -389,9 +453,11 @@ def _parts(
 
             registry = monitor.registry if monitor else None
             parts.append(stack.enter_context(gateway_hooks(config, gateway.service, registry, gateway.user, tell)))
-        http, framed, sql = stack.enter_context(_bound(config, options.addresses, inside=options.inside))
+        http, framed, sql, nfs = stack.enter_context(_bound(config, options.addresses, inside=options.inside))
         if options.postgres and sql:
             parts.append(PostgresSettings(sql, *options.postgres))
+        if options.nfs and nfs:
+            parts.append(NfsSettings(nfs, *options.nfs))
         yield http, framed, parts
 
 
@@ -415,14 +481,15 @@ def _is_gateway_at(config: "Config", listen: str | None) -> bool:
     return any(one.kind == "proxy" and is_alive(one.identity) for one in records)
 
 
-def _client_name(config: "Config", given: str | None, *, is_postgres: bool) -> str:
+def _client_name(config: "Config", given: str | None, options: _Options) -> str:
     from replica_manager.config.byzantine_rules import CLIENT_NAME, POSTGRES_CLIENT
 
     if given is not None and not CLIENT_NAME.fullmatch(given):
         message = f"{given[:40]!r} cannot be a client; the file lists {', '.join(config.byzantine.clients)}"
         raise click.BadParameter(message, param_hint="--client")
     clients = config.byzantine.clients
-    return given or (POSTGRES_CLIENT if is_postgres and POSTGRES_CLIENT in clients else clients[0])
+    usual = POSTGRES_CLIENT if options.postgres else "nfs" if options.nfs else clients[0]
+    return given or (usual if usual in clients else clients[0])
 
 
 @contextlib.contextmanager

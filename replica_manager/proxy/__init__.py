@@ -1,6 +1,6 @@
 """`spare proxy`, which gives unmodified clients failover between a cell's servers.
 
-In:     HTTP, HTTPS and PostgreSQL connections.
+In:     HTTP, HTTPS, PostgreSQL and NFS connections.
 Out:    framed-protocol requests to the cell; responses; the service's mail and calls; log lines for the operator.
 Owns:   the listening sockets, and the proxy's links to the servers.
 Never:  reports a request as not executed if the cell may have executed it.
@@ -8,7 +8,8 @@ Never:  reports a request as not executed if the cell may have executed it.
 `server` is the process for the mode `spare`. `voting_server` is that for `pbft` and `rebft`, and imports none of the
 failover code. Both are built on `listeners`. `http` passes requests to the client library. With `--postgres-listen`,
 `postgresql` serves SQL clients. With `--outside`, `gateway` delivers the service's mail and makes its calls.
-Each of these folders has a module `part`, which is registered in the table `listeners.PARTS`.
+With `--nfs-listen`, `nfs` serves NFS clients. Each of these folders has a module `part`, which is registered in the
+table `listeners.PARTS`.
 
 The framed protocol has its own port, because guessing the protocol invites request smuggling. That port checks that a
 payload is exactly one HTTP request. The proxy stays connected to all servers for fast failover, and reuses client ids,

@@ -15,6 +15,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.gateway.part import GatewayHooks, GatewayPart
 from replica_manager.proxy.http.part import FramedPart, FramedSettings, HttpPart, HttpSettings
+from replica_manager.proxy.nfs.part import NfsPart, NfsSettings
 from replica_manager.proxy.part import Context, CountingPort, Endpoint, Listener, Part
 from replica_manager.proxy.postgresql.part import PostgresPart, PostgresSettings
 from replica_manager.records.events.rate import EventRate
@@ -53,6 +54,7 @@ PARTS = (
     PartKind(HttpSettings, HttpPart, takes_connections=True),
     PartKind(FramedSettings, FramedPart, takes_connections=True),
     PartKind(PostgresSettings, PostgresPart, takes_connections=True),
+    PartKind(NfsSettings, NfsPart, takes_connections=True),
 )
 """Parts are created and stopped in this order. One that intercepts requests must precede those that send them."""
 

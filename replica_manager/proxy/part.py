@@ -28,7 +28,7 @@ class CountingPort(IntakePort, Protocol):
 class Listener(Protocol):
     """The connections of one listening socket."""
 
-    def connection(self) -> asyncio.Protocol:
+    def connection(self) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection."""
         ...
 

@@ -10,8 +10,8 @@ from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.intake.port import IntakePort
-from replica_manager.protocol.identifiers import ClientId
-from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.client_pool import ClientPool
 from replica_manager.proxy.postgresql.payloads import Signer
 
 LEASE_S, _POLL_S = 20.0, 0.2
@@ -38,41 +38,11 @@ class UnknownOutcome(SqlError):
         super().__init__("08007", "the cell has not confirmed the end of this transaction; it may have committed")
 
 
-class _Client:
-    """One client id of the cell, which has one request at a time."""
-
-    def __init__(self, port: IntakePort, idle: list["_Client"]) -> None:
-        self._port, self._idle = port, idle
-        self._id: ClientId | None = None
-        self._number = 0
-
-    def send(self, payload: bytes, answer: asyncio.Future[tuple[Outcome, bytes]]) -> None:
-        self._payload, self._answer = payload, answer
-        if self._id is None:
-            self._port.open_client(self, 0)
-        else:
-            self.client_opened(0, self._id)
-
-    def client_opened(self, token: int, client: ClientId | None) -> None:
-        self._id, self._number = client, self._number + 1
-        if client is None:
-            self.replied(ClientId(b""), 0, Outcome.UNAVAILABLE, b"")
-        else:
-            self._port.submit(self, Submission(client, self._number, self._payload))
-
-    def replied(self, client: ClientId, number: int, outcome: Outcome, reply: bytes) -> None:
-        self._id, self._payload = None if outcome is Outcome.UNKNOWN_CLIENT else self._id, b""
-        self._idle.append(self)
-        if not self._answer.done():
-            self._answer.set_result((outcome, reply))
-
-
 class Cell:
     """The cell, as the sessions of one proxy use it. The coroutines raise `SqlError`."""
 
     def __init__(self, port: IntakePort, secret: bytes) -> None:
-        self._port, self._signer = port, Signer(secret)
-        self._idle: list[_Client] = []
+        self._pool, self._signer = ClientPool(port), Signer(secret)
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
@@ -129,19 +99,15 @@ class Cell:
 
     async def look_up(self, key: bytes) -> bytes:
         """Return what one replica has under a key, without a vote; or nothing."""
-        answer: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
         payload = self._signer.encode(Request(extras.LOOK_UP, tail=key)).data
-        (self._idle.pop() if self._idle else _Client(self._port, self._idle)).send(payload, answer)
-        data = bytes((await answer)[1])
+        data = bytes((await self._pool.send(payload))[1])
         return data.partition(b"\r\n\r\n")[2] if data.startswith(extras.FOUND) else b""
 
     async def ask(self, request: Request, *, may_commit: bool = False) -> Reply:
         """Send one request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
         payload, local_name = self._signer.encode(request)
         for attempt in range(_ATTEMPTS_MAX):
-            answer: asyncio.Future[tuple[Outcome, bytes]] = self._loop.create_future()
-            (self._idle.pop() if self._idle else _Client(self._port, self._idle)).send(payload, answer)
-            outcome, data = await answer
+            outcome, data = await self._pool.send(payload)
             if outcome is Outcome.ANSWERED:
                 return _decoded(data, local_name)
             if may_commit and outcome in (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED):

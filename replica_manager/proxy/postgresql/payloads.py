@@ -12,7 +12,7 @@ from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.signing import SIGNATURE_HEADER, signed_data
 from exec_wrapper.protocol.sql.statements import shape, split
 from exec_wrapper.protocol.wire import UNVOTED_PREFIX
-from images.services.front_key import front_secrets, signing_key
+from images.services.front_key import front_secrets, signing_keys
 from replica_manager.protocol.requests import LABEL_HEADER
 
 _LABEL_BYTES_MAX = 120
@@ -43,7 +43,7 @@ class Signer:
 
     def __init__(self, front_key: bytes) -> None:
         self._secrets = front_secrets(front_key)
-        self._keys = [signing_key(one) for one in self._secrets]
+        self._keys = signing_keys(front_key)
 
     def encode(self, request: Request) -> Payload:
         """Images of release 0.3.0 ignore the headers, and check the authenticator in the body instead."""

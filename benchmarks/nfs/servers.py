@@ -1,0 +1,103 @@
+"""Runs the NFS service on loopback, in a cell of child processes or without replication."""
+
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Self
+
+from benchmarks.harness.cell import MeasuredCell, MeasuredPlan, MeasuredService, measured_cell
+from benchmarks.harness.environment import python_command
+from benchmarks.harness.load.results import LoadFailed
+from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
+from images.fault_orders import treacherous_command
+from images.services.front_key import public_half
+from images.services.schema import FRONT_KEY
+from images.services.secrets import SECRETS_DIRECTORY_NAME, create_secret
+from replica_manager.lab.cell import ignore, spare_command, wait_until
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.modes import ModeName
+
+
+class Server:
+    """The process that NFS clients connect to. It keeps its port when it restarts."""
+
+    def __init__(self, command: Sequence[str], directory: Path) -> None:
+        self.port, self.log = free_port(), directory / "front.log"
+        self._command = [*command, f"--nfs-listen=127.0.0.1:{self.port}"]
+
+    def __enter__(self) -> Self:
+        self.start_front()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill_front()
+
+    @property
+    def pid(self) -> int:
+        """The id of the process."""
+        return self._process.pid
+
+    def start_front(self) -> None:
+        """Start the process, and wait until it listens. Raises `LoadFailed` or `NotInTime` if it does not."""
+        with self.log.open("w") as output:
+            self._process = process = subprocess.Popen(self._command, stdout=output, stderr=output)
+        try:
+            wait_until(lambda: process.poll() is not None or "listening for" in self.log.read_text(), "NFS is served")
+        except BaseException:
+            self.kill_front()
+            raise
+        if process.returncode is not None:
+            raise LoadFailed(f"the NFS front has not started: {self.log.read_text().strip()}")
+
+    def kill_front(self) -> None:
+        """Kill the process."""
+        self._process.kill()
+        self._process.wait()
+
+    def restart_front(self) -> None:
+        """Kill the process, and start it again."""
+        self.kill_front()
+        self.start_front()
+
+
+class ReplicatedServer(Server):
+    """`spare proxy` in front of a cell."""
+
+    def __init__(self, cell: MeasuredCell) -> None:
+        command = spare_command("proxy", "-c", str(cell.file), "--state-dir", str(cell.paths.state("proxy", 1)))
+        super().__init__(command, cell.file.parent)
+        self.cell = cell
+
+
+def unreplicated(directory: Path, options: Sequence[str] = ()) -> Server:
+    """Return the front and the adapter as one process, for a `with` block. `options` go to `exec_wrapper.nfs`."""
+    secret, public = _create_keys(directory)
+    arguments = ["--nfs-key", secret, "--directory", str(directory / "data"), "--front-key", public, *options]
+    return Server(python_command("benchmarks.nfs.bare_server", *arguments), directory)
+
+
+@contextmanager
+def replicated(
+    directory: Path, mode: ModeName, options: Sequence[str] = (), *, injects_faults: bool = False, **plan: Any
+) -> Iterator[ReplicatedServer]:
+    """Run a new cell and its front. `options` go to `exec_wrapper.nfs`, and `plan` has fields of `MeasuredPlan`."""
+    arguments = ["--directory", "{disk}/data", "--front-key", _create_keys(directory)[1], *options]
+    program = ["exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.nfs", *arguments]
+    command = treacherous_command(*program) if injects_faults else python_command(*program)
+    service = MeasuredService("framed", tuple(command), injects_faults=injects_faults)
+    plan["byzantine"] = {"clients": ["proxy", "nfs"], **plan.get("byzantine", {})}
+    with (
+        measured_cell(MeasuredPlan(directory, mode, service=service, **plan), ignore) as cell,
+        ReplicatedServer(cell) as server,
+    ):
+        yield server
+
+
+def _create_keys(directory: Path) -> tuple[str, str]:
+    """Return the files with the front's secret and its public key."""
+    directory.mkdir(parents=True, exist_ok=True)
+    secret, public = directory.absolute() / SECRETS_DIRECTORY_NAME / FRONT_KEY, directory.absolute() / PUBLIC_KEY
+    create_secret(secret.parent, secret.name)
+    public.write_bytes(public_half(secret.read_bytes()))
+    return str(secret), str(public)

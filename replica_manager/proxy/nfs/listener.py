@@ -1,0 +1,208 @@
+"""The connections of NFS clients.
+
+A call needs one of `CALLS_MAX` permits, from its first byte until the kernel has taken its reply. A connection that
+waits for a permit is not read, so TCP holds its client back. Memory is thus bounded whatever the clients send.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import cast
+
+from replica_manager.intake.forwarding import IpAddress, IpNetwork, is_among
+from replica_manager.intake.front_door import FrontDoor, peer_of
+from replica_manager.intake.proxy_protocol import ProxyHeaderError, read_proxy_header
+from replica_manager.proxy.nfs.record_marking import RECORD_BYTES_MAX, RecordError, RecordReader, marked
+from replica_manager.proxy.nfs.relay import Relay
+
+CALLS_MAX = 32
+"""Together at most 8 MiB, of which the proxy has a few copies."""
+CLIENT_CALLS_MAX = 14
+"""For one address, so that two stalled clients leave permits for the others."""
+CONNECTIONS_MAX = 1024
+SLACK_BYTES = 2048
+"""What a connection may buffer in each direction without a permit. Most calls arrive in one read of this size."""
+STALL_S = 30.0
+"""The time in which a client must complete a call that it has begun, or read its replies. It may idle for any time."""
+
+
+class NfsListener:
+    """The open connections, and the permits that they share."""
+
+    def __init__(
+        self,
+        relay: Relay,
+        allowed: Sequence[IpNetwork],
+        door: FrontDoor,
+        connections_max: int,
+        on_rejected: Callable[[str], None],
+        now_s: Callable[[], float],
+    ) -> None:
+        """Of `door`, only the trusted proxies and the PROXY protocol apply."""
+        self.relay, self.allowed, self.door, self.on_rejected, self.now_s = relay, allowed, door, on_rejected, now_s
+        self.connections_max = min(connections_max, CONNECTIONS_MAX)
+        self.connections: set[_Connection] = set()
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.read_buffer = memoryview(bytearray(RECORD_BYTES_MAX + SLACK_BYTES))
+        self.is_finishing = False
+        self._permits: Counter[bytes] = Counter()
+        self._waiting: dict[_Connection, None] = {}
+
+    def connection(self) -> asyncio.BufferedProtocol:
+        """See `Listener`."""
+        return _Connection(self)
+
+    def sweep(self) -> None:
+        """See `Listener`."""
+        for connection in [one for one in self.connections if one.has_stalled()]:
+            connection.reject(f"it has not completed a call, or read its replies, for {STALL_S:g} s")
+
+    def close(self) -> None:
+        """See `Listener`."""
+        for connection in list(self.connections):
+            connection.transport.abort()
+        for task in self.tasks:
+            task.cancel()
+
+    def acquire(self, connection: "_Connection") -> bool:
+        """Take a permit. If there is none, return False, and call `connection.advance` when there is."""
+        if not self._has_permit_for(connection.address):
+            self._waiting[connection] = None
+            return False
+        self._permits[connection.address] += 1
+        return True
+
+    def release(self, address: bytes, count: int) -> None:
+        """Return permits. The connections that have waited longest get them."""
+        self._permits[address] -= count
+        if not self._permits[address]:
+            del self._permits[address]
+        for connection in list(self._waiting):
+            if self._has_permit_for(connection.address):
+                del self._waiting[connection]
+                connection.advance()
+
+    def forget(self, connection: "_Connection") -> None:
+        """Unregister a closed connection."""
+        self.connections.discard(connection)
+        self._waiting.pop(connection, None)
+
+    def _has_permit_for(self, address: bytes) -> bool:
+        return self._permits[address] < CLIENT_CALLS_MAX and self._permits.total() < CALLS_MAX and not self.is_finishing
+
+
+class _Connection(asyncio.BufferedProtocol):
+    transport: asyncio.Transport
+
+    def __init__(self, listener: NfsListener) -> None:
+        self._listener, self._reader = listener, RecordReader()
+        self.address = b""
+        """Empty until the client is admitted."""
+        self._peer: IpAddress | None = None
+        self._proxy_header = b""
+        self._calls: set[bytes] = set()
+        self._opened_s = listener.now_s()
+        self._reading_since_s: float | None = None
+        """Set while an incomplete call has a permit."""
+        self._writing_since_s: float | None = None
+        self._unsent_count = 0
+        """The permits of the replies in the transport's buffer."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport, self._peer, listener = cast("asyncio.Transport", transport), peer_of(transport), self._listener
+        self.transport.set_write_buffer_limits(SLACK_BYTES)
+        if len(listener.connections) >= listener.connections_max:
+            self.reject(f"there are already {listener.connections_max} connections")
+        elif (listener.door.has_proxy_protocol and listener.door.trusts(self._peer)) or self._admit():
+            listener.connections.add(self)
+
+    def _admit(self) -> bool:
+        if self._peer is not None and is_among(self._peer, self._listener.allowed):
+            self.address = self._peer.packed
+        else:
+            self.reject("its address is in no network of --nfs-allow")
+        return bool(self.address)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._listener.read_buffer[: self._reader.missing_bytes + SLACK_BYTES]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._is_open():
+            data = self._listener.read_buffer[:nbytes]
+            self._reader.feed(data if self.address else self._after_proxy_header(data))
+            self.advance()
+
+    def _after_proxy_header(self, data: memoryview) -> bytes:
+        self._proxy_header = received = self._proxy_header + data
+        try:
+            found = read_proxy_header(received)
+        except ProxyHeaderError as error:
+            self.reject(str(error))
+            return b""
+        if found is None:
+            if len(received) > SLACK_BYTES:
+                self.reject(f"its PROXY protocol header has more than {SLACK_BYTES} bytes")
+            return b""
+        self._peer, self._proxy_header = found[0].address, b""
+        return received[found[1] :] if self._admit() else b""
+
+    def advance(self) -> None:
+        """Start the calls that have arrived, as far as there are permits."""
+        while not self._reader.is_empty and self._is_open():
+            if self._reading_since_s is None:
+                if not self._listener.acquire(self):
+                    self.transport.pause_reading()
+                    return
+                self._reading_since_s = self._listener.now_s()
+            try:
+                record = self._reader.take()
+            except RecordError as error:
+                self.reject(str(error))
+                return
+            if record is None:
+                break
+            self._reading_since_s = None
+            task = asyncio.create_task(self._answer(record))
+            self._listener.tasks.add(task)
+            task.add_done_callback(self._listener.tasks.discard)
+        if self._is_open():
+            self.transport.resume_reading()
+
+    async def _answer(self, record: bytes) -> None:
+        """A closed connection does not cancel this, because the attempt that is under way still takes memory."""
+        reply = None
+        # A client repeats a call that takes long. A second copy could take effect after the first has been answered.
+        if record not in self._calls:
+            self._calls.add(record)
+            reply = await self._listener.relay.call(self.address, record, self._is_open)
+            self._calls.remove(record)
+        if reply is not None and self._is_open():
+            self.transport.write(marked(reply))
+        if self._writing_since_s is None:
+            self._listener.release(self.address, 1)
+        else:
+            self._unsent_count += 1
+
+    def pause_writing(self) -> None:
+        self._writing_since_s = self._listener.now_s()
+
+    def resume_writing(self) -> None:
+        count, self._unsent_count, self._writing_since_s = self._unsent_count, 0, None
+        self._listener.release(self.address, count)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        count = self._unsent_count + (self._reading_since_s is not None)
+        self._reader, self._unsent_count, self._reading_since_s, self._writing_since_s = RecordReader(), 0, None, None
+        self._listener.forget(self)
+        self._listener.release(self.address, count)
+
+    def has_stalled(self) -> bool:
+        times_s = (self._reading_since_s, self._writing_since_s, None if self.address else self._opened_s)
+        return any(since_s is not None and self._listener.now_s() - since_s >= STALL_S for since_s in times_s)
+
+    def reject(self, reason: str) -> None:
+        self._listener.on_rejected(f"NFS client {self._peer or 'without an address'}: {reason}")
+        self.transport.abort()
+
+    def _is_open(self) -> bool:
+        return not self.transport.is_closing()

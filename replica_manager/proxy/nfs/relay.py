@@ -1,0 +1,75 @@
+"""Submits a call to the cell until it has a reply.
+
+The cell sees each attempt as a new request. That is safe because the service remembers its recent replies to changes.
+"""
+
+import asyncio
+import struct
+import time
+from collections.abc import Callable
+
+from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, encode_label
+from exec_wrapper.protocol.nfs.constants import CHANGING_PROCEDURES, NFS_PROGRAM
+from exec_wrapper.protocol.nfs.payloads import Call, decode_too_old, encode_payload
+from exec_wrapper.protocol.nfs.rpc import REPLY, AcceptStatus, encode_reply
+from images.services.front_key import signing_keys
+from replica_manager.intake.port import IntakePort
+from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.client_pool import ClientPool
+
+PAUSE_S_MIN, PAUSE_S_MAX = 0.01, 1.0
+"""The pause between two attempts doubles from the first to the second."""
+_LEAD_US = 1_000_000
+"""How far a front whose clock is behind moves its stamps past the service's floor."""
+_HEADER = struct.Struct(">I8xI4xI")
+_LABEL, _ANSWERED = encode_label(0, ALL_BUCKETS), bytes([ANSWERED])
+_UNKNOWN = (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED, Outcome.SUPERSEDED)
+_NEVER_EXECUTED = {
+    Outcome.SKIPPED: "the cell has skipped it, because it stops the replicas; see `spare events`",
+    Outcome.TOO_LARGE: "it is too large; raise request_bytes_max in [limits]",
+    Outcome.MALFORMED: 'the cell does not take NFS calls; it needs listen = "framed" in [service]',
+}
+
+
+class Relay:
+    """The cell, as the NFS clients of one proxy use it."""
+
+    def __init__(self, port: IntakePort, front_key: bytes, log: Callable[[str, str], None]) -> None:
+        """`log` takes a kind and a line."""
+        self._pool, self._log = ClientPool(port), log
+        self._signers = [key.sign for key in signing_keys(front_key)]
+        self._clock_offset_us = 0
+
+    async def call(self, address: bytes, record: bytes, is_wanted: Callable[[], bool]) -> bytes | None:
+        """Return the reply to a call from `RecordReader`. Return None if it is no longer wanted, or cannot be known."""
+        xid, program, procedure = _HEADER.unpack_from(record)
+        is_read = program != NFS_PROGRAM or procedure not in CHANGING_PROCEDURES
+        payload, pause_s, may_have_changed = self._sign(address, record, is_read=is_read), PAUSE_S_MIN, False
+        while is_wanted():
+            outcome, answer = await self._pool.send(payload)
+            may_have_changed |= outcome in _UNKNOWN and not is_read
+            reply = bytes(answer[1:]) if answer[:1] == _ANSWERED else b""
+            if (floor_us := decode_too_old(reply)) is not None:
+                if (behind_us := floor_us - self._now_us()) >= 0:
+                    self._clock_offset_us += behind_us + _LEAD_US
+                payload = self._sign(address, record, is_read=is_read)
+            elif reply[:8] == struct.pack(">II", xid, REPLY):
+                return reply
+            elif reply or outcome in _NEVER_EXECUTED:  # Any other reply is an error text of the record store.
+                self._log("nfs-failed", f"an NFS call has failed: {_NEVER_EXECUTED.get(outcome) or repr(reply[:200])}")
+                return None if may_have_changed else encode_reply(xid, status=AcceptStatus.SYSTEM_ERR)
+            elif outcome is Outcome.ANSWERED:
+                self._log("nfs-refused", "the cell refuses this proxy: its image must serve NFS with this front_key")
+                if is_read:  # A change must wait: the client may be repeating one that an earlier proxy has passed on.
+                    return encode_reply(xid, status=AcceptStatus.SYSTEM_ERR)
+            elif outcome is not Outcome.UNKNOWN_CLIENT:
+                self._log("nfs-waiting", f"an NFS call waits for the cell ({outcome.name.lower()}); see `spare status`")
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+        return None
+
+    def _sign(self, address: bytes, record: bytes, *, is_read: bool) -> bytes:
+        return encode_payload(Call(address, record, self._now_us()), is_read=is_read, signers=self._signers) + _LABEL
+
+    def _now_us(self) -> int:
+        return time.time_ns() // 1000 + self._clock_offset_us

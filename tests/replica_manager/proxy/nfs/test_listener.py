@@ -1,0 +1,249 @@
+"""The NFS listener on loopback, before a cell whose answers the test gives."""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine
+from ipaddress import ip_network
+from typing import Any
+
+import pytest
+
+from exec_wrapper.adapters.outside.signatures import signature_check
+from exec_wrapper.protocol.buckets import LABEL_BYTES
+from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM, Procedure
+from exec_wrapper.protocol.nfs.payloads import REFUSED, Call, encode_too_old, payload_decoder
+from exec_wrapper.protocol.nfs.rpc import LAST_FRAGMENT, AcceptStatus, encode_call, encode_reply
+from images.services.front_key import SEPARATOR, public_half
+from replica_manager.cli.proxy import NFS_REQUEST_BYTES
+from replica_manager.intake.front_door import FrontDoor
+from replica_manager.protocol.identifiers import ClientId
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.proxy.nfs.listener import CALLS_MAX, CLIENT_CALLS_MAX, STALL_S, NfsListener
+from replica_manager.proxy.nfs.record_marking import FRAGMENTS_MAX, RECORD_BYTES_MAX, marked
+from replica_manager.proxy.nfs.relay import Relay
+from replica_manager.system.event_loop import run
+
+REPLY, FAILURE = encode_reply(1), encode_reply(1, status=AcceptStatus.SYSTEM_ERR)
+BALANCER = "127.0.1.1"
+
+
+def call(xid: int = 1, procedure: int = Procedure.WRITE, size: int = 0) -> bytes:
+    return marked(encode_call(xid, NFS_PROGRAM, 3, procedure, None, bytes(size)))
+
+
+def decoded(payload: bytes, secret: bytes = b"new") -> Call | None:
+    return payload_decoder(signature_check([public_half(secret).decode()]))(payload[:-LABEL_BYTES])
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+async def reply_on(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(4)) - LAST_FRAGMENT)
+
+
+class Front:
+    """A listener, and the `IntakePort` behind it."""
+
+    def __init__(self) -> None:
+        self.pending: list[tuple[ReplySink, Submission]] = []
+        self.lines: list[str] = []
+        self.writers: list[asyncio.StreamWriter] = []
+        self.now_s, self.port, self.peak_count = 0.0, 0, 0
+        relay = Relay(self, b"new" + SEPARATOR + b"old", lambda _, line: self.lines.append(line))
+        door = FrontDoor(trusted_proxies=[ip_network(BALANCER)], has_proxy_protocol=True)
+        self.listener = NfsListener(relay, [ip_network("127.0.0.0/24")], door, 8, self.lines.append, lambda: self.now_s)
+
+    def open_client(self, sink: ReplySink, token: int) -> None:
+        sink.client_opened(token, ClientId(b"id"))
+
+    def submit(self, sink: ReplySink, submission: Submission) -> None:
+        self.pending.append((sink, submission))
+        self.peak_count = max(self.peak_count, len(self.pending))
+
+    def forget(self, sink: ReplySink) -> None:
+        pass
+
+    async def send(self, data: bytes, source: str = "127.0.0.1") -> asyncio.StreamReader:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, local_addr=(source, 0))
+        self.writers.append(writer)
+        writer.write(data)
+        return reader
+
+    async def decide(self, result: Outcome | bytes | None = None) -> bytes:
+        """Answer the oldest request, and return its payload."""
+        await until(lambda: self.pending)
+        sink, (client, number, payload) = self.pending.pop(0)
+        result = decoded(payload).record[:4] + REPLY[4:] if result is None else result
+        outcome, reply = (result, b"") if isinstance(result, Outcome) else (Outcome.ANSWERED, b"\xff" + result)
+        sink.replied(client, number, outcome, reply)
+        return payload
+
+
+def with_front(test: Callable[..., Coroutine[Any, Any, None]]) -> Any:
+    async def serve(**arguments: Any) -> None:
+        front = Front()
+        server = await asyncio.get_running_loop().create_server(front.listener.connection, "127.0.0.1", 0)
+        front.port = server.sockets[0].getsockname()[1]
+        try:
+            await asyncio.wait_for(test(front, **arguments), 30)
+        finally:
+            for writer in front.writers:
+                writer.transport.abort()
+            front.listener.close()
+            server.close()
+
+    def wrapper(**arguments: Any) -> None:
+        run(serve(**arguments))
+
+    vars(wrapper)["__signature__"] = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
+    return wrapper
+
+
+@pytest.mark.parametrize(("procedure", "prefix"), [(Procedure.WRITE, b"W"), (Procedure.READ, b"R")])
+@with_front
+async def test_the_largest_call_is_joined_and_signed_with_both_keys(
+    front: Front, procedure: int, prefix: bytes
+) -> None:
+    record = call(1, procedure, RECORD_BYTES_MAX - 40)[4:]
+    reader = await front.send(b"\0\0\0\5" + record[:5] + marked(record[5:]))
+    payload = await front.decide()
+    assert (payload[:1], await reply_on(reader)) == (prefix, REPLY)
+    assert decoded(payload)[:2] == decoded(payload, b"old")[:2] == (b"\x7f\0\0\1", record)
+    assert decoded(payload, b"other") is None
+    assert len(payload) <= NFS_REQUEST_BYTES
+
+
+FINAL = (Outcome.SKIPPED, Outcome.TOO_LARGE, Outcome.MALFORMED)
+
+
+@pytest.mark.parametrize("result", [REFUSED, *(one for one in Outcome if one not in FINAL)])
+@with_front
+async def test_a_change_without_a_reply_is_submitted_again_unchanged(front: Front, result: Outcome | bytes) -> None:
+    reader = await front.send(call())
+    assert await front.decide(result) == await front.decide()
+    assert await reply_on(reader) == REPLY
+
+
+@pytest.mark.parametrize("outcome", [*FINAL, b"error: the store is full"])
+@with_front
+async def test_a_change_fails_only_if_no_attempt_can_have_had_an_effect(front: Front, outcome: Outcome | bytes) -> None:
+    reader = await front.send(call(2))
+    await front.decide(Outcome.UNDECIDED)
+    await front.decide(outcome)
+    front.writers[0].write(call(1))
+    await front.decide(outcome)
+    assert await reply_on(reader) == FAILURE
+
+
+@with_front
+async def test_a_wrong_key_fails_a_read_and_is_logged(front: Front) -> None:
+    reader = await front.send(call(1, Procedure.NULL))
+    await front.decide(REFUSED)
+    assert await reply_on(reader) == FAILURE
+    assert "front_key" in front.lines[0]
+
+
+@with_front
+async def test_a_front_whose_clock_is_behind_signs_again_above_the_floor(front: Front) -> None:
+    reader = await front.send(call())
+    await front.decide(encode_too_old(2**60))
+    assert decoded(await front.decide()).stamp_us > 2**60
+    assert await reply_on(reader) == REPLY
+
+
+@with_front
+async def test_a_repetition_of_a_pending_call_is_dropped(front: Front) -> None:
+    await front.send(call(1) * 50 + call(2))
+    await until(lambda: len(front.pending) >= 2)
+    assert [marked(decoded(one.payload).record) for _, one in front.pending] == [call(1), call(2)]
+
+
+@with_front
+async def test_a_closed_connection_ends_the_attempts_and_returns_its_permits(front: Front) -> None:
+    for _ in range(CLIENT_CALLS_MAX + 1):
+        await front.send(call() + call(2)[:10])
+        await until(lambda: front.pending)
+        front.writers[-1].close()
+        await until(lambda: not front.listener.connections)
+        await front.decide(Outcome.UNDECIDED)
+    await until(lambda: not front.listener.tasks)
+
+
+@pytest.mark.parametrize(("addresses", "limit"), [(1, CLIENT_CALLS_MAX), (4, CALLS_MAX)])
+@with_front
+async def test_calls_beyond_the_limit_wait_and_none_is_lost(front: Front, addresses: int, limit: int) -> None:
+    calls = b"".join(call(xid, size=xid * 400) for xid in range(20))
+    readers = [await front.send(calls, f"127.0.0.{1 + number % addresses}") for number in range(4)]
+    await until(lambda: len(front.pending) >= limit)
+    for _ in range(80):
+        await front.decide()
+    assert [await reply_on(reader) for reader in readers for _ in range(20)] == list(map(encode_reply, range(20))) * 4
+    assert front.peak_count == limit
+
+
+@with_front
+async def test_a_client_that_reads_nothing_holds_back_only_itself_until_it_is_dropped(front: Front) -> None:
+    await front.send(b"".join(map(call, range(100))))
+    for number in range(CLIENT_CALLS_MAX):
+        await front.decide(None if number else encode_reply(0, bytes(16 * 1024 * 1024)))
+    await until(lambda: not front.listener.tasks)
+    other = await front.send(call(), "127.0.0.2")
+    await front.decide()
+    assert (await reply_on(other), front.pending) == (REPLY, [])
+    same = await front.send(call())
+    front.now_s += STALL_S
+    front.listener.sweep()
+    await front.decide()
+    assert (await reply_on(same), len(front.lines)) == (REPLY, 1)
+
+
+@with_front
+async def test_an_incomplete_call_times_out_but_a_slow_cell_ends_no_connection(front: Front) -> None:
+    await front.send(call() + call(2)[:10], "127.0.0.2")
+    await front.send(b"".join(map(call, range(100))))
+    await until(lambda: len(front.pending) > CLIENT_CALLS_MAX)
+    front.now_s += STALL_S
+    front.listener.sweep()
+    assert ["127.0.0.2: it has not completed" in line for line in front.lines] == [True]
+
+
+def header(client: str) -> bytes:
+    return f"PROXY TCP4 {client} 127.0.0.1 700 2049\r\n".encode()
+
+
+@with_front
+async def test_a_trusted_proxy_supplies_the_address(front: Front) -> None:
+    await front.send(header("127.0.0.9") + call(), BALANCER)
+    assert decoded(await front.decide()).address == b"\x7f\0\0\x09"
+
+
+REFUSALS = {
+    "127.0.2.1: its address is in no network": (call(), "127.0.2.1"),
+    "127.0.2.2: its address is in no network": (header("127.0.2.2") + call(), BALANCER),
+    "without an address": (b"PROXY UNKNOWN\r\n" + call(), BALANCER),
+    "no PROXY protocol header": (call(), BALANCER),
+    "header has more than": (b"\r\n\r\n\0\r\nQUIT\n\x21\x11\xff\xff" + bytes(5000), BALANCER),
+    "does not speak RPC": (header("127.0.0.9") + call(), "127.0.0.1"),
+    "a call of more than": (b"\0\0\0\1x" + RECORD_BYTES_MAX.to_bytes(4), "127.0.0.1"),
+    "fragments": (bytes(4 * FRAGMENTS_MAX) + call(), "127.0.0.1"),
+    "not an RPC call": (marked(REPLY * 2), "127.0.0.1"),
+}
+
+
+@pytest.mark.parametrize("words", REFUSALS)
+@with_front
+async def test_a_refused_client_does_not_reach_the_cell(front: Front, words: str) -> None:
+    await front.send(*REFUSALS[words])
+    await until(lambda: front.lines and not front.listener.connections)
+    assert ([words in line for line in front.lines], front.pending) == ([True], [])
+
+
+@with_front
+async def test_connections_are_limited(front: Front) -> None:
+    for _ in range(9):
+        await front.send(b"")
+    await until(lambda: front.lines)
+    assert ("already 8 connections" in front.lines[0], len(front.listener.connections)) == (True, 8)
