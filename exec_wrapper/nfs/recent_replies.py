@@ -1,0 +1,64 @@
+"""The replies to the latest changes, so that a repeated call is answered without being executed again.
+
+A client repeats its open calls after the proxy has restarted, and the cell takes them for new requests. A repeated
+REMOVE would fail, and a repeated WRITE could undo a later one. The replies are rows, so every replica has the same.
+"""
+
+import hashlib
+import struct
+from typing import Callable
+
+from exec_wrapper.nfs import layout
+from exec_wrapper.nfs.errors import TooOld
+from exec_wrapper.protocol.buckets import BUCKET_COUNT
+from exec_wrapper.protocol.nfs.constants import HANDLE_BYTES_MAX
+from exec_wrapper.protocol.nfs.rpc import Credentials, RpcCall
+from exec_wrapper.protocol.nfs.xdr import Reader, opaque
+from exec_wrapper.records import Rows
+
+REPLIES_PER_BUCKET = 1024
+DIGEST_BYTES = 16
+
+_COUNT = struct.Struct(">QQ")
+
+
+def key_of(address: bytes, call: RpcCall, user: Credentials) -> bytes:
+    """Return the key of a call's reply, in the bucket of its first handle. Raises `XdrError` if there is no handle.
+
+    The digest leaves out the stamp of the credentials, which a client may renew when it repeats a call.
+    """
+    arguments = call.arguments.rest()
+    handle = Reader(arguments).opaque(HANDLE_BYTES_MAX)
+    caller = opaque(address) + struct.pack(">4I", call.xid, call.procedure, user.uid, user.gid)
+    digest = hashlib.blake2b(caller, digest_size=DIGEST_BYTES)
+    digest.update(arguments)
+    return layout.bucket_key(handle[0] % BUCKET_COUNT if handle else 0, layout.REPLY, digest.digest())
+
+
+def run_once(rows: Rows, key: bytes, stamp_us: int, run: Callable[[], bytes]) -> bytes:
+    """Return the stored results of a call, or run it and store them in place of the oldest of its bucket.
+
+    A failure is stored too. Otherwise, a delayed copy of the call could succeed after the client saw it fail.
+
+    Raises:
+        TooOld: the call may be one whose reply has been forgotten; see `protocol.nfs.payloads`.
+    """
+    stamp, stored = layout.encode_number(stamp_us), rows.get(key)
+    if stored is not None:
+        if stamp > stored[:8]:
+            rows.put(key, stamp + stored[8:], is_exempt=True)
+        return stored[8:]
+    count_key = layout.bucket_key(key[0], layout.REPLY_COUNT)
+    count, floor_us = _COUNT.unpack(rows.get(count_key) or bytes(_COUNT.size))
+    if 0 < stamp_us <= floor_us:
+        raise TooOld(floor_us)
+    results = run()
+    slot_key = layout.bucket_key(key[0], layout.REPLY_SLOT, layout.encode_number(count % REPLIES_PER_BUCKET))
+    oldest = rows.get(slot_key)
+    if oldest is not None:
+        floor_us = max(floor_us, layout.decode_number((rows.get(oldest) or b"")[:8]))
+        rows.delete(oldest)
+    rows.put(key, stamp + results, is_exempt=True)
+    rows.put(slot_key, key, is_exempt=True)
+    rows.put(count_key, _COUNT.pack(count + 1, floor_us), is_exempt=True)
+    return results
