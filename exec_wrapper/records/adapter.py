@@ -7,8 +7,8 @@ from typing import Callable, Dict, Iterator, Optional, Sequence, Tuple, Union
 from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
 from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES
-from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
-from exec_wrapper.protocol.wire import FRAME_BYTES_MAX
+from exec_wrapper.protocol.quota import UNKNOWN_REQUEST, decode_quota_request, encode_usage
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, OPERATOR_PREFIX
 from exec_wrapper.records.check import check_table
 from exec_wrapper.records.encoding import Update, decode_snapshot, decode_update, encode_snapshot, encode_update
 from exec_wrapper.records.rows import OutsideLabel, Rows, StoreFull, checked_quota
@@ -165,7 +165,7 @@ class RecordAdapter:
     def _run(self, request: bytes, context: RequestContext) -> Tuple[Outcome, Update]:
         """Run a request, and leave its transaction open. It may be committed only if there is an update."""
         handle, buckets, mark = self._handle, ALL_BUCKETS, b""
-        if request.startswith(PREFIX):
+        if request.startswith(OPERATOR_PREFIX):
             handle = _handle_operator
         elif self._is_labelled:
             label = decode_label(request)
@@ -208,17 +208,9 @@ def _refusal(reply: bytes) -> Tuple[Outcome, Update]:
 
 
 def _handle_operator(payload: bytes, context: RequestContext, rows: Rows) -> bytes:
-    """Answer the management command `quota [BYTES]`. Servers accept such a payload only from an operator."""
-    request = decode_operator_request(payload)
-    if request is None or (request.kind, request.name) != (COMMAND, "quota") or len(request.arguments) > 1:
-        return _command_reply(2, b"the only management command of this service is: quota [BYTES]\n")
-    for word in request.arguments:
-        if not (word.isascii() and word.isdecimal() and len(word) <= 18 and int(word)):
-            return _command_reply(2, b"give the quota as a positive number of bytes, with at most 18 digits\n")
-        rows.set_quota(int(word))
-    return _command_reply(0, b"%d of %d bytes are used\n" % rows.usage())
-
-
-def _command_reply(exit_status: int, output: bytes) -> bytes:
-    head = b"HTTP/1.1 200 OK\r\n%s: %d\r\nContent-Length: %d\r\n\r\n"
-    return head % (EXIT_STATUS_HEADER, exit_status, len(output)) + output
+    quota_bytes = decode_quota_request(payload)
+    if quota_bytes is None:
+        return UNKNOWN_REQUEST
+    if quota_bytes:
+        rows.set_quota(quota_bytes)
+    return encode_usage(*rows.usage())

@@ -10,7 +10,6 @@ UPDATE_MAGIC = b"REC1"
 SNAPSHOT_MAGIC = b"records 1\n"
 ROW_OVERHEAD_BYTES = 32
 """What a row counts towards the quota besides its key and value. Replies depend on it, so it must not change."""
-QUOTA_BYTES_MAX = 1 << 60
 
 _UPDATE_HEAD = struct.Struct(">4sQqII")
 _QUOTA = struct.Struct(">Q")

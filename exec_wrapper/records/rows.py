@@ -4,7 +4,8 @@ from typing import Dict, Iterator, Optional, Set, Tuple
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, BUCKET_COUNT
-from exec_wrapper.records.encoding import QUOTA_BYTES_MAX, Pair, Row, Update, row_bytes
+from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX
+from exec_wrapper.records.encoding import Pair, Row, Update, row_bytes
 from exec_wrapper.records.table import BATCH_ROWS_MAX, Table
 
 _FIRST_BATCH_ROWS = 2

@@ -42,6 +42,9 @@ class Operations(Protocol):
     def accept_clocks(self, config: Config, servers: Iterable[int], /) -> float:
         """Have these servers trust their clocks. Return by how many seconds the service's time was set back."""
 
+    def quota(self, config: Config, quota_bytes: int, /) -> Result:
+        """Set the quota of a record store unless `quota_bytes` is 0, and return its usage."""
+
     def outbox(self, config: Config, action: str, ids: Sequence[str], /) -> Result:
         """Have the replicas `list`, `retry` or `delete` items of the outbox, and return their voted reply."""
 

@@ -121,6 +121,11 @@ def accept_clocks(config: Config, servers: Iterable[int]) -> float:
 # -- state -----------------------------------------------------------------------------------------------------
 
 
+def quota(config: Config, quota_bytes: int) -> Mapping[str, Any]:
+    """Have one server order the request."""
+    return order(config, "quota", timeout_s=REQUEST_LIMIT_S, quota_bytes=quota_bytes)
+
+
 def outbox(config: Config, action: str, ids: Sequence[str]) -> Mapping[str, Any]:
     """Have one server order the request."""
     return order(config, "outbox", timeout_s=REQUEST_LIMIT_S, action=action, ids=list(ids))

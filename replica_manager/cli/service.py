@@ -115,6 +115,31 @@ def run(
     return ExitCode.ERROR if result["exit_status"] else ExitCode.OK
 
 
+@service.command()
+@click.argument("quota_bytes", metavar="[BYTES]", type=int, required=False)
+@config_option
+@output_option
+@click.pass_obj
+def quota(settings: Settings, quota_bytes: int | None, output: str) -> int:
+    """Show or change the quota of a record store.
+
+    This applies to NFS and to other services on the record store. BYTES is the new quota, which should be at most a
+    third of a domain's disk. A quota below the used bytes deletes nothing.
+    """
+    from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX
+    from replica_manager.admin.operations import operations_of
+
+    if quota_bytes is not None and not 1 <= quota_bytes <= QUOTA_BYTES_MAX:
+        raise click.UsageError(f"BYTES is {quota_bytes}; give a number from 1 to {QUOTA_BYTES_MAX}.")
+    config = settings.load()
+    result = operations_of(config).quota(config, quota_bytes or 0)
+    if output == "json":
+        print_json(dict(result))
+    else:
+        click.echo(f"{result['used_bytes']} of {result['quota_bytes']} bytes are used")
+    return ExitCode.OK
+
+
 def _require_sendable(texts: list[str]) -> None:
     import msgspec
 

@@ -68,6 +68,7 @@ RULES: Final = {
     "resolve": Rule(ADMIN, ("sequence", "action")),
     "retire": Rule(ADMIN, ("domain", "reason")),
     "roll": Rule(ADMIN, ("images",)),
+    "quota": Rule(ADMIN, ("quota_bytes",)),
     "run_command": Rule(ADMIN, ("name",)),
     "send_state": Rule(ADMIN),
     "stop": Rule(ADMIN, ("reason",)),

@@ -44,8 +44,10 @@ def run(words: Path, *command: object) -> str:
 
 
 @pytest.mark.slow
-def test_the_adapter_of_the_page_passes_the_check_of_the_page(words: Path) -> None:
+@pytest.mark.parametrize("module", ["word_store", pytest.param("word_adapter", marks=pytest.mark.long)])
+def test_the_adapter_of_the_page_passes_the_check_of_the_page(words: Path, module: str) -> None:
     """With the very command."""
+    (words / "test_word_store.py").write_text(FILES["test_word_store.py"].replace("word_store", module))
     command = "PYTHONPATH=/path/to/spare /path/to/spare/.venv/bin/python -m pytest test_word_store.py"
     assert command in DOCUMENT
     assert "1 passed" in run(words, sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_word_store.py")
@@ -88,6 +90,10 @@ def test_the_service_of_the_page_runs_in_a_cell(cell: Path, ports: list[int]) ->
     answers = run(cell, sys.executable, "client.py", ports[0], "set colour blue", "get colour")
     answers += run(cell, sys.executable, "client.py", ports[3], "get colour")
     assert answers == shown
+    for words in (["service", "quota"], ["service", "quota", "2000000000"]):
+        output = run(cell, SPARE, *words)
+        assert output
+        assert f"$ spare {' '.join(words)}\n{output}" in DOCUMENT
     assert "all equal" in run(cell, SPARE, "checkpoint")
     # Which numbers the cell's own commands took is not said.
     assert "spare explain 3" in DOCUMENT

@@ -169,10 +169,11 @@ def test_queries_show_all_members(workstation: Workstation) -> None:
     assert workstation.run("image", "prune").stdout == "nothing to delete\n"
 
 
-@covers("resolve", "service run", "service dump")
+@covers("resolve", "service run", "service dump", "service quota")
 def test_requests_that_this_cell_cannot_carry_out_get_its_own_answer(workstation: Workstation) -> None:
     assert "sequence 1 is unchanged" in workstation.refusal("resolve", 1, "--skip", "--yes")
     assert "management commands" in workstation.refusal("service", "run", "migrate")
+    assert "has no quota" in workstation.refusal("service", "quota")
     running = workstation.json("replicas")["domains"][0]["image"]
     assert running in workstation.refusal("service", "dump", workstation.directory / "dump")
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest
+from exec_wrapper.protocol.quota import encode_quota_request
 from replica_manager.admin.byzantine.orders import ask_servers, call_server, give_request, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
@@ -20,6 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.outbox_replies import outbox_result
+from replica_manager.protocol.quota_replies import quota_result
 from replica_manager.records.events.wording import step_text
 from replica_manager.records.processes import Reporter
 
@@ -176,6 +178,11 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
     if not one.outcome or result is None:
         return "unconfirmed" if one.outcome else "waiting"
     return "agrees" if (one.outcome, one.digest) == result else "differs"
+
+
+def quota(config: Config, quota_bytes: int) -> Mapping[str, Any]:
+    """Sign the request with the operator's key."""
+    return quota_result(*give_request(config, encode_quota_request(quota_bytes), REQUEST_LIMIT_S))
 
 
 def outbox(config: Config, action: str, ids: Sequence[str]) -> Mapping[str, Any]:

@@ -98,6 +98,7 @@ async def open_endpoints(
             "reload": reloader.reload,
             "run_command": service.run_command,
             "outbox": service.outbox,
+            "quota": service.quota,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
             "inject": _inject_handler(config, server, clock, specs),
             "set_aside": set_aside.list_all,

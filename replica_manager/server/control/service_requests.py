@@ -13,6 +13,7 @@ import msgspec
 
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, header_value
 from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, OUTBOX, SCHEDULE, OperatorRequest
+from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX, encode_quota_request
 from images.errors import ImageError
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import has_generic_adapter, runs_command
@@ -20,6 +21,7 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.outbox_replies import no_outbox, outbox_result
+from replica_manager.protocol.quota_replies import quota_result
 from replica_manager.protocol.requests import Outcome, Submission
 from replica_manager.server.control.control_socket import checked_parameters
 from replica_manager.server.replica import ReplicaServer
@@ -64,6 +66,10 @@ class _OutboxAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ids: list[str] = []
 
 
+class _Quota(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    quota_bytes: Annotated[int, msgspec.Meta(ge=0, le=QUOTA_BYTES_MAX)]
+
+
 class ServiceRequests:
     """The operator requests of one server."""
 
@@ -106,6 +112,17 @@ class ServiceRequests:
         if not await self._has_generic_adapter():
             raise no_outbox()
         return outbox_result(*await submit(self._server, OperatorRequest(OUTBOX, asked.action, asked.ids)))
+
+    async def quota(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Set the quota of a record store unless `quota_bytes` is 0. This is a control socket handler.
+
+        Raises:
+            RequestRefused: there is no result.
+        """
+        asked = checked_parameters(parameters, _Quota, "quota")
+        if not self._is_serving:
+            raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
+        return quota_result(*await submit(self._server, encode_quota_request(asked.quota_bytes)))
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""
@@ -167,7 +184,7 @@ def due_jobs(schedule: Mapping[str, int], last_s: int, now_s: int) -> list[str]:
     return [name for name, interval_s in schedule.items() if now_s // interval_s > last_s // interval_s]
 
 
-async def submit(port: IntakePort, request: OperatorRequest) -> tuple[Outcome, bytes]:
+async def submit(port: IntakePort, request: OperatorRequest | bytes) -> tuple[Outcome, bytes]:
     """Submit a request as a new client, and wait for its outcome and reply."""
     client = OneRequest()
     port.open_client(client, 0)
@@ -175,7 +192,7 @@ async def submit(port: IntakePort, request: OperatorRequest) -> tuple[Outcome, b
     client_id = client.opened.result() if client.opened.done() else None
     if client_id is None:
         return Outcome.UNAVAILABLE, b""
-    port.submit(client, Submission(client_id, 1, request.encode()))
+    port.submit(client, Submission(client_id, 1, request if isinstance(request, bytes) else request.encode()))
     return await client.answered
 
 

@@ -36,7 +36,7 @@ WORKS = """
     image revoke, image roll, image verify, keys init, keys issue, keys operator add, keys operator list,
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
     keys proxy add, keys proxy list, keys proxy revoke,
-    server join, server replace, server run, service dump, service import, service upgrade,
+    server join, server replace, server run, service dump, service import, service quota, service upgrade,
     state export, state import, status, topology,
     undeploy
 """
