@@ -56,8 +56,8 @@ class RecordAdapter:
             version: for display only.
             state_format: the version of the service's keys and values. Rows of lower formats are loaded unchanged.
             read_prefixes: requests that start with one of these bypass the log, unless they change something.
-            quota_bytes: the quota of a new store. The first change makes it part of the state, so that images with
-                different values still agree. From then on, only a request can change it.
+            quota_bytes: the quota of a new store. The first change makes it part of the state. From then on, only
+                a request can change it, so images with different values still agree.
             is_labelled: whether each request ends with a label; see `protocol.buckets`.
 
         Raises:

@@ -6,10 +6,15 @@ Source: docs/internals/formats/records.md.
 import struct
 from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple
 
+from exec_wrapper.protocol import quota
+
 UPDATE_MAGIC = b"REC1"
 SNAPSHOT_MAGIC = b"records 1\n"
 ROW_OVERHEAD_BYTES = 32
 """What a row counts towards the quota besides its key and value. Replies depend on it, so it must not change."""
+UNCOUNTED_MARK = b"\xffexempt\xff"
+"""A row counts nothing if this follows the first byte of its key. It is not text, and too long to occur by chance."""
+QUOTA_BYTES_MAX = quota.QUOTA_BYTES_MAX
 
 _UPDATE_HEAD = struct.Struct(">4sQqII")
 _QUOTA = struct.Struct(">Q")
@@ -35,7 +40,17 @@ class Update(NamedTuple):
 
 def row_bytes(key: bytes, value: bytes) -> int:
     """Return what a row counts towards the quota."""
-    return len(key) + len(value) + ROW_OVERHEAD_BYTES
+    return 0 if is_uncounted(key) else len(key) + len(value) + ROW_OVERHEAD_BYTES
+
+
+def uncounted_key(bucket: int, rest: bytes) -> bytes:
+    """Return a key for bookkeeping that users cannot delete, and that must therefore not use their quota."""
+    return bytes([bucket]) + UNCOUNTED_MARK + rest
+
+
+def is_uncounted(key: bytes) -> bool:
+    """Return whether `key` is from `uncounted_key`."""
+    return key.startswith(UNCOUNTED_MARK, 1)
 
 
 def encode_update(update: Update) -> bytes:

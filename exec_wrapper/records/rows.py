@@ -4,8 +4,7 @@ from typing import Dict, Iterator, Optional, Set, Tuple
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, BUCKET_COUNT
-from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX
-from exec_wrapper.records.encoding import Pair, Row, Update, row_bytes
+from exec_wrapper.records.encoding import QUOTA_BYTES_MAX, Pair, Row, Update, is_uncounted, row_bytes
 from exec_wrapper.records.table import BATCH_ROWS_MAX, Table
 
 _FIRST_BATCH_ROWS = 2
@@ -38,13 +37,16 @@ class Rows:
         return self._table.get(self._checked_key(key))
 
     def put(self, key: bytes, value: bytes, is_exempt: bool = False) -> None:
-        """Set the value of `key`. With `is_exempt`, the row counts as used, but may exceed the quota.
+        """Set the value of `key`. With `is_exempt`, the row may exceed the quota.
 
         Raises:
             StoreFull: both this call and the request as a whole add bytes, and the store would exceed its quota.
+                An uncounted key always needs `is_exempt`, or a client that chooses keys could fill the disk.
         """
         key, value = self._checked_key(key), _as_bytes(value)
-        added = row_bytes(key, value) - self._table.used_bytes(key, key + b"\0")
+        if is_uncounted(key) and not is_exempt:
+            raise StoreFull("an uncounted key needs is_exempt=True")
+        added = row_bytes(key, value) - (self._table.used_bytes(key, key + b"\0") or 0)
         room = max(0, self._quota_bytes - self._table.head.used_bytes) - self._growth_bytes
         if added > max(0, room) and not is_exempt:
             raise StoreFull("the store has reached its quota of %d bytes" % self._quota_bytes)
@@ -54,7 +56,7 @@ class Rows:
         """Delete `key` if it exists."""
         key = self._checked_key(key)
         freed = self._table.used_bytes(key, key + b"\0")
-        if freed:
+        if freed is not None:
             self._write(key, None, -freed)
 
     def scan(self, start: bytes = b"", end: Optional[bytes] = None) -> Iterator[Row]:
@@ -75,7 +77,7 @@ class Rows:
         """Delete a range. The update contains only its bounds."""
         bounds = self._checked_range(start, end)
         freed = self._table.used_bytes(*bounds)
-        if freed:
+        if freed is not None:
             self._table.delete_range(*bounds)
             self._ranges.add(bounds)
             self._growth_bytes -= freed

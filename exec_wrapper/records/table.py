@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Iterable, List, NamedTuple, Optional, Tuple
 
-from exec_wrapper.records.encoding import ROW_OVERHEAD_BYTES, Row, row_bytes
+from exec_wrapper.records.encoding import ROW_OVERHEAD_BYTES, UNCOUNTED_MARK, Row, row_bytes
 from exec_wrapper.scrub.steps import Damage
 
 BATCH_BYTES = 256 << 10
@@ -40,7 +40,8 @@ _PUT = (
     "INSERT INTO records VALUES (?, ?, ?) "
     "ON CONFLICT (key) DO UPDATE SET checksum = excluded.checksum, value = excluded.value"
 )
-_SIZE = "SELECT sum(length(key) + length(value) + %d) FROM records" % ROW_OVERHEAD_BYTES  # noqa: S608 - a constant
+_SIZE = "SELECT sum((length(key) + length(value) + ?) * (substr(key, 2, ?) IS NOT ?)) FROM records"
+_SIZE_CONSTANTS = (ROW_OVERHEAD_BYTES, len(UNCOUNTED_MARK), UNCOUNTED_MARK)
 _HEAD = struct.Struct(">QqQ")
 _FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm)?")
 _UNFINISHED = "records.new"
@@ -89,15 +90,16 @@ class Table:
         with closing(self._database.execute(query, bounds)) as found:
             for row in found:
                 rows.append(row)
-                size += row_bytes(*row)
+                size += len(row[0]) + len(row[1])
                 if len(rows) == count or size >= BATCH_BYTES:
                     return rows, True
         return rows, False
 
-    def used_bytes(self, start: bytes, end: Optional[bytes]) -> int:
-        """Return what a range counts towards the quota, without reading its values."""
+    def used_bytes(self, start: bytes, end: Optional[bytes]) -> Optional[int]:
+        """Return what a range counts towards the quota, or None if it has no rows. This reads no values."""
         condition, bounds = _within(start, end)
-        return self._database.execute(_SIZE + condition, bounds).fetchall()[0][0] or 0
+        used: Optional[int] = self._database.execute(_SIZE + condition, _SIZE_CONSTANTS + bounds).fetchall()[0][0]
+        return used
 
     def write(self, key: bytes, value: Optional[bytes]) -> None:
         """Set the value of `key`. None deletes the row."""

@@ -15,6 +15,7 @@ from exec_wrapper.records.encoding import decode_snapshot
 from exec_wrapper.service_adapter import SequencedUpdate
 
 QUOTA = 1500
+UNCOUNTED = b"a\xffexempt\xff"
 
 
 class DictRows:
@@ -35,7 +36,8 @@ class DictRows:
 
     def put(self, key: bytes, value: bytes, is_exempt: bool) -> None:
         after = {**self.values, key: value}
-        if not is_exempt and size(after) > max(self.quota, size(self.values), size(self.former[0])):
+        limit = max(self.quota, size(self.values), size(self.former[0]))
+        if not is_exempt and (size(after) > limit or key == UNCOUNTED):
             raise StoreFull
         self.values = after
 
@@ -59,7 +61,7 @@ class DictRows:
 
 
 def size(values: dict[bytes, bytes]) -> int:
-    return sum(len(key) + len(value) + 32 for key, value in values.items())
+    return sum(len(key) + len(value) + 32 for key, value in values.items() if key != UNCOUNTED)
 
 
 def handle(request: bytes, context: object, rows: Any) -> bytes:
@@ -67,7 +69,7 @@ def handle(request: bytes, context: object, rows: Any) -> bytes:
     source = random.Random(request)
 
     def key() -> bytes:
-        return bytes(source.choices(b"\0\1a\xff", k=source.randrange(4)))
+        return UNCOUNTED if source.random() < 0.1 else bytes(source.choices(b"\0\1a\xff", k=source.randrange(4)))
 
     def bounds() -> tuple[bytes, bytes | None]:
         return key(), source.choice([key(), key(), None])
