@@ -8,6 +8,7 @@ from rich.text import Text
 
 from replica_manager.admin.disputes.collection import Difference, Dispute
 from replica_manager.admin.disputes.differences import Excerpt
+from replica_manager.admin.disputes.nfs_evidence import NFS_PREFIX
 from replica_manager.admin.disputes.sql_evidence import LINE_PREFIX
 from replica_manager.cli.output import console, is_wide, paragraph, state_text, table, time_text
 
@@ -100,6 +101,8 @@ def _evidence(dispute: Dispute, width: int) -> Iterator[Any]:
                 yield _one_line(excerpt, style, width)
         if not is_wide() and not is_sql:
             yield Text(_INDENT + " " * cell_len(_lead(difference.actual)) + "^")
+    if dispute.summary.request_line.startswith(NFS_PREFIX) and " inode " in dispute.summary.request_line:
+        yield paragraph("On a client, `find MOUNTPOINT -inum NUMBER` prints the path of an inode.", "note: ")
     for note in dispute.notes:
         yield paragraph(note, "note: ")
 

@@ -23,6 +23,7 @@ import msgspec
 from exec_wrapper.protocol import groups
 from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
 from exec_wrapper.stores.labels import describe_update
+from replica_manager.admin.disputes.nfs_evidence import nfs_request
 from replica_manager.admin.disputes.sql_evidence import SqlEvidence, is_sql
 from replica_manager.admin.masking import KNOWN_BYTES, KNOWN_MAX, credentials_in, marker, mask
 from replica_manager.protocol.control_messages import (
@@ -69,7 +70,7 @@ class MaskedResult(msgspec.Struct, frozen=True):
     reply_bytes: int
     update_bytes: int
     parts: dict[str, MaskedText]
-    """`head` (empty unless the reply is HTTP), `body` and `update`."""
+    """`head` (empty unless the reply is HTTP, or answers an NFS READ), `body` and `update`."""
     places: dict[str, str] = {}
     """For an update of the generic adapter: a digest of each changed row or file, by its masked label."""
 
@@ -158,10 +159,13 @@ def masked_evidence(
     """
     sql = SqlEvidence(request or b"", key) if is_sql(request or b"", values.values()) else None
     shown, known = (mask(sql.request, key, sql.known), sql.known) if sql else _masked_request(request or b"", key)
+    nfs = nfs_request(request or b"")
     results = {}
     for digest, (reply, update) in values.items():
         examined, change = bytes(reply[:EXAMINED_BYTES_MAX]), bytes(update[:EXAMINED_BYTES_MAX])
         answer = _Message(b"", sql.reply(examined)) if sql else _decode(examined, key, EXAMINED_BYTES_MAX)
+        if nfs:
+            answer = _Message(*nfs.split_reply(examined))
         if shown.startswith(_COMMAND) or (request is None and EXIT_STATUS_HEADER in answer.head):
             answer = _Message(answer.head, marker(answer.body, key))
         texts = _masked_parts(answer, sql.update(change) if sql else change, key, known)
@@ -171,7 +175,9 @@ def masked_evidence(
 
 
 def masked_request_line(request: bytes) -> bytes:
-    """Return the beginning of a request's first line, or of its last SQL statement."""
+    """Return the beginning of a request's first line, of its last SQL statement, or of its NFS call."""
+    if nfs := nfs_request(request):
+        return mask(nfs.line)[:CONTEXT_BYTES]
     if is_sql(request):
         sql = SqlEvidence(request, b"")
         return mask(sql.line, known=sql.known)[:CONTEXT_BYTES]
@@ -180,6 +186,8 @@ def masked_request_line(request: bytes) -> bytes:
 
 def _masked_request(request: bytes, key: bytes) -> tuple[bytes, list[bytes]]:
     """Return the masked request, and the credentials in it."""
+    if nfs := nfs_request(request):
+        return mask(nfs.line, key) + b"\r\n" + nfs.sender, []
     if groups.is_envelope(request):
         masked, known = _masked_members(request, key, [])
         return masked_request_line(request) + masked, known
