@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from replica_manager.lab.migration import Migration
     from replica_manager.records.processes import Reporter
     from replica_manager.state.moving import Commands, Mover
+    from replica_manager.state.nfs.moving import NfsMover
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -74,25 +75,32 @@ def import_command(
     """Start a new cell with the data of an existing site.
 
     DIRECTORY is the output of `spare service dump`. For other data, use --sql, --files and --redis. The sources are
-    not modified. A store without a source keeps the content that it has in the image.
+    not modified. A store without a source keeps the content that it has in the image. An NFS site takes a dump, or
+    any directory tree with --files.
     """
     from replica_manager.lab.replace_state import start_from_file
     from replica_manager.services.cell_gateway import configured_gateway
     from replica_manager.state.moving import Target, find_sources, scratch_directory
+    from replica_manager.state.nfs.moving import NfsMover, find_tree
 
     if directory is None and not sql and not files and not redis:
         raise click.UsageError("Specify --sql, --files, --redis, or a directory that `spare service dump` wrote.")
     if state is not None and fresh:
         raise click.UsageError("--to starts no cell, so --fresh has no effect.")
     config = context.obj.load() if state else _new_cell(context.obj, fresh=fresh)
-    mover = _mover(config)
-    sources = find_sources(mover.description, directory, sql, files, redis)
+    mover = _any_mover(config)
+    if not isinstance(mover, NfsMover):
+        write = partial(mover.import_site, find_sources(mover.description, directory, sql, files, redis), commands)
+    elif sql or redis or commands:
+        raise click.UsageError("An NFS site holds only files. Leave out --sql, --redis and --run.")
+    else:
+        write = partial(mover.import_tree, find_tree(directory, files))
     if state is not None:
-        return _report(state, mover.import_site(sources, commands, Target.of(config, state)))
+        return _report(state, write(Target.of(config, state)))
     configured_gateway(config)  # The start would refuse its settings only when the old cell is gone.
     with scratch_directory(context.obj.path.parent) as scratch:
         file = scratch / "imported.state"
-        digest = mover.import_site(sources, commands, Target.of(config, file))
+        digest = write(Target.of(config, file))
         return exit_code(start_from_file(Terminal(context.obj, yes), file, digest, fresh=fresh))
 
 
@@ -114,7 +122,7 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str, di
 
     DIRECTORY is created with mode 0700. The data is a consistent snapshot that the replicas agree on. The cell keeps
     serving. If the cell is stopped, or its snapshot does not load, the data is read from the domains' disks on this
-    machine instead.
+    machine instead. The tree of an NFS site is written to DIRECTORY/files.
     """
     from replica_manager.state.moving import require_absent
 
@@ -123,7 +131,7 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str, di
     config = settings.load()
     require_absent(directory)
     if state is not None:
-        click.echo("\n".join(map(str, _mover(config, image).dump(state, directory))))
+        click.echo("\n".join(map(str, _any_mover(config, image).dump(state, directory))))
         return ExitCode.OK
     if not disks:
         failure = _dump_export(config, image, directory)
@@ -149,7 +157,7 @@ def _dump_export(config: "Config", image: str, directory: Path) -> Exception | N
         return ServiceError("A replica could not apply an update, and has not been replaced.")
     with scratch_directory(directory.parent) as scratch:
         try:
-            mover = _mover(config, image or running_images(config)[0])
+            mover = _any_mover(config, image or running_images(config)[0])
             export_state(config, scratch / "exported.state", progress())
             click.echo("\n".join(map(str, mover.dump(scratch / "exported.state", directory))))
         except (ControlUnavailable, RequestRefused, ServiceError) as error:
@@ -178,9 +186,14 @@ def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
 
 
 def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory: Path) -> int:
+    from replica_manager.state.nfs.moving import NfsMover
     from replica_manager.state.rescue.disks import Rescue
+    from replica_manager.state.rescue.nfs_disks import rescue_tree
 
-    rescued = Rescue(config, _mover(config, image), progress()).dump(disks, directory)
+    if isinstance(mover := _any_mover(config, image), NfsMover):
+        rescued = rescue_tree(config, mover, disks, directory, progress())
+    else:
+        rescued = Rescue(config, mover, progress()).dump(disks, directory)
     click.echo("\n".join(map(str, rescued.paths)))
     source = rescued.source
     lines = [f"The data is from {source.disk.name}, and has every write before request {source.cursor}."]
@@ -360,16 +373,31 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
 
 
 def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover":
+    from replica_manager.state.nfs.moving import NfsMover
+
+    if isinstance(mover := _any_mover(config, image, report), NfsMover):
+        raise click.UsageError("An NFS site has no migrations. To change its image, use `spare image roll`.")
+    return mover
+
+
+def _any_mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover | NfsMover":
+    from images.services.nfs_image import quota_bytes_of
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.state.moving import Mover
+    from replica_manager.state.nfs.moving import NfsMover, command_quota_bytes
 
+    report = report or progress()
+    if quota_bytes := command_quota_bytes(config):
+        return NfsMover(quota_bytes, report)
     name = image or config.service.image or config.server[0].image
     if not name:
         raise click.UsageError(
             "The configuration sets no image. This command needs an image built from a service description."
         )
     catalog = local_catalog(config)
-    return Mover(catalog, catalog.resolve(name, is_fault_injection_allowed=True), report or progress())
+    found = catalog.resolve(name, is_fault_injection_allowed=True)
+    quota_bytes = quota_bytes_of(found.manifest)
+    return NfsMover(quota_bytes, report) if quota_bytes else Mover(catalog, found, report)
 
 
 def _report(state: Path, digest: str) -> int:

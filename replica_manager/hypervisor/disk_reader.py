@@ -68,6 +68,12 @@ def copy_from_disk(disk: Path, paths: Sequence[PurePath], target: Path, bases: C
     return [copy if copy.exists() else None for copy in copies]
 
 
+def copy_directory(source: Path, target: Path) -> Path | None:
+    """Like `copy_from_disk`, for a directory of a domain that is a plain command. It may also raise `OSError`."""
+    _copy_while_unchanged([source], target, lambda: _copy_files([source], target))
+    return next(target.iterdir(), None)
+
+
 def _copy_while_unchanged(sources: Sequence[Path], target: Path, copy: Callable[[], object]) -> None:
     for _ in range(ATTEMPTS_MAX):
         shutil.rmtree(target, ignore_errors=True)

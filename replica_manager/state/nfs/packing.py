@@ -1,0 +1,191 @@
+"""Turns a directory tree into the rows of the NFS service."""
+
+import contextlib
+import errno
+import os
+import secrets
+import stat
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from exec_wrapper.nfs import layout
+from exec_wrapper.nfs.layout import BLOCK_BYTES, Inode, decode_number, encode_number
+from exec_wrapper.protocol.nfs.constants import NAME_BYTES_MAX, FileType
+from exec_wrapper.protocol.nfs.handles import ROOT_NUMBER, bucket_of
+from exec_wrapper.records.encoding import row_bytes
+from replica_manager.services.errors import ServiceError
+from replica_manager.state.nfs.table import MODE_BY_TYPE, Table
+
+_TYPE_BY_MODE: Final = {mode: kind for kind, mode in MODE_BY_TYPE.items()}
+_OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+
+
+def pack_tree(tree: Path, rows: Table, quota_bytes: int, scratch: Path, tell: Callable[[str], None]) -> None:
+    """Fill the empty table `rows`. `tell` receives a note for each kind of metadata that NFS 3 cannot hold.
+
+    Raises:
+        ServiceError: the tree exceeds the quota, or a file cannot be read or changes meanwhile.
+    """
+    with contextlib.closing(Table(scratch / "walk")) as walk:
+        packer = _Packer(tree, rows, quota_bytes, walk)
+        try:
+            packer.run()
+        except OSError as error:
+            message = f"{str(tree / os.fsdecode(packer.path))!r} cannot be imported: {error.strerror}."
+            raise ServiceError(message, "Stop the programs that write to the tree, and run this as root.") from error
+    for loss, count in packer.losses.items():
+        tell(f"note: files with {loss}: {count}")
+
+
+class _Packer:
+    """Walks breadth first. `walk` holds the queue of directories, and the numbers of files with several names."""
+
+    def __init__(self, tree: Path, rows: Table, quota_bytes: int, walk: Table) -> None:
+        self._tree, self._rows, self._walk = tree, rows, walk
+        self._quota_bytes, self._used_bytes, self._directory_count = quota_bytes, 0, 0
+        self._generation = secrets.randbits(64)  # Handles from a former cell must be stale.
+        self.path = b""
+        self.losses: Counter[str] = Counter()
+
+    def run(self) -> None:
+        self._enqueue(self._describe(ROOT_NUMBER, self._tree.stat())._replace(generation=0), ROOT_NUMBER)
+        position = 0
+        while queued := self._walk.get(b"directory %d" % position):
+            number, self.path = layout.decode_cookie_row(queued)
+            with _open_directory(self._tree, self.path) as descriptor:
+                self._add_entries(self._load(number), descriptor)
+            position += 1
+
+    def _enqueue(self, inode: Inode, parent: int) -> None:
+        self._store(inode._replace(parent=parent, size=layout.DIRECTORY_BYTES))
+        self._walk.put(b"directory %d" % self._directory_count, layout.encode_cookie_row(inode.number, self.path))
+        self._directory_count += 1
+
+    def _add_entries(self, directory: Inode, descriptor: int) -> None:
+        parent, path, cookie, link_count = directory.number, self.path, layout.FIRST_COOKIE, 2
+        before = os.fstat(descriptor)
+        with os.scandir(descriptor) as entries:
+            for entry in entries:
+                name = os.fsencode(entry.name)
+                self.path = path + b"/" + name if path else name
+                if len(name) > NAME_BYTES_MAX:
+                    raise OSError(errno.ENAMETOOLONG, f"its name exceeds {NAME_BYTES_MAX} bytes")
+                status = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(status.st_mode):
+                    number = self._allocate(layout.directory_bucket(parent, name))
+                    self._enqueue(self._describe(number, status), parent)
+                    link_count += 1
+                else:
+                    number = self._add_file(bucket_of(parent), descriptor, name, status)
+                self._put(layout.name_key(parent, name), layout.encode_name_row(number, cookie))
+                self._put(layout.cookie_key(parent, cookie), layout.encode_cookie_row(number, name))
+                cookie += 1
+        self.path = path
+        self._check(descriptor, before)
+        self._store(directory._replace(link_count=link_count, next_cookie=cookie))
+
+    def _add_file(self, bucket: int, directory: int, name: bytes, status: os.stat_result) -> int:
+        identity = b"file %d %d" % (status.st_dev, status.st_ino)
+        if status.st_nlink > 1 and (known := self._walk.get(identity)):
+            inode = self._load(decode_number(known))
+            # Names are counted, because `st_nlink` includes those outside the tree.
+            self._store(inode._replace(link_count=inode.link_count + 1))
+            return inode.number
+        inode = self._describe(self._allocate(bucket), status)
+        if status.st_nlink > 1:
+            self._walk.put(identity, encode_number(inode.number))
+        if inode.type == FileType.SYMLINK:
+            target = os.readlink(name, dir_fd=directory)
+            self._put(layout.block_key(inode.number, 0), target)
+            inode = inode._replace(size=len(target), block_count=1)
+        elif inode.type == FileType.REGULAR:
+            block_count = 0
+            with open(os.open(name, _OPEN, dir_fd=directory), "rb", buffering=0) as file:
+                for index, block in _blocks(file.fileno(), status.st_size):
+                    self._put(layout.block_key(inode.number, index), block)
+                    block_count += 1
+                self._check(file.fileno(), status)
+            inode = inode._replace(size=status.st_size, block_count=block_count)
+        self._store(inode)
+        return inode.number
+
+    def _check(self, descriptor: int, before: os.stat_result) -> None:
+        now = os.fstat(descriptor)
+        if not os.path.samestat(now, before) or (now.st_size, now.st_ctime_ns) != (before.st_size, before.st_ctime_ns):
+            raise OSError(errno.EBUSY, "it changed while it was read")
+        try:
+            if os.listxattr(descriptor):
+                self.losses["ACLs or extended attributes, which were left out"] += 1
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+
+    def _describe(self, number: int, status: os.stat_result) -> Inode:
+        times = [status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns]
+        atime_ns, mtime_ns, ctime_ns = kept = [min(max(time_ns, 0), layout.TIME_NS_MAX) for time_ns in times]
+        if kept != times:
+            self.losses["a time before 1970 or after 2106, which was set to that limit"] += 1
+        return Inode(
+            number,
+            _TYPE_BY_MODE[stat.S_IFMT(status.st_mode)],
+            stat.S_IMODE(status.st_mode),
+            status.st_uid,
+            status.st_gid,
+            link_count=1,
+            atime_ns=atime_ns,
+            mtime_ns=mtime_ns,
+            ctime_ns=ctime_ns,
+            generation=self._generation,
+            major=os.major(status.st_rdev),
+            minor=os.minor(status.st_rdev),
+        )
+
+    def _allocate(self, bucket: int) -> int:
+        serial = decode_number(self._rows.get(layout.serial_key(bucket))) or layout.FIRST_SERIAL
+        self._put(layout.serial_key(bucket), encode_number(serial + 1))
+        return layout.inode_number(bucket, serial)
+
+    def _load(self, number: int) -> Inode:
+        return layout.decode_inode(number, self._rows.get(layout.inode_key(number)))
+
+    def _store(self, inode: Inode) -> None:
+        self._put(layout.inode_key(inode.number), layout.encode_inode(inode))
+
+    def _put(self, key: bytes, value: bytes) -> None:
+        if not self._rows.get(key):  # A row that is replaced keeps its size.
+            self._used_bytes += row_bytes(key, value)
+        if self._used_bytes > self._quota_bytes:
+            message = f"{self._tree} does not fit into the quota of {self._quota_bytes / 2**20:g} MiB."
+            raise ServiceError(message, "Raise quota_mib under [nfs] in service.toml, and build the image again.")
+        self._rows.put(key, value)
+
+
+@contextlib.contextmanager
+def _open_directory(tree: Path, path: bytes) -> Iterator[int]:
+    """Descend name by name: the path may exceed PATH_MAX, and a user may replace a directory with a link meanwhile."""
+    descriptor = os.open(tree, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        for name in filter(None, path.split(b"/")):
+            parent, descriptor = descriptor, os.open(name, _OPEN | os.O_DIRECTORY, dir_fd=descriptor)
+            os.close(parent)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _blocks(descriptor: int, size: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the index and the content of each block that is not all zeros. Holes are not read."""
+    index = 0
+    while index * BLOCK_BYTES < size:
+        try:
+            index = os.lseek(descriptor, index * BLOCK_BYTES, os.SEEK_DATA) // BLOCK_BYTES
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # The rest is a hole.
+                return
+            raise
+        block = os.pread(descriptor, BLOCK_BYTES, index * BLOCK_BYTES)
+        if block != bytes(len(block)):
+            yield index, block
+        index += 1

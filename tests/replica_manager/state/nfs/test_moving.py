@@ -1,0 +1,177 @@
+"""A tree goes into a state and out again unchanged, and no state makes a dump leave its directory."""
+
+import os
+import sqlite3
+import stat
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from exec_wrapper.nfs import layout
+from exec_wrapper.protocol.nfs.constants import FileType
+from exec_wrapper.protocol.nfs.handles import ROOT_NUMBER
+from exec_wrapper.records.encoding import Row
+from exec_wrapper.records.table import write_table
+from replica_manager.cli.root import spare
+from replica_manager.lab.cell import ignore
+from replica_manager.services.errors import ServiceError
+from replica_manager.state.moving import Target
+from replica_manager.state.nfs.moving import NfsMover
+from tests.operations.live_cell import COMMAND, LiveCell
+from tests.replica_manager.state.nfs.trees import archive_of, make_tree
+from tests.scratch import scratch_directory
+from tests.tiers import long
+
+pytestmark = pytest.mark.needs("root", "tar")
+MOVER = NfsMover(1 << 30, ignore)
+
+
+@pytest.fixture
+def tmp_path():
+    """A dump syncs its whole file system, which is slow on a disk that other tests write to."""
+    with scratch_directory() as path:
+        yield path
+
+
+def round_trip(tree: Path, mover: NfsMover = MOVER) -> Path:
+    mover.import_tree(tree, Target(tree.parent / "state", "cell", 10_000))
+    return mover.dump(tree.parent / "state", tree.parent / "dump")[0]
+
+
+def entry(name: bytes, number: int, kind: int, data: bytes = b"", parent: int = ROOT_NUMBER, **fields) -> list[Row]:
+    inode = layout.Inode(number, kind, 0o4777, 7, 7, 1, len(data))._replace(**fields)
+    return [
+        (layout.cookie_key(parent, number), layout.encode_cookie_row(number, name)),
+        (layout.inode_key(number), layout.encode_inode(inode)),
+        (layout.block_key(number, 0), data),
+    ]
+
+
+def run(directory: Path, *words: object) -> Result:
+    """Run `spare service` for an NFS cell that has never started."""
+    cell = LiveCell(directory / "cell", service_lines=COMMAND.format(python=sys.executable, service="exec_wrapper.nfs"))
+    return CliRunner().invoke(spare, ["service", *map(str, words), "-c", str(cell.file)])
+
+
+@pytest.mark.parametrize("seed", [0, 1, *map(long, range(2, 40))])
+def test_tar_sees_no_difference_after_an_import_and_a_dump(tmp_path: Path, seed: int) -> None:
+    tree = make_tree(tmp_path / "tree", seed)
+    dumped = round_trip(tree)
+    assert archive_of(dumped) == archive_of(tree)
+    assert stat.S_IMODE(dumped.parent.stat().st_mode) == 0o700
+    os.utime(dumped, ns=(0, dumped.stat().st_mtime_ns + 1))
+    assert archive_of(dumped) != archive_of(tree)
+
+
+def test_holes_sockets_and_access_times_are_kept_and_a_lost_time_is_noted(tmp_path: Path) -> None:
+    (tree := tmp_path / "tree").mkdir()
+    os.mknod(tree / "socket", stat.S_IFSOCK)
+    with (tree / "sparse").open("wb") as file:
+        file.truncate(1 << 40)
+        os.pwrite(file.fileno(), b"middle", 1 << 39)
+    os.utime(tree / "sparse", ns=(123, -5))
+    lines: list[str] = []
+    dumped = round_trip(tree, NfsMover(20_000, lines.append))
+    status = (dumped / "sparse").stat()
+    assert (status.st_size, status.st_blocks < 100, status.st_atime_ns, status.st_mtime_ns) == (1 << 40, True, 123, 0)
+    with (dumped / "sparse").open("rb") as file:
+        assert os.pread(file.fileno(), 7, 1 << 39) == b"middle\0"
+    assert (dumped / "socket").is_socket()
+    assert any("before 1970" in line for line in lines)
+
+
+def test_a_tree_may_be_deeper_than_the_longest_path(tmp_path: Path) -> None:
+    subprocess.run(["mkdir", "-p", "tree" + f"/{'d' * 200}" * 30], cwd=tmp_path, check=True)
+    assert archive_of(round_trip(tmp_path / "tree")) == archive_of(tmp_path / "tree")
+
+
+def test_a_tree_beyond_the_quota_leaves_no_file(tmp_path: Path) -> None:
+    with pytest.raises(ServiceError, match="does not fit into the quota"):
+        round_trip(make_tree(tmp_path / "tree", 0), NfsMover(20_000, ignore))
+    assert [path.name for path in tmp_path.iterdir()] == ["tree"]
+
+
+def test_no_state_changes_anything_outside_the_dump(tmp_path: Path) -> None:
+    (outside := tmp_path / "outside").mkdir()
+    (outside / "file").write_text("untouched")
+    before, regular, directory = archive_of(outside), FileType.REGULAR, FileType.DIRECTORY
+    links = entry(b"d", 200, FileType.SYMLINK, bytes(outside))
+    links += entry(b"f", 201, FileType.SYMLINK, bytes(outside / "file"))
+    names = (b"", b".", b"..", b"a\0", b"n" * 256, b"d/new", b"../../../outside/new", bytes(outside / "new"))
+    for rows, cause in (
+        *((entry(name, 300, regular), "name is invalid") for name in names),
+        (entry(b"f", 300, regular, b"overwritten"), "exists"),
+        (entry(b"d", 300, directory) + entry(b"new", 301, regular, parent=300), "exists"),
+        (entry(b"d", 100, directory), "exists"),
+        (entry(b"a", 300, directory) + entry(b"loop", 300, directory, parent=300), "'/a/loop'.*second name"),
+        (entry(b"root", ROOT_NUMBER, directory), "second name"),
+        (entry(b"root", ROOT_NUMBER, FileType.SYMLINK, bytes(outside)), "not a directory"),
+        (entry(b"a", 300, 99), "type 99"),
+        (entry(b"a", 300, regular)[:1], "missing"),
+        (entry(b"a", 300, regular, b"long", size=1), "does not fit"),
+        (entry(b"a", 300, regular, size=2**64 - 1), "damaged"),
+        ([(layout.inode_key(200), b"short")], "damaged"),
+    ):
+        with pytest.raises(ServiceError, match=cause):
+            MOVER.dump_rows(links + rows, tmp_path / "dump")
+        assert (archive_of(outside), list(tmp_path.iterdir())) == (before, [outside])
+    second_name = (layout.cookie_key(ROOT_NUMBER, 400), layout.encode_cookie_row(201, b"hard"))
+    (tree,) = MOVER.dump_rows([*links, second_name, *entry(b"program", 300, regular, uid=2**32 - 1)], tmp_path / "dump")
+    assert (archive_of(outside), (tree / "hard").is_symlink(), (tree / "program").stat().st_uid) == (
+        before,
+        True,
+        65534,
+    )
+
+
+def test_the_commands_take_a_tree_or_a_dump_and_explain_anything_else(tmp_path: Path) -> None:
+    tree, state = make_tree(tmp_path / "tree", 0, 5), tmp_path / "state"
+    for words, text in (
+        ((tree,), "use --files"),
+        ((tree, "--files", tree), "exactly one"),
+        (("--files", tree / "absent"), "not a directory"),
+        (("--files", tmp_path), "imported itself"),
+        (("--sql", "dump.sql"), "only files"),
+    ):
+        assert text in " ".join(run(tmp_path, "import", *words, "--to", state).output.split())
+    assert run(tmp_path, "import", "--files", tree, "--to", state).exit_code == 0
+    assert run(tmp_path, "dump", tmp_path / "dump", "--from", state).exit_code == 0
+    assert run(tmp_path, "import", tmp_path / "dump", "--to", tmp_path / "again").exit_code == 0
+    assert "no migrations" in run(tmp_path, "migrate", state, tmp_path / "new").output
+
+
+def make_disk(path: Path, cursor: int, content: bytes) -> str:
+    path.mkdir()
+    write_table(path, entry(b"file", 300, FileType.REGULAR, content), cursor, 0)
+    return f"--disk={path}"
+
+
+def test_of_the_latest_disks_those_that_agree_are_dumped(tmp_path: Path) -> None:
+    copies = [(5, b"old"), (5, b"old"), (9, b"false"), (9, b"true"), (9, b"true")]
+    disks = [make_disk(tmp_path / f"s{index}", *copy) for index, copy in enumerate(copies)]
+    assert "The same data is on s4." in run(tmp_path, "dump", tmp_path / "dump", *disks).output
+    assert (tmp_path / "dump/files/file").read_bytes() == b"true"
+    assert "too few other disks" in run(tmp_path, "dump", tmp_path / "alone", *disks[:3], disks[2]).output
+
+
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        ("UPDATE records SET value = x'00' WHERE rowid = 3", "a row is damaged"),
+        ("DELETE FROM records WHERE rowid = 3", "recorded size"),
+        ("ALTER TABLE records RENAME TO other; CREATE VIEW records AS SELECT * FROM other", "prohibited"),
+        ("", "symbolic link"),
+    ],
+)
+def test_a_damaged_disk_is_refused(tmp_path: Path, damage: str, cause: str) -> None:
+    option = make_disk(tmp_path / "disk", 9, b"content")
+    with closing(sqlite3.connect(file := tmp_path / "disk/records-1.db")) as database:
+        database.executescript(damage)
+    if not damage:
+        file.symlink_to(file.rename(tmp_path / "of-the-host.db"))
+    assert cause in " ".join(run(tmp_path, "dump", tmp_path / "dump", option).output.split())
+    assert not (tmp_path / "dump").exists()
