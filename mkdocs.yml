@@ -128,6 +128,7 @@ nav:
       - Formats:
           - internals/formats/files.md
           - internals/formats/state-files.md
+          - internals/formats/nfs-rows.md
           - internals/formats/records.md
           - internals/formats/archive.md
           - internals/formats/control-socket.md

@@ -13,8 +13,8 @@ from exec_wrapper.nfs.server import Server
 from exec_wrapper.protocol.nfs.constants import DEFAULT_EXPORT, MOUNT_PATH_BYTES_MAX
 from exec_wrapper.protocol.nfs.payloads import READ_PREFIX, payload_decoder
 from exec_wrapper.records import RecordAdapter
-
-QUOTA_BYTES_DEFAULT = 2**30
+from exec_wrapper.records.adapter import QUOTA_BYTES_DEFAULT
+from exec_wrapper.records.encoding import QUOTA_BYTES_MAX
 
 
 def create_adapter(arguments: List[str]) -> RecordAdapter:
@@ -23,14 +23,14 @@ def create_adapter(arguments: List[str]) -> RecordAdapter:
     parser.add_argument("--directory", type=Path, required=True, help="directory of the record store")
     parser.add_argument("--front-key", type=Path, required=True, help="file with the public key of the proxy")
     parser.add_argument("--export", default=DEFAULT_EXPORT, help="path that clients mount (default: %(default)s)")
-    parser.add_argument("--quota-bytes", type=int, default=QUOTA_BYTES_DEFAULT, help="capacity (default: %(default)s)")
+    parser.add_argument("--quota-bytes", type=int, default=QUOTA_BYTES_DEFAULT, help="capacity of a new store")
     parser.add_argument("--no-root-squash", action="store_true", help="do not treat a client's root as nobody")
     options = parser.parse_args(arguments)
     export = os.fsencode(options.export)
     if not export.startswith(b"/") or len(export) > MOUNT_PATH_BYTES_MAX:
         raise UsageError(f"--export is {options.export!r}; give an absolute path of up to {MOUNT_PATH_BYTES_MAX} bytes")
-    if not 0 < options.quota_bytes < 2**63:
-        raise UsageError(f"--quota-bytes is {options.quota_bytes}; give a positive number below 2**63")
+    if not 0 < options.quota_bytes <= QUOTA_BYTES_MAX:
+        raise UsageError(f"--quota-bytes is {options.quota_bytes}; give a number from 1 to {QUOTA_BYTES_MAX}")
     decode = payload_decoder(signature_check([_read_key(options.front_key)]))
     return RecordAdapter(
         Server(decode, export, squashes_root=not options.no_root_squash).handle,

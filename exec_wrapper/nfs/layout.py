@@ -10,6 +10,7 @@ from typing import NamedTuple, Tuple
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import FileType
 from exec_wrapper.protocol.nfs.handles import ROOT_NUMBER, bucket_of
+from exec_wrapper.records.encoding import UNCOUNTED_MARK, is_uncounted, uncounted_key
 
 SERVICE = "nfs"
 STATE_FORMAT = 1
@@ -61,7 +62,7 @@ def inode_number(bucket: int, serial: int) -> int:
 
 
 def directory_bucket(parent: int, name: bytes) -> int:
-    """Returns the bucket of a new directory. Any other file is created in the bucket of its directory."""
+    """Return the bucket of a new directory. Any other file is created in the bucket of its directory."""
     return hashlib.sha256(encode_number(parent) + name).digest()[0] % BUCKET_COUNT
 
 
@@ -78,7 +79,7 @@ def cookie_key(directory: int, cookie: int) -> bytes:
 
 
 def block_key(number: int, index: int) -> bytes:
-    """Names a block of a file, or with index 0 the target of a symbolic link. Missing bytes of a file are zeros."""
+    """Name a block of a file, or with index 0 the target of a symbolic link. Missing bytes of a file are zeros."""
     return _prefix(BLOCK, number) + encode_number(index)
 
 
@@ -91,16 +92,19 @@ def block_range(number: int, first_index: int = 0) -> Tuple[bytes, bytes]:
 
 
 def bucket_key(bucket: int, kind: bytes, suffix: bytes = b"") -> bytes:
-    return bytes((bucket,)) + kind + suffix
+    """Name a row of bookkeeping. No user can delete it, so it does not count towards the quota."""
+    return uncounted_key(bucket, kind + suffix)
 
 
 def serial_key(bucket: int) -> bytes:
-    """Names the serial number of the bucket's next inode. Without the row, it is `FIRST_SERIAL`."""
-    return bucket_key(bucket, SERIAL)
+    """Name the serial number of the bucket's next inode. Without the row, it is `FIRST_SERIAL`."""
+    return bytes((bucket,)) + SERIAL
 
 
 def split_key(key: bytes) -> Tuple[bytes, int, bytes]:
-    """Returns the kind, the inode number and the rest of a key. The number is 0 if the row belongs to no inode."""
+    """Return the kind, the inode number and the rest of a key. The number is 0 if the row belongs to no inode."""
+    if is_uncounted(key):
+        key = key[:1] + key[1 + len(UNCOUNTED_MARK) :]
     kind = key[1:2]
     if kind in (INODE, NAME, COOKIE, BLOCK):
         return kind, decode_number(key[2 : _PREFIX.size]), key[_PREFIX.size :]
@@ -128,7 +132,7 @@ def encode_name_row(number: int, cookie: int) -> bytes:
 
 
 def decode_name_row(value: bytes) -> Tuple[int, int]:
-    """Returns the inode number and the cookie."""
+    """Return the inode number and the cookie."""
     return decode_number(value[:8]), decode_number(value[8:])
 
 
@@ -137,7 +141,7 @@ def encode_cookie_row(number: int, name: bytes) -> bytes:
 
 
 def decode_cookie_row(value: bytes) -> Tuple[int, bytes]:
-    """Returns the inode number and the name."""
+    """Return the inode number and the name."""
     return decode_number(value[:8]), value[8:]
 
 

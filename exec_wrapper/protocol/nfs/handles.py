@@ -21,7 +21,7 @@ class Handle(NamedTuple):
 
 
 def bucket_of(number: int) -> int:
-    """Returns the bucket of an inode. It is in the low bits, so that numbers stay small enough for 32-bit programs."""
+    """Return the bucket of an inode. It is in the low bits, so that numbers stay small enough for 32-bit programs."""
     return number % BUCKET_COUNT
 
 
@@ -30,7 +30,7 @@ def encode_handle(number: int, generation: int) -> bytes:
 
 
 def decode_handle(handle: bytes) -> Optional[Handle]:
-    """Returns None for bytes that this server cannot have issued."""
+    """Return None for bytes that this server cannot have issued."""
     if len(handle) != _HANDLE.size:
         return None
     bucket, number, generation = _HANDLE.unpack(handle)

@@ -55,7 +55,7 @@ class CallRefused(ValueError):
 
 
 def decode_call(record: bytes) -> RpcCall:
-    """Decodes the header of a call, or raises `CallRefused`."""
+    """Decode the header of a call, or raise `CallRefused`."""
     reader, xid = Reader(record), 0
     try:
         xid = reader.uint32()
@@ -90,7 +90,7 @@ def encode_reply(xid: int, results: bytes = b"", status: AcceptStatus = AcceptSt
 
 
 def decode_reply(record: bytes) -> Tuple[int, Reader]:
-    """Returns the transaction id and the results. Raises `XdrError` unless the server ran the procedure."""
+    """Return the transaction id and the results. Raises `XdrError` unless the server ran the procedure."""
     reader = Reader(record)
     xid, kind, outcome, _ = struct.unpack(">4I", reader.fixed(16))
     if (kind, outcome) != (REPLY, MSG_ACCEPTED):

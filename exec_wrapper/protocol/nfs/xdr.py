@@ -18,7 +18,7 @@ def boolean(value: bool) -> bytes:
 
 
 def opaque(value: bytes) -> bytes:
-    """Encodes a string of variable length."""
+    """Encode a string of variable length."""
     return b"".join((uint32(len(value)), value, bytes(-len(value) % 4)))
 
 
@@ -53,5 +53,5 @@ class Reader:
         return self.fixed(self.uint32(bytes_max))
 
     def rest(self) -> bytes:
-        """Returns what has not been read, without consuming it."""
+        """Return what has not been read, without consuming it."""
         return self.data[self.offset :]

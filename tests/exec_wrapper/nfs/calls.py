@@ -5,16 +5,15 @@ import struct
 from collections import Counter, namedtuple
 from pathlib import Path
 
-from exec_wrapper.records import RecordAdapter
-
 from exec_wrapper.nfs import layout
 from exec_wrapper.nfs.server import Server
-from exec_wrapper.protocol.buckets import ALL_BUCKETS, BUCKET_COUNT, encode_label
+from exec_wrapper.protocol.buckets import ALL_BUCKETS, encode_label
 from exec_wrapper.protocol.nfs import xdr
 from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM, CreateMode, FileType, Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE, ROOT_NUMBER
 from exec_wrapper.protocol.nfs.payloads import Call, encode_payload, payload_decoder
 from exec_wrapper.protocol.nfs.rpc import Credentials, decode_reply, encode_call
+from exec_wrapper.records import RecordAdapter
 from exec_wrapper.service_adapter import RequestContext
 
 ROOT, ALICE, BOB = Credentials(0, 0), Credentials(1000, 1000, (50,)), Credentials(1001, 1001)
@@ -109,7 +108,7 @@ class Service:
 
     def _handle(self, request, context, rows):
         if request == b"rows":
-            self.found = dict(row for at in range(BUCKET_COUNT) for row in rows.scan(bytes([at]), bytes([at, 255])))
+            self.found = dict(rows.scan())
             return b""
         self.cost = CountingRows(rows)
         return self.server.handle(request, context, self.cost)
@@ -123,7 +122,7 @@ class Service:
 
     def rows(self, kinds=b"inlbs"):
         self._execute(b"rows")
-        return {key: value for key, value in self.found.items() if key[1] in kinds}
+        return {key: value for key, value in self.found.items() if layout.split_key(key)[0] in kinds}
 
     def send(self, record, address=ADDRESS, stamp_us=0):
         self.records.append(record)

@@ -196,7 +196,7 @@ def test_a_full_store_refuses_growth_and_allows_deletion(start):
     assert nfs.write(file, 0, b"y") == nfs.set(file, mode=0o600) == nfs.set(file, size=size - 1) == Status.OK
     nfs.call(Procedure.RMDIR, TOP, b"d")
     nfs.call(Procedure.REMOVE, TOP, hidden)
-    assert nfs.write(nfs.create(b"g", nfs.mkdir(b"e")), 0, bytes(180_000)) == Status.OK
+    assert nfs.write(nfs.create(b"g", nfs.mkdir(b"e")), 0, bytes(size - 100)) == Status.OK
 
 
 def test_no_call_touches_more_rows_in_a_larger_file_or_directory(start):
