@@ -1,0 +1,103 @@
+"""The files of an NFS cell of processes: imported, served, backed up, restored to a point in time, and dumped."""
+
+import json
+import os
+import stat
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from benchmarks.nfs.servers import Server
+from images.services.front_key import public_half
+from images.services.secrets import create_secret
+from replica_manager.client.nfs_client import NfsClient, NfsError, over_tcp
+from replica_manager.lab.cell import kill_and_wait, spare_command
+from tests.operations.live_cell import UNSUPERVISED, LiveCell
+from tests.replica_manager.state.nfs.trees import archive_of, make_tree
+
+pytestmark = [pytest.mark.long, pytest.mark.needs("root", "tar", "restic")]
+STALE = 70
+
+
+@contextmanager
+def mounted(cell: LiveCell, directory: Path) -> Iterator[NfsClient]:
+    options = (f"--nfs-key={directory}/secrets/front_key", f"--state-dir={cell.paths.state('proxy', 1)}")
+    with (
+        Server(spare_command("proxy", "-c", str(cell.file), *options), directory) as front,
+        over_tcp("127.0.0.1", front.port) as exchange,
+    ):
+        yield NfsClient(exchange, uid=0, gid=0)
+
+
+def require_served(client: NfsClient, handle: bytes, path: Path) -> None:
+    served, status = client.getattr(handle), path.lstat()
+    assert (served.mode, served.uid, served.mtime_ns) == (
+        stat.S_IMODE(status.st_mode),
+        status.st_uid,
+        status.st_mtime_ns,
+    )
+    if path.is_symlink():
+        assert client.readlink(handle) == os.readlink(bytes(path))
+    elif path.is_file():
+        assert (client.read(handle), served.link_count) == (path.read_bytes(), status.st_nlink)
+    elif path.is_dir():
+        assert {path / os.fsdecode(name) for name in client.listdir(handle)} == set(path.iterdir())
+        for child in path.iterdir():
+            require_served(client, client.lookup(handle, child.name), child)
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_a_removed_file_is_restored_and_then_dumped_from_the_stopped_cell(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    create_secret(tmp_path / "secrets", "front_key")
+    (public := tmp_path / "key.pub").write_bytes(public_half((tmp_path / "secrets/front_key").read_bytes()))
+    command = [sys.executable, "-m", "exec_wrapper", "--link", "unix:{channel}", "exec_wrapper.nfs"]
+    command += ["--directory", "{disk}/data", "--front-key", str(public), "--no-root-squash"]
+    cell = make_cell(
+        cell=UNSUPERVISED,
+        mode=mode,
+        service_lines=f"command = {json.dumps(command)}",
+        rest='[backup]\nrepository = "repository"\narchive_interval_s = 1\n',
+        byzantine={"clients": ["proxy", "nfs"]},
+        crash_ms=30_000,
+    )
+    (source := tmp_path / "source").mkdir()
+    tree = make_tree(source / "old", seed=0)
+    cell.ok("service", "import", "--files", str(source), "--yes")
+    cell.ok("backup", "--init")
+    cell.ok("backup")
+    with mounted(cell, tmp_path) as client:
+        require_served(client, client.root, source)
+        directory, content = client.mkdir(client.root, "new"), os.urandom(300_000)
+        kept = client.write_file("draft", content)
+        client.rename(client.root, "draft", directory, "report")
+        client.link(kept, directory, "second")
+        client.symlink(directory, "latest", "report")
+        cell.ok("service", "dump", str(tmp_path / "before"))
+        client.remove(directory, "report")
+        later = client.create(directory, "later")
+    removal = json.loads(cell.ok("backup", "--updates", "-o", "json").splitlines()[-2])
+    cell.ok("restore", "--until", removal["time"], "--fresh", "--yes")
+
+    cell.down()
+    code, _, said = cell.spare("service", "dump", str(tmp_path / "after"))
+    assert (code, "The same data is on" in said) == (0, True), said
+    assert archive_of(tmp_path / "after/files") == archive_of(tmp_path / "before/files")
+    assert archive_of(tmp_path / "after/files/old") == archive_of(tree)
+    assert (tmp_path / "after/files/new/latest").read_bytes() == content
+
+    cell.up()
+    with mounted(cell, tmp_path) as client:
+        assert client.read(kept) == content
+        client.write_file("new/another", b"acknowledged")  # It gets the inode number that `later` had.
+        with pytest.raises(NfsError) as stale:
+            client.getattr(later)
+        assert stale.value.status == STALE
+    kill_and_wait(cell.processes())
+    cell.ok("service", "dump", str(tmp_path / "killed"))
+    assert (tmp_path / "killed/files/new/another").read_bytes() == b"acknowledged"
