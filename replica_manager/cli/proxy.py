@@ -10,6 +10,7 @@ import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -322,22 +323,26 @@ def _nfs_options(
         if networks or key_file is not None:
             raise click.UsageError("--nfs-allow and --nfs-key need --nfs-listen")
         return None
-    from ipaddress import ip_network
-
     from replica_manager.config.value_rules import network_problem
-    from replica_manager.intake.forwarding import is_among, parse_ip
-    from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS
 
     for problem in filter(None, map(network_problem, networks)):
         raise click.BadParameter(problem, param_hint="--nfs-allow")
-    if not networks and address.host != "localhost" and not is_among(parse_ip(address.host), LOOPBACK_NETWORKS):
+    if not networks and not _is_loopback(address.host):
         raise click.UsageError(
             f"an NFS client that reaches {address.text} can act as any user: name the networks that you trust with "
             "--nfs-allow, or listen on 127.0.0.1"
         )
     if config.limits.request_bytes_max < NFS_REQUEST_BYTES:
         raise click.UsageError(f"--nfs-listen needs a request_bytes_max of at least {NFS_REQUEST_BYTES} in [limits]")
-    return _NfsOptions(_front_key(config, key_file, "--nfs-key"), tuple(map(ip_network, networks)) or LOOPBACK_NETWORKS)
+    return _NfsOptions(_front_key(config, key_file, "--nfs-key"), tuple(map(ip_network, networks)))
+
+
+def _is_loopback(host: str) -> bool:
+    """This cannot use `intake`, which must not be imported before `compiled.activate`."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _front_key(config: "Config", key_file: Path | None, option: str) -> bytes:
@@ -443,7 +448,7 @@ def _parts(
     config: "Config", options: _Options, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
 ) -> Iterator[tuple[socket.socket | None, socket.socket | None, list[object]]]:
     """Yield the sockets for HTTP and the framed protocol, and the settings of the proxy's other parts."""
-    from replica_manager.proxy.nfs.part import NfsSettings
+    from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings
     from replica_manager.proxy.postgresql.part import PostgresSettings
 
     parts: list[object] = []
@@ -457,7 +462,7 @@ def _parts(
         if options.postgres and sql:
             parts.append(PostgresSettings(sql, *options.postgres))
         if options.nfs and nfs:
-            parts.append(NfsSettings(nfs, *options.nfs))
+            parts.append(NfsSettings(nfs, options.nfs.key, options.nfs.allowed or LOOPBACK_NETWORKS))
         yield http, framed, parts
 
 

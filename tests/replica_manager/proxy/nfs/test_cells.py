@@ -1,0 +1,51 @@
+"""`spare proxy --nfs-listen` before real cells, and the unreplicated server of the benchmark."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.usage import peak_memory_bytes
+from benchmarks.nfs.servers import replicated, unreplicated
+from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM, TRANSFER_BYTES_MAX, Procedure, Status
+from exec_wrapper.protocol.nfs.rpc import LAST_FRAGMENT, Credentials, decode_reply, encode_call
+from exec_wrapper.protocol.nfs.xdr import opaque, uint32
+from replica_manager.client.nfs_client import NfsClient, over_tcp
+from replica_manager.proxy.nfs.record_marking import marked
+
+pytestmark = pytest.mark.long
+DATA, USER = bytes(range(256)) * (TRANSFER_BYTES_MAX // 256), Credentials(1000, 1000)
+CLIENTS, CALLS = 40, 8
+
+
+def statuses(port: int, client: int, procedure: int, arguments: bytes, count: int) -> list[int]:
+    """Send all calls before reading a reply."""
+    source = (f"127.0.0.{client + 1}", 0)
+    with socket.create_connection(("127.0.0.1", port), 300, source) as link, link.makefile("rb") as stream:
+        for xid in range(count):
+            link.sendall(marked(encode_call(xid, NFS_PROGRAM, 3, procedure, USER, arguments)))
+        replies = (stream.read(int.from_bytes(stream.read(4)) - LAST_FRAGMENT) for _ in range(count))
+        return [decode_reply(reply)[1].uint32() for reply in replies]
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft", "rebft", None])
+def test_a_burst_takes_little_memory_and_a_repeated_call_outlasts_the_front(tmp_path: Path, mode: str | None) -> None:
+    with replicated(tmp_path, mode, stall_start_ms=20_000) if mode else unreplicated(tmp_path) as server:
+        with over_tcp("127.0.0.1", server.port) as exchange:
+            client = NfsClient(exchange)
+            read = opaque(client.write_file("kept", b"")) + bytes(8) + uint32(len(DATA))
+            client.write_file("removed", b"x")
+            remove = (server.port, 0, Procedure.REMOVE, opaque(client.resolve("")) + opaque(b"removed"))
+        with ThreadPoolExecutor(CLIENTS) as threads:
+            for call in ((Procedure.WRITE, read + uint32(0) + opaque(DATA)), (Procedure.READ, read)):
+                jobs = [threads.submit(statuses, server.port, number, *call, CALLS) for number in range(CLIENTS)]
+                assert [job.result() for job in jobs] == [[Status.OK] * CALLS] * CLIENTS
+        print(f"the front's peak: {(peak_mib := peak_memory_bytes(server.pid) >> 20)} MiB")
+        assert peak_mib < 100
+        assert "is already imported" not in server.log.read_text(), "the proxy could not load its compiled modules"
+        assert statuses(*remove, 1) == [Status.OK]
+        server.restart_front()
+        assert sorted(statuses(*remove, 2)) == [Status.OK, Status.NOENT]
+        with over_tcp("127.0.0.1", server.port) as exchange:
+            assert NfsClient(exchange).read_file("kept") == DATA
