@@ -63,6 +63,8 @@ def _show(settings: Settings, options: "Options", action: Literal["show", "renew
     if not config.front.is_enabled:
         hint = "see docs/operate/address.md; the certificates of the members are renewed with `spare keys renew`"
         raise DeployError(f"cell {config.cell.name} has no [front]", hint)
+    if config.front.nfs_port:
+        raise DeployError("a front for NFS has no certificate", "`spare keys renew` renews those of the members")
     certificates = Certificates(config, Request(str(config.path)), options, wrapped_progress())
     if action == "renew":
         certificates.check()

@@ -54,6 +54,9 @@ from replica_manager.cli.options import choice_option, driver_option, number_opt
 @click.option(
     "--locale", metavar="NAME", help="Locale of a PostgreSQL database, such as C or en_US.UTF-8.  [default: C.UTF-8]"
 )
+@click.option(
+    "--nfs-allow", multiple=True, metavar="NETWORK", help="With nfs and --domain: admit this network. May be repeated."
+)
 def init(
     directory: Path,
     service: str,
@@ -67,6 +70,7 @@ def init(
     front_hosts: tuple[str, ...] = (),
     concurrent_writers: bool = False,
     locale: str | None = None,
+    nfs_allow: tuple[str, ...] = (),
 ) -> int:
     """Write the cell file of a new cell. Existing files are never overwritten."""
     from replica_manager.hosts.cell_file import Host
@@ -83,10 +87,7 @@ def init(
         raise click.UsageError("--concurrent-writers needs --service postgresql")
     if slot and not hosts:
         raise click.UsageError("--slot needs --hosts")
-    if service == "nfs" and (domains or address or front_hosts):
-        raise click.UsageError(
-            "--domain, --address and --front-hosts do not apply to nfs; run `spare proxy --nfs-listen` on each client"
-        )
+    _check_nfs_allow(nfs_allow, has_nfs_front=service == "nfs" and bool(domains))
     if domains and not hosts:
         raise click.UsageError("--domain needs --hosts")
     if (address or front_hosts) and not domains:
@@ -95,7 +96,7 @@ def init(
     if domains and mode != "spare" and not fronts:
         raise click.UsageError(f"--mode {mode} needs --front-hosts: two hosts that run no server")
     names = [name.strip().lower().removesuffix(".") for given in domains for name in given.split(",")]
-    front = NewFront(names, address, fronts) if domains else None
+    front = NewFront(names, address, fronts, nfs_allow) if domains else None
     members = [Host.parse(word) for word in words]
     files = create_cell(
         directory,
@@ -114,6 +115,7 @@ def init(
     if front:
         target = address or "the front hosts, or to your load balancer"
         click.echo(f"\nPoint the DNS records of {', '.join(front.domains)} to {target}.")
+    if front and not nfs_allow:
         click.echo("Deploying accepts the terms of service of Let's Encrypt; see [front] in the cell file.")
     build = f"spare image build {'.' if service in template_names() else service}"
     steps = ("spare deploy --dry-run", "spare deploy") if hosts else (build, "spare cell up")
@@ -123,3 +125,10 @@ def init(
     for step in (*enter, *steps, "spare status", *connect):
         click.echo(f"  {step}")
     return ExitCode.OK
+
+
+def _check_nfs_allow(networks: tuple[str, ...], *, has_nfs_front: bool) -> None:
+    if networks and not has_nfs_front:
+        raise click.UsageError("--nfs-allow needs --service nfs and --domain")
+    if has_nfs_front and not networks:
+        raise click.UsageError("an NFS client can act as any user: name the networks that you trust with --nfs-allow")

@@ -2,12 +2,13 @@
 
 import re
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from urllib.parse import urlsplit
 
 from replica_manager.config.findings import Report
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, FrontSection, ServerSection, WitnessSection
+from replica_manager.config.value_rules import network_problem
 from replica_manager.protocol.addresses import parse_address
 
 COMMON_NAME_BYTES_MAX = 64
@@ -42,9 +43,13 @@ def check_front(config: Config, report: Report) -> None:
         report.error(_key("admin_address"), "every front host must be able to listen there", hint)
     for network in (one for one in config.http.trusted_proxies if "%" in one):  # a zone may be any text
         report.error(("http", "trusted_proxies"), f"the front cannot match the zone in {network!r}", "remove the zone")
-    _check_servers(config, report)
     _check_address(config, report)
-    _check_certificate(front, report)
+    if front.nfs_port or front.nfs_allow:
+        _check_nfs(config, report)
+        _check_nfs_networks(config, report)
+    else:
+        _check_servers(config, report)
+        _check_certificate(front, report)
     if front.postgresql_port:
         _check_postgresql(config, report)
     for path in (("gateway", "hosts"), ("gateway", "address"), ("gateway", "admin_address")):
@@ -82,6 +87,40 @@ def _check_postgresql(config: Config, report: Report) -> None:
         report.error(port, f"{front.postgresql_port} is also the port for HTTP or HTTPS", "choose another port")
     if config.http.proxy_protocol:
         report.error(("http", "proxy_protocol"), "a front for PostgreSQL has no load balancer", "remove this key")
+
+
+def _check_nfs(config: Config, report: Report) -> None:
+    front, port = config.front, _key("nfs_port")
+    if not front.address:
+        message = "a mount stays with one IP address, so the front needs a floating address"
+        report.error(port, message, "set `address`, or pass --address to `spare init`", uses=(_key("address"),))
+    if front.nfs_port == front.http_port:
+        report.error(port, f"{front.nfs_port} is also the port for HTTP", "choose another port")
+    if config.service.listen != "framed":
+        hint = 'write listen = "framed" in [service]'
+        report.error(port, "the NFS service does not speak HTTP", hint, uses=(("service", "listen"),))
+    if config.http.proxy_protocol:
+        report.error(("http", "proxy_protocol"), "a front for NFS has no load balancer", "remove this key")
+    for name in ("postgresql_port", "certificate", "key", "acme_directory", "acme_email", "acme_ca_file"):
+        if getattr(front, name):
+            report.error(_key(name), "does not apply to a front for NFS", "remove this key")
+
+
+def _check_nfs_networks(config: Config, report: Report) -> None:
+    front, port, allow = config.front, _key("nfs_port"), _key("nfs_allow")
+    if not front.nfs_port:
+        report.error(allow, "needs `nfs_port`", "write nfs_port = 2049", uses=(port,))
+    if not front.nfs_allow:
+        hint = 'name the networks that you trust: nfs_allow = ["NETWORK"]'
+        report.error(port, "an NFS client can act as any user", hint, uses=(allow,))
+    for text in front.nfs_allow:
+        if problem := network_problem(text):
+            report.error(allow, problem)
+        elif "%" in text:
+            report.error(allow, f"the front cannot match the zone in {text!r}", "remove the zone")
+        elif any(one in ip_network(text) for one in _host_addresses(config)):
+            message = f"{text} includes a host of the cell, which could then change files as a client"
+            report.warning(allow, message, "name only the clients' addresses")
 
 
 def _check_address(config: Config, report: Report) -> None:

@@ -654,6 +654,11 @@ class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     postgresql_port: OptionalPort = 0
     """For a cell that serves PostgreSQL: the port for its clients, usually 5432. It needs `address`. The front then
     passes no HTTP request to the cell. 0 is for a service that speaks HTTP."""
+    nfs_port: OptionalPort = 0
+    """For a cell that serves NFS: the port for its clients, usually 2049. It needs `address` and `nfs_allow`. The front
+    then passes no HTTP request to the cell, and has no certificate."""
+    nfs_allow: list[str] = []
+    """The networks whose machines may use `nfs_port`. Each of these machines can act as any user."""
 
     @property
     def is_enabled(self) -> bool:

@@ -13,7 +13,7 @@ from replica_manager.hosts.cell_file import Host, require_valid, spread
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.front.gateways import client_name, gateway_hosts
 from replica_manager.services.description_check import CELL_FILE
-from replica_manager.services.new_site import RECOVERY_SECTION, cell_name, create_site
+from replica_manager.services.new_site import NFS_PORT, RECOVERY_SECTION, cell_name, create_site
 from replica_manager.system.manual import locate_pages
 
 _CELL = """\
@@ -43,9 +43,11 @@ _FRONT = """
 # Clients connect here; see docs/operate/address.md#set-up-a-front.
 [front]
 domains = {domains}
-{address}{port}{hosts}# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
+{address}{port}{hosts}"""
+_ACME = f"""\
+# `spare deploy` gets the certificates from Let's Encrypt, and so accepts its terms of service:
 # https://letsencrypt.org/repository/. To use your own files, set `certificate` and `key` instead.
-acme_directory = "{directory}"
+acme_directory = "{LETS_ENCRYPT}"
 """
 
 
@@ -55,6 +57,8 @@ class NewFront(NamedTuple):
     domains: Sequence[str]
     address: str = ""
     hosts: Sequence[Host] = ()
+    nfs_allow: Sequence[str] = ()
+    """If not empty, the front is one for NFS."""
 
 
 def create_cell(
@@ -131,12 +135,13 @@ def _with_front(text: str, front: NewFront, *, is_database: bool) -> str:
         address=f"address = {json.dumps(front.address, ensure_ascii=False)}\n" if front.address else "",
         hosts=f"hosts = {json.dumps(list(map(str, front.hosts)))}\n" if front.hosts else "",
         port="postgresql_port = 5432\n" if is_database else "",
-        directory=LETS_ENCRYPT,
     )
+    networks = json.dumps(list(front.nfs_allow), ensure_ascii=False)
+    text += f"nfs_port = {NFS_PORT}\nnfs_allow = {networks}\n" if front.nfs_allow else _ACME
     if '\nmode = "' in text:
         clients = json.dumps([client_name(number) for number in range(len(front.hosts))])
         text += f"\n[byzantine]\n# The proxy on each front host has its own key.\nclients = {clients}\n"
-    else:
+    elif not front.nfs_allow:
         text = text.replace("# Clients connect to public_address", "# The front connects to framed_address")
     gateway_hosts(require_valid(text))
     return text

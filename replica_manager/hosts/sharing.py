@@ -66,6 +66,7 @@ def _client_addresses(config: Config, host: str) -> dict[str, str]:
     if front.is_enabled:
         ports = {"https_port": front.https_port, "http_port": front.http_port}
         ports |= {"postgresql_port": front.postgresql_port} if front.postgresql_port else {}
+        ports |= {"nfs_port": front.nfs_port} if front.nfs_port else {}
         found = {Address(front.address or ANY_ADDRESS, port).text: f"[front] {key}" for key, port in ports.items()}
         found[front.admin_address], listed = "[front] admin_address", front.hosts
     else:

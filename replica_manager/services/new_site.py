@@ -235,6 +235,8 @@ def client_steps(template: str, domain: str = "") -> list[str]:
     """Like `database_steps`, but for an NFS server they lead to a mount."""
     if (nfs := load_description(TEMPLATES / template / DESCRIPTION_FILE).nfs) is None:
         return database_steps(template, domain)
+    if domain:
+        return [mount_command(domain, NFS_PORT, nfs.export)]
     return [
         f"spare proxy --nfs-listen 127.0.0.1:{NFS_PORT}  # keeps running; continue in another terminal",
         mount_command("127.0.0.1", NFS_PORT, nfs.export),

@@ -6,7 +6,7 @@ host's proxy restarts, its HAProxy passes new requests to the HAProxy of another
 HAProxy repeats only attempts to connect. It never repeats a request that it has sent.
 
 With PostgreSQL, a proxy holds the locks of its clients, so only the holder of the address may have any. HAProxy then
-passes nothing to another host.
+passes nothing to another host. NFS works the same way, and its proxy learns each client's address from a PROXY header.
 """
 
 import hashlib
@@ -93,6 +93,7 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
     """Return the configuration of HAProxy on `host`. `peers` has the addresses of the other front hosts."""
     http, ports = config.http, Ports.of(config)
     mark, has_proxy, has_peer = host_mark(config.cell.name, host), "{ srv_is_up(health/now) }", "{ nbsrv(peers) gt 0 }"
+    is_tcp = config.front.postgresql_port or config.front.nfs_port
     key = f'"${{CREDENTIALS_DIRECTORY}}/{PEER_KEY}"'
     mutual_tls = f"ssl crt {key} ca-file {key} verify required ssl-min-ver TLSv1.3"
     sections = {
@@ -104,7 +105,7 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             "# The default would limit an upload to 64 KiB per round trip.",
             "tune.h2.initial-window-size 1048576",
             # After a reload, the former process has the connections of a pool for as long as they last.
-            *([] if config.front.postgresql_port else ["hard-stop-after 1h"]),
+            *([] if is_tcp else ["hard-stop-after 1h"]),
         ],
         "defaults": [
             "mode http",
@@ -171,15 +172,18 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
             f"server proxy {_socket(*ports.health)} check inter 1s fall 15 rise 1",
         ],
     }
-    if config.front.postgresql_port:
-        sections |= _postgresql(config, own, mark, certificate)
+    if is_tcp:
+        sections |= _tcp(config, own, mark, certificate)
+    if config.front.nfs_port:
+        del sections["frontend https"]
     text = _text(line for name, lines in sections.items() for line in ("", name, *(f"    {one}" for one in lines)))
     return text.replace(_STAMP, f"file-{hashlib.sha256(text.encode()).hexdigest()[:16]}")
 
 
-def _postgresql(config: Config, own: Place, mark: str, certificate: HaproxyLines) -> dict[str, list[str]]:
-    """Return the sections that a front for PostgreSQL replaces or adds. Its proxy ends TLS, which starts in-band."""
+def _tcp(config: Config, own: Place, mark: str, certificate: HaproxyLines) -> dict[str, list[str]]:
+    """Return the sections that a front for PostgreSQL or NFS replaces or adds. PostgreSQL's TLS ends in the proxy."""
     front = config.front
+    name, header = ("nfs", " send-proxy-v2") if front.nfs_port else ("postgresql", "")
     log = ["log stdout format raw daemon info", "option logasap", 'log-format "connection from %ci port %cp"']
     return {
         "frontend http": [
@@ -200,8 +204,8 @@ def _postgresql(config: Config, own: Place, mark: str, certificate: HaproxyLines
             "# HAProxy warns of missing timeouts, but a session may be idle, or wait for a reply, for any time.",
             "timeout connect 1s",
         ],
-        "listen postgresql": [
-            _bind(front, own, front.postgresql_port),
+        f"listen {name}": [
+            _bind(front, own, front.nfs_port or front.postgresql_port),
             *(log if front.access_log != "off" else ()),
             "# Frees the locks of a client that has vanished. After a reload, the former process runs no checks, so",
             "# this also ends its connections when the address has moved.",
@@ -211,7 +215,7 @@ def _postgresql(config: Config, own: Place, mark: str, certificate: HaproxyLines
             "clitcpka-cnt 4",
             "# New connections wait here for a proxy that restarts.",
             "retries 15",
-            f"server proxy {Ports.of(config).proxy.text} track holder/self on-marked-down shutdown-sessions",
+            f"server proxy {Ports.of(config).proxy.text}{header} track holder/self on-marked-down shutdown-sessions",
         ],
     }
 

@@ -154,7 +154,8 @@ class Gateways:
         is_changed |= converge(new)
         is_changed |= self._remove(former)
         is_changed |= converge(running)
-        is_changed |= self._certificates.deploy([host for host in places if host not in self._unreachable])
+        if not self._config.front.nfs_port:
+            is_changed |= self._certificates.deploy([host for host in places if host not in self._unreachable])
         is_changed |= converge(joining if self._config.front.address else (), may_join=True)
         if not self._request.dry_run:
             self._report(front.summary(hosts))
@@ -257,7 +258,7 @@ class Gateways:
         timeout_s = (
             timeout_s or (host_config(text, Path(config.hypervisor.image_dir)) or config).service.request_timeout_s
         )
-        document["service"].update(listen="http", request_timeout_s=timeout_s)
+        document["service"].update(listen="framed" if config.front.nfs_port else "http", request_timeout_s=timeout_s)
         http = document.setdefault("http", {})
         http["forwarded_headers"] = config.front.is_enabled or http.get("forwarded_headers", True)
         sources: dict[str, Path] = {}

@@ -55,12 +55,14 @@ def site_url(config: Config) -> str:
     """Return the URL at which clients reach the front."""
     if config.front.postgresql_port:
         return f"postgresql://{config.front.domains[0]}:{config.front.postgresql_port}/"
+    if config.front.nfs_port:
+        return f"nfs://{config.front.domains[0]}:{config.front.nfs_port}/"
     port = config.front.https_port
     return f"https://{config.front.domains[0]}{'' if port == 443 else f':{port}'}/"
 
 
 def _front_key(config: Config) -> bytes:
-    """Return the secret with which the proxies of a PostgreSQL cell authenticate their requests.
+    """Return the secret with which the proxies of a PostgreSQL or NFS cell authenticate their requests.
 
     Raises:
         DeployError, RecipeInvalid: the file cannot be read, or is not one line of text.
@@ -68,7 +70,7 @@ def _front_key(config: Config) -> bytes:
     try:
         return read_secret(config.path.with_name(SECRETS_DIRECTORY_NAME), FRONT_KEY).encode()
     except OSError as error:
-        message = f"a front for PostgreSQL needs {error.filename}, which cannot be read: {error.strerror}"
+        message = f"the front needs {error.filename}, which cannot be read: {error.strerror}"
         raise DeployError(message, "restore the file with which the cell's image was built") from error
 
 
@@ -89,7 +91,7 @@ class Front:
             DeployError, RecipeInvalid: with the reason.
         """
         config = self._config
-        if config.front.postgresql_port:
+        if config.front.postgresql_port or config.front.nfs_port:
             _front_key(config)
             return
         with suppress(ConfigError):  # a cell needs only its image
@@ -140,9 +142,15 @@ class Front:
     def proxy(self, host: Host, credential: Callable[[str], str]) -> tuple[list[str], dict[str, bytes]]:
         """Return the arguments and the files of the proxy behind HAProxy. `credential` gives the path of a file."""
         config, ports = self._config, Ports.of(self._config)
-        arguments = ["--metrics-listen", ports.admin.text, "--certificate-status", str(status_file(config))]
+        arguments = ["--metrics-listen", ports.admin.text]
+        arguments += [] if config.front.nfs_port else ["--certificate-status", str(status_file(config))]
         files = {}
-        if config.front.postgresql_port:
+        if config.front.nfs_port:
+            arguments += ["--nfs-listen", ports.proxy.text, "--nfs-key", credential(FRONT_KEY)]
+            arguments += ["--no-tls", "--proxy-protocol", "--trusted-proxy", LOOPBACK]
+            arguments += [word for one in config.front.nfs_allow for word in ("--nfs-allow", one)]
+            files[FRONT_KEY] = _front_key(config)
+        elif config.front.postgresql_port:
             arguments += ["--postgres-listen", ports.proxy.text, "--postgres-key", credential(FRONT_KEY)]
             arguments += ["--tls-certificate", str(shared_file(config)), "--tls-key", str(shared_file(config))]
             files[FRONT_KEY] = _front_key(config)

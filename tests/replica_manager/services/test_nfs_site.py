@@ -82,6 +82,6 @@ def test_commands_for_wrapped_applications_refuse(tmp_path: Path, words: list[st
     assert "is an NFS server" in run("service", *words, tmp_path)
 
 
-def test_a_front_with_certificates_is_refused(tmp_path: Path) -> None:
-    assert "do not apply to nfs" in run("init", tmp_path, "--service=nfs", "--hosts=a,b,c", "--domain=files.example")
+def test_a_front_without_networks_is_refused(tmp_path: Path) -> None:
+    assert "--nfs-allow" in run("init", tmp_path, "--service=nfs", "--hosts=a,b,c", "--domain=files.example")
     assert not any(tmp_path.iterdir())
