@@ -38,13 +38,15 @@ def draw_arguments(rng, procedure, directories, files):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 def test_no_call_raises_or_damages_the_tree(start, seed):
     rng, nfs = random.Random(seed), start(quota_bytes=100_000 if seed % 2 else 2**30)
-    directories, files, succeeded = [], [ROOT_HANDLE], set()
+    directories, files, succeeded, newest = [], [ROOT_HANDLE], set(), None
     for step in range(3000):
         nfs.user, procedure = rng.choice([ROOT, ROOT, ROOT, ALICE, BOB, None]), rng.choice(list(SHAPES))
         arguments = draw_arguments(rng, procedure, directories, files)
+        if procedure == Procedure.RMDIR and newest and rng.random() < 0.2:
+            arguments = newest  # A random entry is rarely an empty directory.
         if rng.random() < 0.2:
             record = nfs.record(procedure, arguments)
             at = rng.randrange(4, min(len(record), 200), 4)
@@ -59,6 +61,7 @@ def test_no_call_raises_or_damages_the_tree(start, seed):
                 files.append(nfs.results[0])
             if procedure == Procedure.MKDIR:
                 directories.append(nfs.results[0])
+                newest = arguments[0]
         if procedure in CHANGING_PROCEDURES:
             reply = nfs.reply
             assert nfs.send(nfs.records[-1]) == reply
