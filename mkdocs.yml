@@ -56,6 +56,7 @@ nav:
       - serve/postgresql.md
       - serve/postgresql-transactions.md
       - serve/postgresql-sessions.md
+      - serve/nfs.md
       - serve/move-data.md
       - serve/adapter.md
   - Operate:

@@ -19,9 +19,9 @@ from replica_manager.system.directories import DATA_VARIABLE
 @output_option
 @choice_option(
     "--service",
-    ["rubis", "wordpress", "mediawiki", "dokuwiki", "django", "postgresql"],
+    ["rubis", "wordpress", "mediawiki", "dokuwiki", "django", "postgresql", "nfs"],
     default="rubis",
-    help="The site: the auction benchmark, an unmodified service from Debian's packages, or a database for psql.",
+    help="The site: the auction benchmark, an unmodified service from Debian's packages, a database, or files.",
 )
 @choice_option(
     "--mode",
@@ -67,16 +67,17 @@ def demo(
     In child processes, rubis runs on SQLite and needs no privileges. Every other demo builds an image, and needs root
     with CAP_SYS_ADMIN and CAP_NET_ADMIN.
 
-    With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. This
-    demo does not run in virtual machines.
+    With --service postgresql, a balance is falsified in one replica's database, and psql still gets the right one. With
+    --service nfs, the same happens to a file, without further load. These two demos do not run in virtual machines.
     """
     from benchmarks.demo.drivers import choose_driver, require_launcher
+    from benchmarks.demo.nfs import run_nfs_demo
     from benchmarks.demo.postgresql import run_postgresql_demo
     from benchmarks.demo.run import RUBIS, DemoSettings, run_demo
-    from benchmarks.demo.settings import POSTGRESQL
+    from benchmarks.demo.settings import NFS, POSTGRESQL, TAMPERED
     from benchmarks.sites import demo_site
 
-    if service == POSTGRESQL and choices["driver"] == "libvirt":
+    if service in TAMPERED and choices["driver"] == "libvirt":
         raise click.UsageError("the demo cannot enter a virtual machine to falsify a row; use --driver lxc")
     _require_writable(directory.absolute())
     report = progress(_write_wrapped)
@@ -96,7 +97,7 @@ def demo(
         stays_up=sys.stdin.isatty() and sys.stdout.isatty() if stay is None else stay,
         **choices,
     )
-    document = (run_postgresql_demo if service == POSTGRESQL else run_demo)(settings, report)
+    document = {POSTGRESQL: run_postgresql_demo, NFS: run_nfs_demo}.get(service, run_demo)(settings, report)
     if output == "json":
         print_json(document)
     else:

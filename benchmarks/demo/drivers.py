@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from benchmarks.demo.settings import POSTGRESQL, RUBIS
+from benchmarks.demo.settings import RUBIS, TAMPERED
 from benchmarks.harness.cell import Driver
 from replica_manager.admin.checks.machine import check_machine
 from replica_manager.system.abilities import Ability, Obstacle, image_obstacle, lacking
@@ -78,7 +78,7 @@ def choose_driver(
     Raises:
         DemoRefused: the named driver cannot run the service, or none can.
     """
-    drivers = [driver for driver in _FORMS if (service, driver) != (POSTGRESQL, "libvirt")]
+    drivers = [driver for driver in _FORMS if driver != "libvirt" or service not in TAMPERED]
     obstacles: list[Obstacle] = []
     for driver in [named] if named else drivers:
         needs_image = (service, driver) != (RUBIS, "subprocess")

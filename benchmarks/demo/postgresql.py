@@ -102,7 +102,7 @@ def _show(settings: DemoSettings, cell: LocalCell, sql: Sql, report: Report) -> 
     with waiting_for("the transfers", partial(cell_progress, cell), report):
         acknowledged = _transfer(settings, sql)
     with waiting_for(f"the replacement of {lie['domain']}", partial(cell_progress, cell), report):
-        wait_until(lambda: _is_replaced(cell, lie["domain"]), f"{lie['domain']} is replaced", REQUEST_WAIT_S)
+        wait_until(lambda: is_replaced(cell, lie["domain"]), f"{lie['domain']} is replaced", REQUEST_WAIT_S)
     report(f"{lie['domain']} has been replaced")
     return {
         "service": POSTGRESQL,
@@ -162,7 +162,8 @@ def _transfer(settings: DemoSettings, sql: Sql) -> int:
         return sum(counts)
 
 
-def _is_replaced(cell: LocalCell, domain: str) -> bool:
+def is_replaced(cell: LocalCell, domain: str) -> bool:
+    """Return whether the cell is whole again without `domain`."""
     return cell.is_whole() and cell.rows().get(domain, {}).get("role") in (None, "retired")
 
 

@@ -6,6 +6,9 @@ from typing import Literal
 
 RUBIS = "rubis"
 POSTGRESQL = "postgresql"
+NFS = "nfs"
+TAMPERED = (POSTGRESQL, NFS)
+"""These demos change data inside a domain, which they cannot do in a virtual machine."""
 
 
 class DemoFailed(Exception):

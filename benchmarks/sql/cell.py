@@ -23,10 +23,12 @@ from replica_manager.services.site import Site
 SERVICE: Final = "postgresql"
 
 
-def cell_document(name: str, mode: str, driver: str, image: str, images: Path) -> dict[str, Any]:
+def cell_document(
+    name: str, mode: str, driver: str, image: str, images: Path, service: str = SERVICE
+) -> dict[str, Any]:
     """Return the configuration that `spare init` writes, for `config_text`."""
     with tempfile.TemporaryDirectory() as scratch:
-        create_cell(Path(scratch), SERVICE, driver, (), mode=mode)
+        create_cell(Path(scratch), service, driver, (), mode=mode)
         document = tomllib.loads(Path(scratch, CELL_FILE).read_text())
     document["cell"] |= {"name": name, "state_dir": "cell"}
     document["service"]["image"], document["hypervisor"]["image_dir"] = image, images
@@ -71,11 +73,12 @@ def tamper(cell: LocalCell, domain: str, script: str) -> str:
 
     The triggers that capture changes are off, so the replica itself does not notice.
     """
-    command = ["nsenter", *_namespaces_of(cell, domain), *PSQL, OWNER, "root"]
+    command = ["nsenter", *namespaces_of(cell, domain), *PSQL, OWNER, "root"]
     return run_program(command, f"SET session_replication_role = replica; {script}")
 
 
-def _namespaces_of(cell: LocalCell, domain: str) -> list[str]:
+def namespaces_of(cell: LocalCell, domain: str) -> list[str]:
+    """Return the options with which `nsenter` enters a container or child process."""
     if cell.config.hypervisor.driver == "lxc":
         return ["--all", "--root", "--wd", f"--target={cell.domain_pid(domain)}"]
     place = f"/proc/{first_process(cell, domain)}/ns"

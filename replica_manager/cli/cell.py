@@ -120,6 +120,8 @@ def up(
     With --import, every domain of a new cell loads the state in FILE and is verified against it before the start
     completes.
     """
+    if not dry_run:
+        _maybe_build_nfs_image(settings.path)
     operator = Terminal(settings, yes, dry_run)
     config = operator.checked_config()
     _require_restart_options(config, without, fresh=fresh, accept_loss=accept_loss)
@@ -234,6 +236,27 @@ def _require_restart_options(config: "Config", without: tuple[int, ...], *, fres
     require_servers(config, without, "--without")
     if len(set(without)) == len(config.server):
         raise click.BadParameter("at least one server must remain", param_hint="--without")
+
+
+def _maybe_build_nfs_image(path: Path) -> None:
+    """Build the first image of an NFS site. Other sites have build steps, which run only if the operator asks."""
+    from images.services.schema import DESCRIPTION_FILE
+    from replica_manager.admin.local_catalog import local_catalog
+    from replica_manager.cli.image import ProgressLine
+    from replica_manager.config.findings import ConfigError
+    from replica_manager.config.loader import load
+    from replica_manager.services.site import open_site
+
+    try:
+        config = load(path)
+    except ConfigError:
+        return  # `checked_config` reports these errors, together with those of the machine.
+    has_site = config.service.listen == "framed" and path.with_name(DESCRIPTION_FILE).exists()
+    if has_site and image_problem(config, config.server[0]):
+        _require_one_machine(config)
+        site = open_site(path.parent, catalog := local_catalog(config))
+        if site.description.nfs and site.description.name == config.service.image:
+            site.build(catalog, ProgressLine().show)
 
 
 def _findings(path: Path) -> "list[Finding]":

@@ -176,9 +176,11 @@ def create_site(
     """
     source = TEMPLATES / template
     service = load_description(source / DESCRIPTION_FILE)
+    # A catalog may be shared, and `spare cell up` must not take the image of a site with another front key.
+    image = f"{cell_name(directory, template)}-{service.name}" if service.nfs else service.name
     cell = (_NFS_CELL if service.nfs else _DATABASE_CELL if service.served_database else _CELL).format(
         cell=cell_name(directory, template),
-        image=service.name,
+        image=image,
         driver=driver,
         isolation=_isolation(driver),
         timeout_s=service.request_timeout_s,
@@ -186,6 +188,7 @@ def create_site(
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
     cell = adapt(cell)
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
+    description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
     if url and not client:
         description = _with_url(description, url)

@@ -85,3 +85,12 @@ def test_commands_for_wrapped_applications_refuse(tmp_path: Path, words: list[st
 def test_a_front_without_networks_is_refused(tmp_path: Path) -> None:
     assert "--nfs-allow" in run("init", tmp_path, "--service=nfs", "--hosts=a,b,c", "--domain=files.example")
     assert not any(tmp_path.iterdir())
+
+
+def test_two_sites_do_not_share_an_image_name(tmp_path: Path) -> None:
+    assert [new_site(tmp_path / name, "nfs").description.name for name in "ab"] == ["a-nfs", "b-nfs"]
+
+
+def test_a_first_start_reports_the_mistakes_of_the_description(tmp_path: Path) -> None:
+    edited(tmp_path, "quota_mib", "quota")
+    assert "quota_mib" in run("cell", "up", "-c", tmp_path / "spare.toml")
