@@ -98,6 +98,8 @@ class MeasuredPlan:
     """Keys of `[gateway]`."""
     keeps_memory: bool = False
     """Whether passive replicas keep their memory even if the machine has swap space."""
+    state_disk_mib: int = 0
+    """The size of each member's own disk, whose power can be cut. With 0, members use plain directories."""
 
     @property
     def is_byzantine(self) -> bool:
@@ -172,7 +174,7 @@ def cell_text(plan: MeasuredPlan) -> str:
     has_image = plan.driver != "subprocess" or not service.command
     program = {"image": service.image} if has_image else {"command": service.command}
     document = {
-        "fault_injection": service.injects_faults,
+        "fault_injection": service.injects_faults or bool(plan.state_disk_mib),
         "cell": {
             "name": f"{plan.name}-{directory_mark(plan.directory)}",
             "mode": plan.mode,
@@ -181,6 +183,7 @@ def cell_text(plan: MeasuredPlan) -> str:
             "state_dir": "cell",
             "restart": "always" if plan.is_supervised else "never",
             "durability": plan.durability,
+            "state_disk_mib": plan.state_disk_mib or None,
             "passive_mode": plan.passive_mode if plan.mode == "spare" else None,
         },
         "timeouts": {
