@@ -63,6 +63,7 @@ MODULES = {
 }
 
 NAMES = {
+    ".adapters.adapter:Result": ".adapters.http.upkeep:Result",
     ".adapters.adapter:create_adapter": ".adapters.factory:create_adapter",
     ".adapters.adapter:make_state": ".adapters.state:make_state",
     ".adapters.adapter:start_adapter": ".adapters.factory:start_adapter",
