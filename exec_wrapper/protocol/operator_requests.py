@@ -5,7 +5,8 @@ manager can submit one. The first line omits the arguments, because alarms quote
 """
 
 import json
-from typing import NamedTuple, Optional, Sequence
+import re
+from typing import NamedTuple, Optional, Sequence, Tuple
 from urllib.parse import quote
 
 from exec_wrapper.protocol.wire import OPERATOR_PREFIX
@@ -44,3 +45,35 @@ def decode_operator_request(payload: bytes) -> Optional[OperatorRequest]:
         return None
     is_valid = request.kind in (COMMAND, JOB, SCHEDULE, OUTBOX) and "\0" not in "".join(request.arguments)
     return request if is_valid else None
+
+
+# ── the quota of a record store ──
+
+QUOTA_BYTES_MAX = 10**18 - 1
+UNKNOWN_REQUEST = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"
+
+_QUOTA_REQUEST = PREFIX + b"quota %d\r\n"
+_QUOTA_REPLY = b"HTTP/1.1 204 No Content\r\nX-Spare-Usage: %d/%d\r\n\r\n"
+_NUMBER = rb"(\d{1,18})"
+
+
+def encode_quota_request(quota_bytes: int) -> bytes:
+    """Return the payload that sets the quota. With 0, it only asks."""
+    return _QUOTA_REQUEST % quota_bytes
+
+
+def decode_quota_request(payload: bytes) -> Optional[int]:
+    """Return the wanted quota, or None for any other request."""
+    match = re.fullmatch(_QUOTA_REQUEST.replace(b"%d", _NUMBER), payload)
+    return int(match[1]) if match else None
+
+
+def encode_usage(used_bytes: int, quota_bytes: int) -> bytes:
+    """Return the reply to a request for the quota."""
+    return _QUOTA_REPLY % (used_bytes, quota_bytes)
+
+
+def decode_usage(reply: bytes) -> Optional[Tuple[int, int]]:
+    """Return the used bytes and the quota, or None if the reply is from another kind of service."""
+    match = re.fullmatch(_QUOTA_REPLY.replace(b"%d", _NUMBER), reply)
+    return (int(match[1]), int(match[2])) if match else None

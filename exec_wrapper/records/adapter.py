@@ -7,7 +7,7 @@ from typing import Callable, Dict, Iterator, Optional, Sequence, Tuple, Union
 from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
 from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES
-from exec_wrapper.protocol.quota import UNKNOWN_REQUEST, decode_quota_request, encode_usage
+from exec_wrapper.protocol.operator_requests import UNKNOWN_REQUEST, decode_quota_request, encode_usage
 from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, OPERATOR_PREFIX
 from exec_wrapper.records.check import check_table
 from exec_wrapper.records.encoding import Update, decode_snapshot, decode_update, encode_snapshot, encode_update

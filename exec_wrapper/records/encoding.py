@@ -6,7 +6,7 @@ Source: docs/internals/formats/records.md.
 import struct
 from typing import Iterable, Iterator, NamedTuple, Optional, Sequence, Tuple
 
-from exec_wrapper.protocol import quota
+from exec_wrapper.protocol import operator_requests
 
 UPDATE_MAGIC = b"REC1"
 SNAPSHOT_MAGIC = b"records 1\n"
@@ -14,7 +14,7 @@ ROW_OVERHEAD_BYTES = 32
 """What a row counts towards the quota besides its key and value. Replies depend on it, so it must not change."""
 UNCOUNTED_MARK = b"\xffexempt\xff"
 """A row counts nothing if this follows the first byte of its key. It is not text, and too long to occur by chance."""
-QUOTA_BYTES_MAX = quota.QUOTA_BYTES_MAX
+QUOTA_BYTES_MAX = operator_requests.QUOTA_BYTES_MAX
 
 _UPDATE_HEAD = struct.Struct(">4sQqII")
 _QUOTA = struct.Struct(">Q")

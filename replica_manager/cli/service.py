@@ -126,7 +126,7 @@ def quota(settings: Settings, quota_bytes: int | None, output: str) -> int:
     This applies to NFS and to other services on the record store. BYTES is the new quota, which should be at most a
     third of a domain's disk. A quota below the used bytes deletes nothing.
     """
-    from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX
+    from exec_wrapper.protocol.operator_requests import QUOTA_BYTES_MAX
     from replica_manager.admin.operations import operations_of
 
     if quota_bytes is not None and not 1 <= quota_bytes <= QUOTA_BYTES_MAX:

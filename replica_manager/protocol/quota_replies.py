@@ -1,6 +1,6 @@
 """Reads the reply of a record store to `spare service quota`. No I/O."""
 
-from exec_wrapper.protocol.quota import decode_usage
+from exec_wrapper.protocol.operator_requests import decode_usage
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
 

@@ -9,8 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest
-from exec_wrapper.protocol.quota import encode_quota_request
+from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest, encode_quota_request
 from replica_manager.admin.byzantine.orders import ask_servers, call_server, give_request, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened

@@ -12,8 +12,16 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, header_value
-from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, JOB, OUTBOX, SCHEDULE, OperatorRequest
-from exec_wrapper.protocol.quota import QUOTA_BYTES_MAX, encode_quota_request
+from exec_wrapper.protocol.operator_requests import (
+    COMMAND,
+    EXIT_STATUS_HEADER,
+    JOB,
+    OUTBOX,
+    QUOTA_BYTES_MAX,
+    SCHEDULE,
+    OperatorRequest,
+    encode_quota_request,
+)
 from images.errors import ImageError
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import has_generic_adapter, runs_command

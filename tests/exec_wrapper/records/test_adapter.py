@@ -13,7 +13,7 @@ from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.errors import UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, encode_label
 from exec_wrapper.protocol.framing import encode_executed, encode_frame
-from exec_wrapper.protocol.quota import UNKNOWN_REQUEST, decode_usage, encode_quota_request
+from exec_wrapper.protocol.operator_requests import UNKNOWN_REQUEST, decode_usage, encode_quota_request
 from exec_wrapper.protocol.wire import Execute, Hello
 from exec_wrapper.records import RESULT_TOO_LARGE, STORE_FULL, RecordAdapter, Rows
 from exec_wrapper.records.encoding import Update, decode_update, encode_snapshot, encode_update
