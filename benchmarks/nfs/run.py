@@ -1,0 +1,119 @@
+"""Compares NFS servers under PostMark and the phases of the Andrew benchmark, through Linux's client. It needs root.
+
+The baseline is SPARE's own server without replication. The Andrew benchmark works on a generated C program.
+"""
+
+import argparse
+import shlex
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+from benchmarks.evaluation.figure import Figure, at_least, at_most, figure_lines, figure_of
+from benchmarks.harness.environment import environment, require_real_disk
+from benchmarks.harness.load.results import LoadFailed
+from benchmarks.harness.report import print_line, write_report
+from benchmarks.harness.rounds import alternating, measure_rounds
+from benchmarks.harness.run_directory import alone_in
+from benchmarks.harness.statistics import paired_ratios
+from benchmarks.nfs.kernel_client import LOCAL, MOUNT_POINT, KernelClient, kernel_client
+from benchmarks.nfs.servers import replicated, unreplicated
+from benchmarks.nfs.source_tree import write_source_tree
+from replica_manager.protocol.modes import ModeName
+from replica_manager.system.directories import data_directory
+
+ALONE: Final = "alone"
+POSTMARK: Final = "PostMark"
+ANDREW: Final = "Andrew"
+_SOURCES: Final = f"{LOCAL}/sources"
+_PHASES: Final = {
+    "Andrew, mkdir": f"find {_SOURCES} -mindepth 1 -type d -printf '%P\\n' | xargs mkdir",
+    "Andrew, copy": f"cp -r {_SOURCES}/. .",
+    "Andrew, stat": "ls -lR",
+    "Andrew, read": "find . -type f | xargs cat | wc",
+    "Andrew, compile": "make -s",
+}
+_OPTIONS: Final = ("--no-root-squash",)
+
+Times = dict[str, float]
+
+
+def main() -> None:
+    """Print the table of figures, and write the report."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mode", action="append", choices=("spare", "pbft", "rebft"), help="default: spare")
+    parser.add_argument("--directory", type=Path, default=data_directory() / "bench/nfs")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--modules", type=int, default=18, help="directories of the C program, with four files each")
+    parser.add_argument("--transactions", type=int, default=500, help="of PostMark, which begins with as many files")
+    options = parser.parse_args()
+    directory, modes = options.directory.absolute(), list(dict.fromkeys(options.mode or ["spare"]))
+    with alone_in(directory):
+        require_real_disk(directory)
+        samples = _compare(directory, modes, options.rounds, options.modules, options.transactions)
+        figures = list(_figures(samples))
+        results = {"settings": vars(options), "samples": samples, "figures": list(map(asdict, figures))}
+        write_report(directory, {**environment(), **results})
+    print_line("\n".join(figure_lines(figures)))
+
+
+def _compare(
+    directory: Path, modes: Sequence[ModeName], rounds: int, modules: int, transactions: int
+) -> dict[str, list[Times]]:
+    with ExitStack() as stack:
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
+        printed = write_source_tree(work / "sources", modules)
+        servers = {ALONE: stack.enter_context(unreplicated(work / ALONE, _OPTIONS))}
+        for mode in modes:
+            servers[mode] = stack.enter_context(replicated(directory / mode, mode, _OPTIONS))
+        clients = {name: stack.enter_context(kernel_client(server.port)) for name, server in servers.items()}
+        for client in clients.values():
+            client.mount()
+            client.run(shlex.join(["cp", "-r", str(work / "sources"), _SOURCES]))
+
+        def take_turn(number: int, _load: None, name: str) -> Times:
+            times = _session(clients[name], f"{MOUNT_POINT}/round{number}", transactions, printed)
+            print_line(f"round {number + 1}, {name}: PostMark {times[POSTMARK]:.2f} s, Andrew {times[ANDREW]:.2f} s")
+            return times
+
+        turns = alternating(clients, [None], rounds)
+        found = measure_rounds(turns, take_turn, Times, directory, (modules, transactions), print_line)
+    return {name: [times for _, system, times in found if system == name] for name in clients}
+
+
+def _session(client: KernelClient, place: str, transactions: int, printed: str) -> Times:
+    """Return the seconds of each phase. PostMark's include the creation and the deletion of its files."""
+    postmark = f"printf 'set number {transactions}\\nset transactions {transactions}\\nrun\\nquit\\n' | postmark"
+    client.run(f"mkdir {place}")
+    times = {}
+    for name, command in {POSTMARK: postmark, **_PHASES}.items():
+        began_s = time.perf_counter()
+        output = client.run(f"cd {place}; {command}")
+        times[name] = time.perf_counter() - began_s
+        if "Error" in output:  # PostMark exits with 0 even then.
+            raise LoadFailed(f"{name} has failed: {output}")
+    if client.run(f"{place}/program") != printed:
+        raise LoadFailed("the compiled program prints a wrong result")
+    return times | {ANDREW: sum(times[phase] for phase in _PHASES)}
+
+
+def _figures(samples: Mapping[str, Sequence[Times]]) -> Iterator[Figure]:
+    for load in (POSTMARK, *_PHASES, ANDREW):
+        seconds = {name: [times[load] for times in rounds] for name, rounds in samples.items()}
+        alone = seconds.pop(ALONE)
+        yield from figure_of(f"{load}: time (s), {ALONE}", alone)
+        for name, own in seconds.items():
+            if load == POSTMARK:
+                goal = at_least(0.4) if name == "spare" else None
+                yield from figure_of(f"{load}: throughput, {name} / {ALONE}", paired_ratios(alone, own), goal)
+            else:
+                goal = at_most(1.5) if (name, load) == ("spare", ANDREW) else None
+                yield from figure_of(f"{load}: time, {name} / {ALONE}", paired_ratios(own, alone), goal)
+
+
+if __name__ == "__main__":
+    main()
