@@ -54,6 +54,8 @@ def test_a_new_site_serves_files_with_its_settings(directory: Path, catalog: Cat
         with pytest.raises(NfsError, match="No space left"):
             root.write_file("large", b"x" * (2 << 20))
         assert root.read_file("note") == b"kept"
+        assert f"of {8 << 20} bytes" in spare(site, "service", "quota", str(8 << 20))
+        root.write_file("larger", b"x" * (3 << 20))
 
 
 @pytest.mark.parametrize(("mode", "driver"), [("spare", "lxc"), release("pbft", "lxc"), release("rebft", "subprocess")])
