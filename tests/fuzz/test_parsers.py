@@ -44,6 +44,8 @@ NAMES = [
     "state-files",
     "postgres-startup",
     "postgres-messages",
+    "nfs-records",
+    "nfs-payloads",
 ]
 
 
