@@ -64,6 +64,7 @@ nav:
       - operate/address.md
       - operate/monitor.md
       - operate/backup.md
+      - operate/standby.md
       - operate/settings-and-images.md
       - operate/upgrade.md
       - operate/hosts.md

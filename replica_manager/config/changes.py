@@ -16,6 +16,7 @@ RELOADED = frozenset(
         "cell.held_requests",
         *("recovery.interval_s", "recovery.updates", "recovery.resilient_every"),
         *("recovery.scrub_interval_s", "recovery.scrub_pause_ms"),
+        "standby.lag_alarm_s",
         *("timeouts.maintenance_ms", "timeouts.unanswered_ms", "timeouts.slow_request_ms"),
         *("updates.refresh_updates_max", "updates.refresh_bytes_max"),
     )
@@ -27,7 +28,7 @@ WHOLE_CELL = ("cell.network", "cell.state_disk_mib")
 """`spare cell up` prepares the machine according to these, so they cannot change while a one-machine cell runs."""
 _PROXY_ONLY = ("service.concurrent_writers", "service.readers_keep_turn")
 _UNREAD = ("service.image", *_PROXY_ONLY, "image", "second_image", "host", "ssh", "rack")
-_UNREAD_SECTIONS = ("resources.", "backup.", "gateway.", "front.")
+_UNREAD_SECTIONS = ("resources.", "backup.", "gateway.", "front.", "standby.")
 _ARCHIVE = ("backup.repository", "backup.archive_interval_s", "backup.archive_bytes_max")
 """Servers decide at their start whether they keep updates for the archive."""
 

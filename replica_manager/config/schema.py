@@ -669,6 +669,16 @@ class FrontSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         return bool(self.domains or self.nfs_port)
 
 
+class StandbySection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """`[standby]`: settings for a cell that has a standby cell, or is one. See docs/operate/standby.md."""
+
+    follower_host: str = ""
+    """`[user@]host` that runs the follower while this cell is a standby. The default is the host of server 0. With
+    `pbft` and `rebft` it is the first host of the front or the gateway, and it must run no server of either cell."""
+    lag_alarm_s: Count = 60
+    """This cell raises an alarm when its standby is this many seconds behind, or the follower is silent as long."""
+
+
 class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """A complete configuration file. Relative paths are relative to the file, and `~/` is the home directory."""
 
@@ -713,3 +723,5 @@ class Config(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The address at which browsers reach a cell of hosts."""
     resources: ResourcesSection = ResourcesSection()
     """What the cell may use of each host."""
+    standby: StandbySection = StandbySection()
+    """Where the follower runs, and how far a standby may lag."""

@@ -412,7 +412,7 @@ def check_unused(config: Config, report: Report) -> None:
         (not config.service.record, ("service", "record"), "without `record` in [service]",
          (("limits", "record_bytes_max"),)),
         (config.cell.kind != "hosts", ("cell", "kind"), "in a one-machine cell",
-         (("gateway", "hosts"), ("cell", "slot"), ("resources",))),
+         (("gateway", "hosts"), ("cell", "slot"), ("resources",), ("standby", "follower_host"))),
         (not config.alarm.command, ("alarm", "command"), "without `command` in [alarm]",
          (("alarm", "interval_ms"), ("alarm", "limit_ms"))),
     )  # fmt: skip

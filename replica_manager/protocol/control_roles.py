@@ -7,6 +7,8 @@ from typing import Final, Literal, NamedTuple
 
 VIEWER: Final = "viewer"
 ADMIN: Final = "admin"
+FOLLOWER: Final = "follower"
+"""The role of a deployed follower, which copies a cell's updates to its standby. It does not include `viewer`."""
 MEMBER: Final = "member"
 """The role of a server or witness. It is not an operator's role, and does not include `viewer`."""
 LOCAL: Final = "local"
@@ -32,10 +34,12 @@ class Rule(NamedTuple):
     `hourly`, but only for operators on the management port, for reads that reveal none of the service's data."""
     is_for_peers: bool = False
     """Whether another server may call it too, in a mode that trusts servers. Their hosts write the backups."""
+    is_for_follower: bool = False
+    """Whether the role `follower` may call it too."""
 
 
 RULES: Final = {
-    "status": Rule(VIEWER, audit="remote"),
+    "status": Rule(VIEWER, audit="remote", is_for_follower=True),
     "events": Rule(VIEWER, audit="remote"),
     "set_aside": Rule(VIEWER, audit="remote"),
     "drill_check": Rule(VIEWER, audit="remote"),
@@ -74,7 +78,7 @@ RULES: Final = {
     "send_state": Rule(ADMIN),
     "stop": Rule(ADMIN, ("reason",)),
     # These exist only with `pbft` and `rebft`.
-    "handover": Rule(VIEWER, audit="remote"),
+    "handover": Rule(VIEWER, audit="remote", is_for_follower=True),
     **dict.fromkeys(("judge_states", "new_key", "submit"), Rule(ADMIN)),
     **dict.fromkeys(("offer", "part", "result", "standing"), Rule(ADMIN, audit="hourly")),
     "take_unordered": Rule(ADMIN, ("slot",)),
@@ -93,5 +97,7 @@ def rule_of(method: str) -> Rule:
 
 def is_allowed(role: str, method: str) -> bool:
     """Return whether a caller with `role` may call `method`."""
+    if role == FOLLOWER:
+        return rule_of(method).is_for_follower
     needed = rule_of(method).role
     return role in (LOCAL, needed) or (role == ADMIN and needed != LOCAL)

@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from replica_manager.admin.pki.certificates import (
+    AUTHORITY_DAYS,
     NO_EXPIRY_DAYS,
     authority_certificate,
     identity_of,
@@ -34,9 +35,11 @@ from replica_manager.admin.pki.keys import (
     write_private,
 )
 from replica_manager.config.key_files import DEFAULT_OPERATOR, OPERATORS, OPERATORS_AUTHORITY, REVOKED, revoked_keys
-from replica_manager.protocol.control_roles import ADMIN, VIEWER
+from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, VIEWER
 
 OPERATORS_KEY = "operator-authority.key"
+FOLLOWER_FILE = f"{OPERATORS}/_follower.pem"
+"""No operator can have this name."""
 OPERATOR_DAYS = 365
 REVOCATIONS_MAX = 1000
 """The ids of all revoked keys must fit into one control request."""
@@ -106,6 +109,31 @@ def add_operator(
     return file
 
 
+def ensure_follower(directory: Path, cell: str) -> Path:
+    """Return the file of the follower's certificate. Issue one if it is missing, revoked or due.
+
+    A follower cannot renew it, and its expiry would stop a cell whose replies wait. So it lasts as long as a proxy's.
+
+    Raises:
+        KeysError: the authority is missing, or a file cannot be read or written.
+    """
+    file, key = directory / FOLLOWER_FILE, new_key()
+    if file.exists() and read_operator(file).key_id not in revoked_keys(directory):
+        members = certificate_bytes(load_certificate(directory / "authority.crt"))
+        if not is_due(load_certificate(file), utc_now()) and file.read_bytes().endswith(members):
+            return file
+        key = load_key(file)
+    _write_operator(file, cell, file.stem, FOLLOWER, key, _load_authority(directory, cell), utc_now(), AUTHORITY_DAYS)
+    return file
+
+
+def revoke_follower(directory: Path, cell: str) -> None:
+    """Revoke the follower's certificate, if there is one. Raises as `revoke`."""
+    if (file := directory / FOLLOWER_FILE).exists():
+        revoke(directory, cell, read_operator(file).key_id, file.stem)
+        file.unlink()
+
+
 def read_operator(file: Path) -> Operator:
     """Return the operator whose certificate is in `file`.
 
@@ -113,7 +141,7 @@ def read_operator(file: Path) -> Operator:
         KeysError: it cannot be read, or is not an operator's.
     """
     certificate = load_certificate(file)
-    found = re.fullmatch(f"spare://[^/]+/operator/({VIEWER}|{ADMIN})/(.+)", identity_of(certificate))
+    found = re.fullmatch(f"spare://[^/]+/operator/({VIEWER}|{ADMIN}|{FOLLOWER})/(.+)", identity_of(certificate))
     if found is None:
         raise KeysError(f"{file} is not an operator's certificate: create one with 'spare keys operator add'")
     return Operator(found[2], found[1], certificate.not_valid_after_utc, key_id_of(certificate), file)

@@ -39,7 +39,7 @@ from replica_manager.protocol.control_messages import (
     Response,
     encode,
 )
-from replica_manager.protocol.control_roles import ADMIN, MEMBER, UNAUTHORIZED, VIEWER
+from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, MEMBER, UNAUTHORIZED, VIEWER
 from replica_manager.records.replacement import Replacement
 from replica_manager.server.control.control_socket import (
     AccessControl,
@@ -301,7 +301,7 @@ class ManagementPort:
             key, expires_s = key_id(certificate), expiry_in(certificate).timestamp()
         except (LinkRefused, ValueError):
             return Caller("", "", host), 0
-        if is_operator and (found := re.fullmatch(f"operator/({VIEWER}|{ADMIN})/(.+)", name)):
+        if is_operator and (found := re.fullmatch(f"operator/({VIEWER}|{ADMIN}|{FOLLOWER})/(.+)", name)):
             return Caller(found[2], found[1], host, key), expires_s
         is_member = not is_operator and name in self._members
         is_peer = name.startswith("server-") and not self._config.cell.is_byzantine
