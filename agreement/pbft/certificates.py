@@ -10,11 +10,15 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from agreement.pbft.membership import OPERATOR, Membership, client_name_of
-from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, Certificate, Kind, Reconfigure, Request
+from agreement.pbft.membership import FOLLOWER, OPERATOR, Membership, Role, client_name_of
+from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, Certificate, Follow, Kind, Reconfigure, Request
 
 VERIFIED_MAX = 8192
 """The size of each of the cache's two generations. The votes of a whole window fit, which speeds up a view change."""
+NOT_SERVING = {
+    Role.STANDBY: "this cell is a standby, and executes no requests before its promotion; use its primary",
+    Role.ENDED: "this cell has ended in a planned switch, and executes no more requests; use its former standby",
+}
 _POSITION = struct.Struct(">BQQQ")
 
 
@@ -108,8 +112,12 @@ class Signatures:
         if is_server and request.command is None:  # A faulty server could otherwise write to the service.
             return "a server may submit only commands"
         may_command = request.client == OPERATOR or (is_server and not isinstance(request.command, Reconfigure))
+        if isinstance(request.command, Follow):
+            may_command = request.client == FOLLOWER
         if request.command is not None and not may_command:
             return "the client may not give this command"
+        if request.command is None and not membership.is_serving:
+            return NOT_SERVING[membership.pairing.role]
         data = lasting_statement(membership, Kind.REQUEST, request.digest)
         if not self.verify(key, data, request.signature) and not self._is_joint(membership, request):
             return "the signature of the request is invalid"

@@ -1,8 +1,9 @@
 """Who belongs to a cell in one epoch, and which sets of servers may be believed.
 
-Rules: `docs/internals/rules.md`, P1 and P11.
+Rules: `docs/internals/rules.md`, P1, P11 and Y7.
 """
 
+import enum
 from collections.abc import Collection, Iterable
 from functools import cached_property
 from hashlib import sha256
@@ -22,6 +23,8 @@ RETIRED_KEYS_MAX = 4096
 NAME_LENGTH_MAX = 64
 OPERATOR = "operator"
 """The client name of the operator."""
+FOLLOWER = "standby_follower"
+"""The client name of the process that copies a primary's updates to its standby. No cell file can give this name."""
 
 Number = Annotated[int, Meta(ge=0, le=2**62)]
 ServerNumber = Annotated[int, Meta(ge=0, le=255)]
@@ -72,6 +75,70 @@ class Rules(Value, frozen=True):
     """The application's own settings, which agreement does not read."""
 
 
+class Role(enum.Enum):
+    """Whether a cell executes operations. It passes through the roles in this order, and never returns to one."""
+
+    STANDBY = "standby"
+    SERVING = "serving"
+    ENDED = "ended"
+    """The primary after a planned switch. Its last position is the `sequence` in the handover that began this role."""
+
+
+class Copied(Value, frozen=True):
+    """A point in a primary's history."""
+
+    position: Number
+    """The primary's last sequence number that the state includes."""
+    time_us: Number = 0
+    """The service's time of the last update up to there."""
+    chain: Annotated[bytes, Meta(max_length=32)] = b""
+    """The digest of the archive's chain there; empty if it is unknown."""
+
+
+class Source(Value, frozen=True):
+    """The primary of a standby."""
+
+    history: Digest
+    """Its cell id."""
+    start: Copied
+    """The backup from which the standby began. The standby's own sequence numbers count from there."""
+    follower: PublicKey
+    """The promotion retires this key."""
+    has_own_clock: bool = False
+    """Whether the service's time is not the agreed one. The application must then keep it from stepping back."""
+
+
+class Pairing(Value, frozen=True):
+    """A cell's relations to its primary and to its standby. The default is a cell that has neither."""
+
+    role: Role = Role.SERVING
+    source: Source | None = None
+    """Set from epoch 0 on in a cell that began as a standby."""
+    awaits: Digest | None = None
+    """The id of the standby cell for which clients must hold their replies. A detachment removes it."""
+
+    def objection_to(self, successor: "Pairing") -> str:
+        """Return why `successor` cannot follow this pairing, or an empty string."""
+        roles, old, new = list(Role), self.source, successor.source
+        if roles.index(successor.role) - roles.index(self.role) not in (0, 1):
+            return f"the role {successor.role.value} cannot follow the role {self.role.value}"
+        if new != (replace(old, follower=new.follower) if old and new else old):
+            return "a cell cannot change its primary"
+        if self.awaits and successor.awaits not in (None, self.awaits):
+            return "the cell waits for another standby, which must be detached first"
+        return ""
+
+
+class PairedOrigin(Value, frozen=True):
+    """Carries a pairing in `Membership.origin`, because a further field would change the id of every existing cell.
+
+    Releases up to 0.3.0 cannot decode it, so none of their clients can overlook that it has to wait.
+    """
+
+    digest: Digest
+    pairing: Pairing
+
+
 class Membership(Value, frozen=True, dict=True):
     """The keys, weights and rules of one epoch.
 
@@ -80,7 +147,7 @@ class Membership(Value, frozen=True, dict=True):
     """
 
     epoch: Number
-    origin: Digest
+    origin: Digest | PairedOrigin
     """Random bytes in epoch 0, and the cell id afterwards."""
     f: Annotated[int, Meta(ge=0, le=SERVERS_MAX)]
     servers: Annotated[tuple[Server, ...], Meta(max_length=SERVERS_MAX)]
@@ -94,7 +161,36 @@ class Membership(Value, frozen=True, dict=True):
     @cached_property
     def cell_id(self) -> bytes:
         """The digest of the membership of epoch 0. Every signature covers it."""
-        return self.origin if self.epoch else digest_of(self)
+        return self._origin_digest if self.epoch else digest_of(self)
+
+    @property
+    def _origin_digest(self) -> bytes:
+        return self.origin.digest if isinstance(self.origin, PairedOrigin) else self.origin
+
+    @cached_property
+    def pairing(self) -> Pairing:
+        """The cell's role, its primary and its standby."""
+        return self.origin.pairing if isinstance(self.origin, PairedOrigin) else Pairing()
+
+    def with_pairing(self, pairing: Pairing) -> "Membership":
+        """Return this membership with another pairing, in the same epoch."""
+        digest = self._origin_digest
+        return replace(self, origin=digest if pairing == Pairing() else PairedOrigin(digest, pairing))
+
+    @cached_property
+    def is_serving(self) -> bool:
+        """Whether the cell orders operations. Any cell orders commands."""
+        return self.pairing.role is Role.SERVING
+
+    @property
+    def may_have_passive(self) -> bool:
+        """Whether a batch may skip servers. In a standby, they would not see the updates that it has attached."""
+        return self.rules.has_passive_servers and self.pairing.role is not Role.STANDBY
+
+    @property
+    def _all_clients(self) -> tuple[Client, ...]:
+        source = self.pairing.source if self.pairing.role is Role.STANDBY else None
+        return self.clients if source is None else (*self.clients, Client(FOLLOWER, source.follower))
 
     @cached_property
     def weights(self) -> dict[int, int]:
@@ -110,7 +206,7 @@ class Membership(Value, frozen=True, dict=True):
     def client_keys(self) -> dict[str, bytes]:
         """The key of everyone who may submit requests, by name: the clients, the servers and the operator."""
         keys = {client_name_of(server.id): server.key for server in self.servers}
-        return keys | {client.name: client.key for client in self.clients} | {OPERATOR: self.operator}
+        return keys | {client.name: client.key for client in self._all_clients} | {OPERATOR: self.operator}
 
     @cached_property
     def quorum_weight(self) -> int:
@@ -151,38 +247,46 @@ class Membership(Value, frozen=True, dict=True):
         if not passive:
             return True
         is_well_formed = list(passive) == sorted(self.weights.keys() & passive) and leader not in passive
-        return self.rules.has_passive_servers and is_well_formed and self.is_quorum(self.weights.keys() - passive)
+        return self.may_have_passive and is_well_formed and self.is_quorum(self.weights.keys() - passive)
 
     def objection(self) -> str:
         """Return why no cell can have this membership, or an empty string."""
-        ids = [server.id for server in self.servers]
-        keys = [*(one.key for one in self.servers), *(one.key for one in self.clients), self.operator, *self.retired]
+        ids, clients = [server.id for server in self.servers], self._all_clients
+        keys = [*(one.key for one in self.servers), *(one.key for one in clients), self.operator, *self.retired]
         if ids != sorted(set(ids)):
             return "the server ids are not unique and ascending"
         if len(self._leaders) <= self.f:
             return f"f = {self.f} needs more than {self.f} servers with a weight above 0"
-        if len(self.client_keys) != len(ids) + len(self.clients) + 1:
+        if len(self.client_keys) != len(ids) + len(clients) + 1:
             return "a client has the name of another client, a server or the operator"
         if len(set(keys)) != len(keys):
             return "a key is used twice, has changed its owner, or was retired in an earlier epoch"
+        if self.pairing.role is Role.STANDBY and (self.pairing.source is None or self.pairing.awaits):
+            return "a standby needs a primary, and cannot wait for a standby of its own"
+        if len(clients) > CLIENTS_MAX:
+            return f"a cell has at most {CLIENTS_MAX} clients, including the follower of a standby"
         return ""
 
-    def successor(self, **changes: object) -> "Membership":
+    def successor(self, *, pairing: Pairing | None = None, **changes: object) -> "Membership":
         """Return the membership of the next epoch, with these fields changed and the replaced keys retired."""
-        changed = replace(self, **changes)
+        changed = replace(replace(self, **changes), origin=self.cell_id).with_pairing(pairing or self.pairing)
         # A key cannot change its owner: if it later returned to the first one, its requests could be replayed.
         retired = {*self.retired, *(key for _, key in self.client_keys.items() - changed.client_keys.items())}
-        return replace(changed, epoch=self.epoch + 1, origin=self.cell_id, retired=tuple(sorted(retired)))
+        return replace(changed, epoch=self.epoch + 1, retired=tuple(sorted(retired)))
+
+    def retired_in(self, successor: "Membership") -> tuple[bytes, ...]:
+        """Return the keys that a successor must list as retired."""
+        keys = {"servers": successor.servers, "clients": successor.clients, "operator": successor.operator}
+        return self.successor(pairing=successor.pairing, **keys).retired
 
     def objection_to(self, successor: "Membership") -> str:
         """Return why `successor` cannot follow this membership, or an empty string."""
         if successor.epoch != self.epoch + 1:
             return f"the next epoch is {self.epoch + 1}, not {successor.epoch}"
-        if successor.origin != self.cell_id:
+        if successor.cell_id != self.cell_id:
             return "the membership belongs to another cell"
         if len(self.weights.keys() ^ successor.weights.keys()) > 1:
             return "only one server can be added or removed at a time"
-        expected = self.successor(servers=successor.servers, clients=successor.clients, operator=successor.operator)
-        if successor.retired != expected.retired:
+        if successor.retired != self.retired_in(successor):
             return "the list of retired keys is wrong"
-        return successor.objection()
+        return self.pairing.objection_to(successor.pairing) or successor.objection()

@@ -15,6 +15,7 @@ from agreement.pbft.membership import (
     SERVERS_MAX,
     SESSIONS_MAX,
     SESSIONS_PER_CLIENT,
+    Copied,
     Digest,
     Membership,
     Name,
@@ -70,6 +71,24 @@ class Command(Value, frozen=True, tag=2):
     data: Annotated[bytes, Meta(max_length=COMMAND_BYTES_MAX)]
 
 
+class Follow(Value, frozen=True, tag=3):
+    """The follower's command to a standby: apply the primary's updates above `after`, up to and including `through`.
+
+    `following.pieces_of` makes the attachment and the last three fields. The reply is empty, or else the refusal.
+    """
+
+    history: Digest
+    after: Number
+    through: Number
+    chain_after: OptionalDigest = b""
+    chain: OptionalDigest = b""
+    """The digests of the archive's chain at `after` and at `through`."""
+    digest: OptionalDigest = b""
+    size_bytes: Number = 0
+    offset: Number = 0
+    """The digest and size of the encoded updates, and where the attached piece of them begins."""
+
+
 class Summary(Value, frozen=True):
     """A request without its operations."""
 
@@ -78,7 +97,7 @@ class Summary(Value, frozen=True):
     number: Number
     digest: Digest
     operation_count: Annotated[int, Meta(ge=0, le=OPERATIONS_MAX)]
-    command: Reconfigure | Command | None
+    command: Reconfigure | Command | Follow | None
 
 
 class Request(Value, frozen=True, dict=True):
@@ -92,7 +111,7 @@ class Request(Value, frozen=True, dict=True):
     """The server that should send whole replies."""
     operations: Annotated[tuple[bytes, ...], Meta(max_length=OPERATIONS_MAX)]
     """With a command, these are its attachments, and get no sequence numbers."""
-    command: Reconfigure | Command | None = None
+    command: Reconfigure | Command | Follow | None = None
     signature: Annotated[bytes, Meta(max_length=SERVERS_MAX * 72)] = b""
     """The client's signature, or else those of `f + 1` servers; see `certificates.joint_request`."""
 
@@ -172,6 +191,13 @@ class Certificate(Value, frozen=True):
     signatures: Annotated[tuple[tuple[ServerNumber, Signature], ...], Meta(max_length=SERVERS_MAX)]
 
 
+class CopiedStart(Value, frozen=True):
+    """Carries a standby's position in `AgreementState.start_us`. A further field would change every cell's digests."""
+
+    start_us: Number
+    copied: Copied
+
+
 class AgreementState(Value, frozen=True, dict=True):
     """Everything that delivery depends on, after `slot`. A checkpoint certifies its digest."""
 
@@ -186,8 +212,16 @@ class AgreementState(Value, frozen=True, dict=True):
     time_us: Number = 0
     sessions: Annotated[tuple[tuple[Name, SessionNumber, Number, Digest], ...], Meta(max_length=SESSIONS_MAX)] = ()
     """The number and digest of every session's last request, sorted."""
-    start_us: Number = 0
+    start_us: Number | CopiedStart = 0
     """The time of the first operation; 0 before it."""
+
+    @property
+    def copied(self) -> Copied | None:
+        """How far a standby has copied its primary; from its promotion on, the cut. None in any other cell."""
+        if isinstance(self.start_us, CopiedStart):
+            return self.start_us.copied
+        source = self.membership.pairing.source
+        return None if source is None else source.start
 
     @cached_property
     def digest(self) -> bytes:

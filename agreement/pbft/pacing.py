@@ -13,7 +13,7 @@ Rules: `docs/internals/rules.md`, B3.
 from collections.abc import Mapping
 
 from agreement.pbft.context import Context
-from agreement.pbft.membership import OPERATOR
+from agreement.pbft.membership import FOLLOWER, OPERATOR
 from agreement.pbft.messages import SessionId
 from agreement.pbft.state import Delivery
 
@@ -59,7 +59,7 @@ class Pacing:
             and delivery.slot > max(context.bound_slot, context.stable_slot)
         )
         for summary, request, *_ in delivery.accepted:
-            if summary.command is not None and summary.client != OPERATOR:
+            if summary.command is not None and summary.client not in (OPERATOR, FOLLOWER):
                 session, size = (summary.client, summary.session), request.size if request else 0
                 used = (used_bytes or {}).get(summary.digest)
                 cost_ms = election_ms + self._cost_ms(size) if used is None else self._cost_ms(max(size - used, 0))

@@ -10,7 +10,7 @@ Rules: `docs/internals/rules.md`, P7 and B4.
 from dataclasses import dataclass, field
 
 from agreement.pbft.context import Context
-from agreement.pbft.messages import Forward, Head, Request, SessionId
+from agreement.pbft.messages import Follow, Forward, Head, Request, SessionId
 from agreement.pbft.pacing import Pacing
 
 PAUSE_FACTOR_MAX = 4
@@ -129,7 +129,7 @@ class Pending:
 
     def _is_bulky(self, request: Request) -> bool:
         """Return whether a request is a client's, and so large that no server should get it twice."""
-        return request.command is None and self.transfer_ms(request.size) > 0
+        return isinstance(request.command, Follow | None) and self.transfer_ms(request.size) > 0
 
     def _forward(self, waiting: _Waiting) -> None:
         """Pass a request to the leader. A passive server tells all, because its own view timer stands still."""

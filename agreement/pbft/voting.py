@@ -75,7 +75,7 @@ class Roles:
     def passive_set(self, slot: int) -> tuple[int, ...]:
         """Return the servers that the batch for this slot skips."""
         context = self._context
-        if not context.membership.rules.has_passive_servers or slot < self._return_slot:
+        if not context.membership.may_have_passive or slot < self._return_slot:
             return ()
         if self._passive is None:
             self._passive = ()

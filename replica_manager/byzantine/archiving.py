@@ -34,8 +34,12 @@ class Archiving:
     def on_slot(self, entry: Entry) -> None:
         """Take a complete slot. It has its updates unless they came through `on_answers`."""
         self._sink.skip_to(entry.sequence if entry.updates is None else entry.first - 1)
-        for sequence, update in entry.updates or ():
-            self._add(sequence, update)
+        if entry.delivery.updates is None:
+            for sequence, update in entry.updates or ():
+                self._add(sequence, update)
+        else:
+            for copied in entry.delivery.updates:
+                self._sink.add_update(*copied)
         self._sink.advance(entry.sequence)
 
     def _add(self, sequence: int, update: bytes) -> None:

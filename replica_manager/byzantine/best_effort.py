@@ -101,7 +101,8 @@ class SettledJournal(Journal):
 
     def __init__(self, agreement: AgreementContext, application: Application, scan: Scan) -> None:
         """Continue from the stored backlog. Raises `StorageError` if that is damaged."""
-        base, stored = agreement.history.base, Snapshot()
+        base = agreement.history.base
+        stored = Snapshot(time_us=base.copied.time_us if base.copied else 0)
         self._agreement, self._application = agreement, application
         self.effects: deque[tuple[Entry, Effects]] = deque()
         """Those that execution has not taken yet."""
@@ -148,7 +149,7 @@ class SettledJournal(Journal):
         return None if self.backlog is None else msgspec.msgpack.encode(self.backlog.snapshot(self.end.time_us))
 
     def _add(self, entry: Entry) -> Entry:
-        delivery, backlog = entry.delivery, self.backlog
+        delivery, backlog, copied = entry.delivery, self.backlog, entry.updates
         entry.sequence, entry.updates, entry.used_bytes = self.end.sequence, (), None
         if backlog is None:
             return super()._add(entry)
@@ -162,8 +163,11 @@ class SettledJournal(Journal):
         for operation, decision, _ in effects.decided:
             self._marks[operation.sequence] = bytes([decision.outcome]) + decision.reply
         entry.sequence, lost = backlog.settled, bytes([LOST.outcome]) + LOST.digest
-        entry.updates = [(operation.sequence, update) for operation, _, update in effects.decided if update]
-        entry.marks = b"".join([self._marks.pop(one, lost) for one in range(entry.first, entry.sequence + 1)])
+        if delivery.updates is None:
+            entry.updates = [(operation.sequence, update) for operation, _, update in effects.decided if update]
+            entry.marks = b"".join([self._marks.pop(one, lost) for one in range(entry.first, entry.sequence + 1)])
+        else:  # The primary has settled them, and a standby's backlog is empty.
+            entry.updates = copied
         if delivery.is_checkpoint:
             self._snapshots[delivery.slot] = backlog.snapshot(entry.time_us)
         self.effects.append((entry, effects))

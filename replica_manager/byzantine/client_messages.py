@@ -1,11 +1,11 @@
-"""What clients and servers send each other, after both have proved their keys. The tags are 139 to 149."""
+"""What clients and servers send each other, after both have proved their keys. The tags are 136 to 149."""
 
 from hashlib import sha256
 from typing import Annotated
 
 from msgspec import Meta
 
-from agreement.pbft.membership import Digest, Number, ServerNumber, Value
+from agreement.pbft.membership import Copied, Digest, Number, ServerNumber, Value
 from agreement.pbft.messages import OPERATIONS_MAX, AnyHandover, Random, Request, Summary
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from replica_manager.protocol.requests import Outcome
@@ -75,7 +75,7 @@ class Superseded(Value, frozen=True, tag=142):
 class Ordered(Value, frozen=True, tag=144):
     """The sequence number of a request's first operation. It precedes each `Reply` that has results.
 
-    Only a client that has offered `link_proof.WITH_SEQUENCES` gets it. No decision depends on it.
+    A client gets it if it has offered `link_proof.WITH_SEQUENCES`, or if it must wait for a standby (Y4).
     """
 
     request: Digest
@@ -111,7 +111,7 @@ class ReadResults(Value, frozen=True, tag=147):
     random: Random
     sequence: Number
     time_us: Number
-    """The last operation in the state, and the time that the reads saw. They decide only who is blamed."""
+    """The last operation in the state, and the time that the reads saw. They decide who is blamed, and see Y5."""
     results: Annotated[tuple[tuple[Number, bytes | None], ...], Meta(max_length=BATCH_READS_MAX)]
     """By index: the reply from the replier, and its `vote_of` from the others. None if the read must be ordered."""
 
@@ -133,10 +133,36 @@ class ReadOutvoted(Value, frozen=True, tag=149):
     """The client claims that `f + 1` servers have contradicted the receiver's reply to a read, on the same state."""
 
 
+class Confirmed(Value, frozen=True, tag=136):
+    """A standby's server has the primary's history up to this point in its log (Y3).
+
+    Every client gets it on connecting, after each change, and once a second until the promotion.
+    """
+
+    history: Digest
+    copied: Copied
+
+
+class AskRole(Value, frozen=True, tag=137):
+    """Asks a standby's server for `NotPromoted`. One that cannot say so does not answer."""
+
+    random: Random
+    epoch: Number
+
+
+class NotPromoted(Value, frozen=True, tag=138):
+    """The answer to `AskRole`. If a quorum of that epoch gives it, the standby had executed nothing when asked (Y5)."""
+
+    random: Random
+    epoch: Number
+
+
 def vote_of(reply: bytes | None) -> bytes | None:
     """Return the digest of the reply to a read, or the reply itself if that is shorter."""
     return reply if reply is None or len(reply) < 32 else sha256(reply).digest()
 
 
-ToServer = Submit | Recall | Reads | ReadOutvoted | AnyHandover
-ToClient = Reply | Superseded | ReadOffer | ReadResults | ReadContinues | ReadsRefused | AnyHandover
+ToServer = Submit | Recall | Reads | ReadOutvoted | AskRole | AnyHandover
+ToClient = (
+    Reply | Superseded | ReadOffer | ReadResults | ReadContinues | ReadsRefused | Confirmed | NotPromoted | AnyHandover
+)

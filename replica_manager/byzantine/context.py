@@ -7,7 +7,7 @@ from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Command, Request
 from agreement.pbft.replica import Replica
 from agreement.storage import Write
-from replica_manager.byzantine.journal import Journal
+from replica_manager.byzantine.journal import Journal, Position
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import NamedEvent, Output
 from replica_manager.byzantine.settings import Application, Settings
@@ -36,8 +36,17 @@ class Context:
     @property
     def clock_offset_us(self) -> int:
         """The service's time minus the agreed time. It is constant from the first operation on."""
-        wanted_us, start_us = self.application.clock_start_us, self.agreement.history.ledger.start_us
-        return wanted_us - start_us if wanted_us and start_us else 0
+        wanted_us, ledger = self.application.clock_start_us, self.agreement.history.ledger
+        if not wanted_us or not ledger.start_us:
+            return 0
+        return max(wanted_us, ledger.copied.time_us + 1 if ledger.copied else 0) - ledger.start_us
+
+    def service_time_us(self, position: Position) -> int:
+        """Return the service's time at a position of the journal; 0 before the first operation."""
+        ledger, (_, sequence, time_us) = self.agreement.history.ledger, position
+        if ledger.copied is not None and (sequence < ledger.copied_sequence or time_us == ledger.copied.time_us):
+            return time_us
+        return time_us and time_us + self.clock_offset_us
 
     def backlog(self, slot: int, slots_min: int = 1) -> float:
         """Return the size of the log after a slot, as a multiple of the history that a server keeps anyway."""

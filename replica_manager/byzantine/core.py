@@ -16,7 +16,7 @@ from agreement.pbft.state import Delivery
 from exec_wrapper.protocol.wire import Failed, FromWrapper, ReadDetached, ReadDone, StatePart, WrapperHello
 from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.best_effort import BestEffort, SettledJournal, TentativeFeed
-from replica_manager.byzantine.client_messages import ReadOutvoted, Reads, Recall, Result, Submit, ToServer
+from replica_manager.byzantine.client_messages import AskRole, ReadOutvoted, Reads, Recall, Result, Submit, ToServer
 from replica_manager.byzantine.clocks import Clocks
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.domains import Domains
@@ -48,6 +48,7 @@ from replica_manager.byzantine.scrub import Scrub, ScrubbingDonor
 from replica_manager.byzantine.settings import Application, Settings
 from replica_manager.byzantine.settlement import SETTLE_SESSION, ResultVote
 from replica_manager.byzantine.skipping import Skipping
+from replica_manager.byzantine.standby import Confirming
 from replica_manager.core.execution.errors import FeedMisuse
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.archiving import UpdateSink
@@ -133,7 +134,7 @@ class ByzantineCore:
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
         self.scrub = Scrub(context, self._domains, self._donor, self._recovery)
         """See `protocol.scrubs.Scrubbing`."""
-        self._reading = Reading(context, self._domains)
+        self._reading, self._confirming = Reading(context, self._domains), Confirming(context)
         self.running = self._reading.running
         self._clocks, self._jobs = Clocks(context), Jobs(context, self._replies, scan, is_wrapped)
         self._tick_ms = self._heartbeat_ms = self._beacon_ms = now_ms
@@ -154,6 +155,8 @@ class ByzantineCore:
                 self._reading.on_reads(client, message)
             case ReadOutvoted():
                 self._reading.on_outvoted(client)
+            case AskRole():
+                self._confirming.on_ask(client, message)
             case Handover():
                 self.replica.receive(_NO_SERVER, message, now_ms)
             case _:
@@ -165,6 +168,8 @@ class ByzantineCore:
         if request.client != client:
             return "the request names another client"
         if self.context.agreement.history.ledger.is_new(request):
+            if request.command is None and not self.membership.is_serving:
+                return ""  # A correct client may be one handover behind this server, or ahead of it.
             return self.replica.submit(request, now_ms) if isinstance(request, Request) else ""
         if isinstance(message, Recall):
             self._replies.ask(message.summary, frozenset(message.bodies))
@@ -266,6 +271,7 @@ class ByzantineCore:
             self._beacon_ms = now_ms + BEACON_MS
             self._send_beacons()
             self._reading.repeat_offer()
+            self._confirming.repeat()
 
     def _send_beacons(self) -> None:
         context = self.context
@@ -339,6 +345,7 @@ class ByzantineCore:
         while context.to_self:
             self._dispatch(context.own, context.to_self.pop(0))
         self._pump()
+        self._confirming.pump()
         self._replies.flush()
         output, context.output = context.output, Output()
         return output
@@ -570,6 +577,7 @@ class ByzantineCore:
             operations=self.context.journal.operation_count,
             executions=self.context.journal.execution_count,
             selection=self._execution.selection_status(feed),
+            copied=self._confirming.confirmed.copied if self._confirming.confirmed else None,
         )
 
     def _member_state(self) -> Literal["voter", "follower", "joining", "leaving", "removed"]:

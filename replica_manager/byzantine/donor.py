@@ -189,8 +189,7 @@ class Donor:
         if not part.is_last:
             feed.send(NextPart(1))
             return
-        slot, sequence, time_us = snapshot.position
-        time_us = time_us and time_us + context.clock_offset_us
+        (slot, sequence, _), time_us = snapshot.position, context.service_time_us(snapshot.position)
         digests = (reader.content_digest, b"".join(reader.part_digests))
         snapshot.manifest = Manifest(slot, sequence, time_us, snapshot.state_format, *digests, snapshot.extra)
         feed.is_streaming = False

@@ -240,7 +240,7 @@ class Execution:
 
     def _adopt(self, entry: Entry, feed: Feed) -> bytes | None:
         """Return the digest of the entry's verified results; None while the domain is too far behind to count them."""
-        assert entry.delivery.body is not None
+        assert entry.delivery.body is not None or entry.delivery.updates is not None
         if self._is_far_behind(entry, feed):
             return None
         for summary, _, sequence, _, _ in entry.requests:
@@ -249,7 +249,7 @@ class Execution:
                 summary.digest, entry.marks[start : start + summary.operation_count * MARK_BYTES]
             )
         self.update_count += len(entry.updates or ())
-        return body_digest(entry.delivery.head, entry.delivery.body)
+        return body_digest(entry.delivery.head, entry.delivery.body or b"")
 
     def _is_far_behind(self, entry: Entry, feed: Feed) -> bool:
         """Return whether the domain is stuck before this entry, or lacks more updates than may be buffered.

@@ -111,7 +111,7 @@ class Jobs:
                 for operation, result in zip(operations, results, strict=False):
                     self._on_result(operation, result)
         key = agreement.membership.server_keys.get(agreement.own)
-        may_sign = key is not None and agreement.signatures.signer.can_sign(key)
+        may_sign = agreement.membership.is_serving and key is not None and agreement.signatures.signer.can_sign(key)
         if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
             for request in filter(None, (self._schedule_request(), self._job_request())):
                 self._sign(request)

@@ -22,7 +22,7 @@ class Position(NamedTuple):
     slot: int
     sequence: int
     time_us: int
-    """The agreed time of that sequence number."""
+    """The agreed time of that sequence number. For one that a standby has copied, the service's time."""
 
 
 @dataclass(slots=True)
@@ -63,7 +63,8 @@ class Journal:
 
     def restart_at(self, state: AgreementState) -> None:
         """Drop all entries, and continue after `state`."""
-        self.base = self.end = Position(state.slot, state.sequence, state.time_us)
+        time_us = state.time_us or (state.copied.time_us if state.copied else 0)
+        self.base = self.end = Position(state.slot, state.sequence, time_us)
         self._entries: list[Entry] = []
 
     def resume(self, manifest: Manifest) -> None:
@@ -87,6 +88,9 @@ class Journal:
         if delivery.body is not None:
             body = _decode_body(delivery.body)
             entry.updates, entry.marks = body.updates, body.marks
+        elif delivery.updates is not None:
+            entry.updates = [(one.sequence, one.data) for one in delivery.updates]
+            entry.time_us = max([time_us, *(one.time_us for one in delivery.updates)])
         return self._add(entry)
 
     def _add(self, entry: Entry) -> Entry:

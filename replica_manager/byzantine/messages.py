@@ -14,6 +14,7 @@ from agreement.pbft.membership import Digest, Number, Value, digest_of
 from agreement.pbft.messages import (
     AskVotes,
     Command,
+    Follow,
     Handover,
     Head,
     LastVotes,
@@ -68,7 +69,7 @@ class StateWanted(Value, frozen=True, tag=121):
         return Command(msgspec.msgpack.encode(self))
 
     @classmethod
-    def of(cls, command: Command | Reconfigure | None) -> Self | None:
+    def of(cls, command: Command | Reconfigure | Follow | None) -> Self | None:
         """Decode a command; None if it is anything else."""
         try:
             return msgspec.msgpack.decode(command.data, type=cls) if isinstance(command, Command) else None

@@ -9,10 +9,10 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from agreement.pbft.membership import Membership
+from agreement.pbft.membership import Copied, Membership
 from agreement.storage import Write
 from exec_wrapper.protocol.wire import ToWrapper
-from replica_manager.byzantine.client_messages import ReadOffer, ToClient
+from replica_manager.byzantine.client_messages import Confirmed, ReadOffer, ToClient
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.core.execution.power import PowerAction
 from replica_manager.protocol.identifiers import DomainId
@@ -70,6 +70,8 @@ class Output:
     events: list[NamedEvent] = field(default_factory=list)
     offer: ReadOffer | None = None
     """For every client, including those that connect later. It is sent before `replies`."""
+    confirmed: Confirmed | None = None
+    """Likewise."""
 
 
 class DomainStatus(msgspec.Struct, frozen=True):
@@ -161,6 +163,8 @@ class CoreStatus(msgspec.Struct, frozen=True):
     executions: int = 0
     """See `Journal.operation_count`."""
     selection: SelectionStatus | None = None
+    copied: Copied | None = None
+    """What it has confirmed as the server of a standby; after the promotion, the cut."""
 
 
 class Explanation(msgspec.Struct, frozen=True):

@@ -242,7 +242,7 @@ class Reading:
         is_healthy = feed.has_state and not feed.deaths and context.now_ms >= self._resume_ms
         has_clock = agreement.history.ledger.start_us > 0  # The first operation sets the service's clock.
         is_active = not agreement.is_passive and context.replica.can_vouch(agreement.epoch)
-        return is_healthy and has_clock and is_active and not is_blocked
+        return is_healthy and has_clock and is_active and not is_blocked and agreement.membership.is_serving
 
     def _is_stalled(self, batch: _Batch) -> bool:
         """A view change may have dropped the floor's slot, which then stays empty until something is ordered."""

@@ -89,7 +89,7 @@ def read_trust(directory: Path, first: Membership) -> Trust:
         raise SigningFileError(f"{file} cannot be read: {error.strerror}", hint) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise SigningFileError(f"{file} is damaged: {error}", hint) from error
-    if handovers and handovers[0].state.membership.origin != first.cell_id:
+    if handovers and handovers[0].state.membership.cell_id != first.cell_id:
         return Trust(accepts_unsigned=True)  # Release 0.2.0 has begun a new cell here, and has left the file.
     return Trust(handovers, bool(handovers) and not isinstance(handovers[-1], SignedHandover))
 

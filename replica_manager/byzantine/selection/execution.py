@@ -147,7 +147,7 @@ class Selection(Execution):
             self._fall_back()
         while self._admitted < self._journal.end.sequence:
             entry = self._journal.entry_of(self._admitted + 1)
-            if entry.delivery.membership.rules.has_passive_servers:
+            if entry.delivery.membership.rules.has_passive_servers or entry.delivery.updates is not None:
                 self._fall_back()
             else:
                 self._admitted = entry.sequence
@@ -212,7 +212,7 @@ class Selection(Execution):
 
     def _adopt(self, entry: Entry, feed: Feed) -> bytes | None:
         """Return the digest that a server gets if it executes the whole slot, so that rule X4 compares the two."""
-        if entry.delivery.body is not None:
+        if entry.delivery.body is not None or entry.delivery.updates is not None:
             return super()._adopt(entry, feed)
         for sequence, update in entry.updates or ():
             self._keep(sequence, update)

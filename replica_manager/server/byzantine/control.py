@@ -158,8 +158,8 @@ class Methods:
         """Have the encoded `request` ordered. A new membership comes without its retired keys."""
         request = _request(parameters)
         if isinstance(request.command, Reconfigure):
-            new, old = request.command.membership, self._core.membership
-            retired = old.successor(servers=new.servers, clients=new.clients, operator=new.operator).retired
+            new = request.command.membership
+            retired = self._core.membership.retired_in(new)
             request = replace(request, command=Reconfigure(replace(new, retired=retired)))
         self._require(self._core.submit(request, monotonic_ms()))
         return {"submitted": True}

@@ -16,7 +16,15 @@ from agreement.identifiers import MemberId
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
-from replica_manager.byzantine.client_messages import Ordered, ReadContinues, ReadOffer, Reply, ToClient, ToServer
+from replica_manager.byzantine.client_messages import (
+    Confirmed,
+    Ordered,
+    ReadContinues,
+    ReadOffer,
+    Reply,
+    ToClient,
+    ToServer,
+)
 from replica_manager.byzantine.link_proof import (
     UNPROVEN_FRAME_BYTES_MAX,
     VERSION_2,
@@ -212,6 +220,7 @@ class Links:
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the last pause, by proven name or else by the identity in the certificate."""
         self._offer = ReadOffer(0, ())
+        self._confirmed: Confirmed | None = None
         self.counters, self.client_counters = PeerCounters(), PeerCounters()
 
     def is_up(self, server: int) -> bool:
@@ -252,7 +261,8 @@ class Links:
     def reply_with_sequence(self, client: str, message: ToClient, sequence_of: Callable[[bytes], int | None]) -> None:
         """Like `reply`. A client that wants sequence numbers first gets that of the request."""
         link = self._named.get(client)
-        is_wanted = client not in _SERVER_IDS and link is not None and link.session.wants_sequences
+        must_wait = self._membership.pairing.awaits is not None
+        is_wanted = client not in _SERVER_IDS and link is not None and (link.session.wants_sequences or must_wait)
         if is_wanted and isinstance(message, Reply) and message.results and (sequence := sequence_of(message.request)):
             self.send(client, Ordered(message.request, sequence))
         self.reply(client, message)
@@ -262,6 +272,12 @@ class Links:
         self._offer = offer
         for client in self.clients:
             self.send(client, offer)
+
+    def confirm(self, confirmed: Confirmed) -> None:
+        """Like `offer_reads`, for the position of a standby."""
+        self._confirmed = confirmed
+        for client in self.clients:
+            self.send(client, confirmed)
 
     def _post(self, link: Link, message: object) -> None:
         if not link.session.reads_version_2 and (message := in_version_1(message)) is None:
@@ -341,6 +357,8 @@ class Links:
             if link.must_fit and self._epochs.membership.epoch >= link.unfit_epoch:
                 link.end()  # The next link begins with a proof that can fit.
         elif link.name and link.is_of_client:
+            if self._membership.pairing.awaits and not link.session.reads_version_3:
+                raise LinkRefused(RefusalReason.PROTOCOL, "this client cannot wait for the standby; upgrade it")
             self._handler.on_client_message(link.name, message)
         elif link.name:
             self._handler.on_peer_message(_SERVER_IDS[link.name], message)
@@ -410,6 +428,8 @@ class Links:
             self._record("peer_up", member=link.name)
             if link.is_of_client and self._offer.prefixes:
                 self._post(link, self._offer)
+            if link.is_of_client and self._confirmed is not None:
+                self._post(link, self._confirmed)
 
     def _take_name(self, link: Link) -> None:
         if link.name:

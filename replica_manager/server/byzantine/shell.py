@@ -234,6 +234,8 @@ class ByzantineServer:
             links.shut_out(client_name_of(server), "it sent a message that no correct server sends")
         if output.offer is not None:
             links.offer_reads(output.offer)
+        if output.confirmed is not None:
+            links.confirm(output.confirmed)
         if output.replies and not self._has_answered:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True
