@@ -209,7 +209,7 @@ def _command(path: str, command: click.Command) -> Iterator[str]:
         first = parameter.opts[0]
         if not isinstance(parameter, click.Option):
             usage += parameter.get_usage_pieces(context)
-        elif first in COMMON_OPTIONS:
+        elif first in COMMON_OPTIONS and "--domain" not in parameter.opts:
             usage.append(COMMON_OPTIONS[first])
         elif not (is_benchmark or parameter.hidden):
             described.append(_option(parameter))
