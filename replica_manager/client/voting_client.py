@@ -25,7 +25,7 @@ import msgspec
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import OPERATOR, Membership, client_name_of
-from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Handover, Reconfigure
+from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Follow, Handover, Reconfigure
 from replica_manager.byzantine.client_messages import Ordered, Reads, ReadsRefused, ToClient
 from replica_manager.byzantine.link_proof import (
     LENGTH,
@@ -272,7 +272,7 @@ class VotingClient:
         return await self._decision(lambda token: self.core.submit(token, payload, monotonic_ms()))
 
     async def command(
-        self, command: Reconfigure | Command, attachments: tuple[bytes, ...] = ()
+        self, command: Reconfigure | Command | Follow, attachments: tuple[bytes, ...] = ()
     ) -> tuple[Outcome, bytes]:
         """Like `request`, for a command. The client must be the operator."""
         return await self._decision(lambda token: self.core.submit_command(token, command, attachments, monotonic_ms()))

@@ -7,7 +7,8 @@ itself is never sent again, however slowly it executes: a small `Recall` asks fo
 A result needs equal digests from `f + 1` servers, and a body with that digest from any server. So do the view and the
 number of a superseded session. A request is never signed again, because only an identical one is executed at most once.
 
-An operation that probably changes nothing is first tried without ordering; see `voting_reads`.
+An operation that probably changes nothing is first tried without ordering; see `voting_reads`. If the cell
+waits for a standby, operations are refused unless a `PairedCore` holds their replies.
 
 Source: Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", §4.2 and §6.1.
 """
@@ -19,12 +20,14 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import NamedTuple
 
-from agreement.pbft.certificates import Signatures
+from agreement.pbft.certificates import NOT_SERVING, Signatures
 from agreement.pbft.epochs import Epochs
-from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership
-from agreement.pbft.messages import OPERATIONS_MAX, Command, Handover, Reconfigure, Request, Summary
+from agreement.pbft.membership import SESSIONS_PER_CLIENT, Membership, Role
+from agreement.pbft.messages import OPERATIONS_MAX, Command, Follow, Handover, Reconfigure, Request, Summary
 from exec_wrapper.protocol.wire import new_tuple
 from replica_manager.byzantine.client_messages import (
+    Confirmed,
+    NotPromoted,
     Ordered,
     ReadContinues,
     ReadOffer,
@@ -82,6 +85,10 @@ class VotingSettings:
     """Whether domains execute several reads at once, so that a read gains by passing a write."""
     is_selective: bool = False
     """Whether execution is selective. A reply then comes from a server that has executed it, not from the replier."""
+    held_bytes_max: int = 128 * MIB
+    """The replies that wait for a standby. At half of this nothing more is sent, and beyond it a reply is lost."""
+    held_read_ms: int = 1_000
+    """A read is ordered when its reply has waited this long for a standby."""
 
 
 # -- the core --------------------------------------------------------------------------------------------------
@@ -94,6 +101,12 @@ SELECTIVE_PATIENCE = 10
 """Multiplies `last_chance_ms`. With selective execution most servers never have a body, so its absence says little."""
 _EMPTY_DIGEST = sha256().digest()
 _ANSWERED = Outcome.ANSWERED
+EXECUTED = (Outcome.ANSWERED, Outcome.REPLY_LOST, Outcome.DISPUTED)
+"""The outcomes that a promotion could make untrue."""
+UNKNOWN_STANDBY = (
+    "the cell waits for a standby that this client does not know; restart the proxy with `--standby DIR`, or use a "
+    "PairedClient"
+)
 
 
 class Send(NamedTuple):
@@ -111,6 +124,15 @@ class Decided(NamedTuple):
     reply: bytes
     sequence: int | None = None
     """The operation's sequence number, if `f + 1` servers have reported the same one."""
+
+
+class AgreedRead(NamedTuple):
+    """The reply to an unordered read, which may show the operations up to `position`."""
+
+    token: int
+    payload: bytes
+    reply: bytes
+    position: int
 
 
 class Noted(NamedTuple):
@@ -131,7 +153,7 @@ class _Operation:
     token: int
     payloads: tuple[bytes, ...]
     """One payload, or the attachments of `command`. Empty once they are in a request."""
-    command: Reconfigure | Command | None
+    command: Reconfigure | Command | Follow | None
     size: int
     deadline_ms: float
     votes: dict[int, tuple[Outcome, bytes]] = field(default_factory=dict)
@@ -206,6 +228,11 @@ class VotingCore:
         self._views: dict[int, int] = {}
         self._replier: int | None = None
         self._output: list[Action] = []
+        self.standby_id: bytes | None = None
+        self.is_paused = False
+        """Only a `PairedCore` sets these two. While the client is paused, operations stay in the queue."""
+        self.agreed_reads: list[AgreedRead] = []
+        """With a `standby_id`, reads end here instead of in a `Decided`."""
 
     @property
     def membership(self) -> Membership:
@@ -219,6 +246,14 @@ class VotingCore:
         return key is not None and self._signatures.signer.can_sign(key)
 
     @property
+    def refusal(self) -> str:
+        """Why the cell's pairing lets this client have no operation executed; empty if it does."""
+        pairing = self.epochs.membership.pairing
+        if pairing.role is not Role.SERVING and self.standby_id is None:
+            return NOT_SERVING[pairing.role]
+        return "" if pairing.awaits in (None, self.standby_id) else UNKNOWN_STANDBY
+
+    @property
     def leader(self) -> int:
         """The leader of the highest view that `f + 1` servers have named."""
         return self.membership.leader(self._vouched(self._views.values()))
@@ -227,7 +262,14 @@ class VotingCore:
     def next_timer_ms(self) -> float:
         """When `on_timer` is next due, as of the last `take_output`. `NEVER` if the client is idle."""
         due_ms = [min(one.repeat_ms, one.fetch_ms, one.deadline_ms) for one in self._flights.values()]
-        return min([*due_ms, self.reads.next_timer_ms, self._queue[0].deadline_ms if self._queue else NEVER])
+        return min([*due_ms, self.reads.next_timer_ms, self._queue_due_ms() if self._queue else NEVER])
+
+    def _queue_due_ms(self) -> float:
+        """A refusal waits for a moment, because the handover that ends it may be on its way."""
+        first, settings = self._queue[0], self._settings
+        if first.command is None and self.refusal and len(self.connected) > self.membership.f:
+            return first.deadline_ms - max(0, settings.deadline_ms - settings.last_chance_ms)
+        return first.deadline_ms
 
     def _vouched(self, claims: Iterable[int]) -> int:
         """Return the highest number that a correct server has reached, given one claim per server."""
@@ -241,13 +283,13 @@ class VotingCore:
         self._enqueue(token, (payload,), None, now_ms)
 
     def submit_command(
-        self, token: int, command: Reconfigure | Command, attachments: tuple[bytes, ...], now_ms: float
+        self, token: int, command: Reconfigure | Command | Follow, attachments: tuple[bytes, ...], now_ms: float
     ) -> None:
         """Have a command of the operator ordered, in a request of its own. A `Decided` with `token` follows."""
         self._enqueue(token, attachments, command, now_ms)
 
     def _enqueue(
-        self, token: int, payloads: tuple[bytes, ...], command: Reconfigure | Command | None, now_ms: float
+        self, token: int, payloads: tuple[bytes, ...], command: Reconfigure | Command | Follow | None, now_ms: float
     ) -> None:
         settings, size = self._settings, sum(map(len, payloads))
         if size > self.membership.rules.request_bytes_max or len(payloads) > OPERATIONS_MAX:
@@ -256,7 +298,7 @@ class VotingCore:
             self._output.append(Decided(token, Outcome.UNAVAILABLE, b""))
         else:
             self.open_count, self._open_bytes = self.open_count + 1, self._open_bytes + size
-            if command is not None or not self.reads.maybe_open(token, payloads[0], now_ms):
+            if command is not None or self.is_paused or not self.reads.maybe_open(token, payloads[0], now_ms):
                 self._queue.append(_Operation(token, payloads, command, size, now_ms + settings.deadline_ms))
 
     def take_output(self, now_ms: float) -> list[Action]:
@@ -265,6 +307,8 @@ class VotingCore:
         is_held = self._settings.has_lanes and bool(self._queue) and self.reads.holds_writes(now_ms)
         # Operations that no `f + 1` servers could answer stay in the queue, so that they are surely not executed.
         while not is_held and self._is_request_due() and self.is_member and len(self.connected) > self.membership.f:
+            if self._queue[0].command is None and (self.is_paused or self.refusal):
+                break
             self._launch(now_ms)
         if self._settings.has_lanes and not self._queue:
             self.reads.on_no_writes()
@@ -335,14 +379,52 @@ class VotingCore:
         """See `voting_reads.Owner`."""
         self._output.append(Noted(kind, server, detail))
 
-    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None) -> None:
-        """See `voting_reads.Owner`. A read that is ordered keeps its deadline."""
-        if reply is None:
-            operation = _Operation(token, (payload,), None, len(payload), submitted_ms + self._settings.deadline_ms)
-            insort(self._queue, operation, key=lambda one: one.deadline_ms)
-        else:
-            self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - len(payload)
+    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None, position: int) -> None:
+        """See `voting_reads.Owner`."""
+        self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - len(payload)
+        if reply is None or self.refusal:
+            self.order(token, payload, submitted_ms)
+        elif self.standby_id is None:
             self._output.append(new_tuple(Decided, (token, _ANSWERED, reply, None)))
+        else:
+            self.agreed_reads.append(AgreedRead(token, payload, reply, position))
+
+    def order(self, token: int, payload: bytes, submitted_ms: float) -> None:
+        """Have an operation ordered that was admitted earlier, and is not executed. It keeps its deadline."""
+        self.open_count, self._open_bytes = self.open_count + 1, self._open_bytes + len(payload)
+        self._requeue(token, payload, submitted_ms + self._settings.deadline_ms)
+
+    def _requeue(self, token: int, payload: bytes, deadline_ms: float) -> None:
+        operation = _Operation(token, (payload,), None, len(payload), deadline_ms)
+        insort(self._queue, operation, key=lambda one: one.deadline_ms)
+
+    # -- the end of a primary --------------------------------------------------------------------------------------
+
+    def wind_up(self, now_ms: float) -> None:
+        """Return the open reads to the queue, and give the requests that were sent only a last chance."""
+        self.reads.on_epoch()
+        for flight in self._flights.values():
+            for operation in flight.operations.values():
+                self._give_last_chance(flight, operation, now_ms)
+
+    def take_unsent(self) -> list[tuple[int, bytes]]:
+        """Empty a queue that has no commands, and return its tokens and payloads. No `Decided` follows for them."""
+        taken, self._queue = self._queue, deque()
+        self.open_count -= len(taken)
+        self._open_bytes -= sum(one.size for one in taken)
+        return [(one.token, one.payloads[0]) for one in taken]
+
+    def _recover_undelivered(self, ended: Handover) -> None:
+        """Queue the operations again that an ended cell has never delivered, as its certified sessions show."""
+        numbers = {session: number for name, session, number, _ in ended.state.sessions if name == self.name}
+        for key, flight in list(self._flights.items()):
+            request = flight.request
+            if request is not None and request.command is None and request.number > numbers.get(request.session, 0):
+                for index, operation in flight.operations.items():
+                    self._set_body(operation, None)
+                    self._requeue(operation.token, request.operations[index], operation.deadline_ms)
+                self._release_session(flight)
+                del self._flights[key]
 
     # -- links and time --------------------------------------------------------------------------------------------
 
@@ -369,7 +451,7 @@ class VotingCore:
     def on_timer(self, now_ms: float) -> None:
         """Repeat requests, fetch bodies and enforce deadlines. It may be called at any time."""
         self.reads.on_timer(now_ms)
-        while self._queue and self._queue[0].deadline_ms <= now_ms:
+        while self._queue and self._queue_due_ms() <= now_ms:
             self._decide(self._queue.popleft(), Outcome.UNAVAILABLE)
         for flight in list(self._flights.values()):
             if flight.deadline_ms <= now_ms:
@@ -443,7 +525,7 @@ class VotingCore:
             self._views[server] = message.view
             if (flight := self._flights.get(message.request)) is not None:
                 self._on_reply(server, flight, message, now_ms)
-        elif (flight := self._flights.get(message.request)) is None:
+        elif isinstance(message, Confirmed | NotPromoted) or (flight := self._flights.get(message.request)) is None:
             return
         elif isinstance(message, Ordered):
             flight.sequences[server] = message.sequence
@@ -495,7 +577,8 @@ class VotingCore:
         if agreed is not None:
             _, body, digest = operation.body or (0, b"", _EMPTY_DIGEST)
             if agreed[1] in (digest, _EMPTY_DIGEST):
-                self._finish(flight, index, agreed[0], body if agreed[1] == digest else b"")
+                if not self._must_wait(flight, agreed[0]) or self._agreed_sequence(flight) is not None:
+                    self._finish(flight, index, agreed[0], body if agreed[1] == digest else b"")
                 return
             if flight.fetch_ms == NEVER and not operation.is_fetched:
                 flight.fetch_ms = now_ms + min(max(now_ms - flight.sent_ms, settings.body_ms), settings.stall_ms)
@@ -544,10 +627,13 @@ class VotingCore:
             for flight in self._flights.values():
                 flight.confirmed.discard(retired)
                 flight.superseded.pop(retired, None)
+                flight.sequences.pop(retired, None)
                 for operation in flight.operations.values():
                     operation.votes.pop(retired, None)
                     operation.lost.discard(retired)
                     operation.bodiless.discard(retired)
+        if self.membership.pairing.role is Role.ENDED:
+            self._recover_undelivered(handover)
 
     # -- outcomes --------------------------------------------------------------------------------------------------
 
@@ -563,14 +649,22 @@ class VotingCore:
         for server, vote in operation.votes.items():
             if operation.agreed not in (None, vote):
                 self._output.append(Noted("outvoted", server, "its reply differs from that of f + 1 servers"))
-        sequence = None
-        if flight.sequences:
-            ((first, count),) = Counter(flight.sequences.values()).most_common(1)
-            sequence = first + index if count > self.membership.f else None
-        self._decide(operation, outcome, reply, sequence)
+        if self._must_wait(flight, outcome) and self.membership.pairing.awaits != self.standby_id:
+            outcome, reply = Outcome.UNDECIDED, b""  # The cell has begun to wait since the request was sent.
+        first = self._agreed_sequence(flight)
+        self._decide(operation, outcome, reply, None if first is None else first + index)
         if not flight.operations:
             self._release_session(flight)
             del self._flights[flight.summary.digest]
+
+    def _must_wait(self, flight: _Flight, outcome: Outcome) -> bool:
+        return bool(self.epochs.membership.pairing.awaits) and outcome in EXECUTED and flight.summary.command is None
+
+    def _agreed_sequence(self, flight: _Flight) -> int | None:
+        if not flight.sequences:
+            return None
+        ((first, count),) = Counter(flight.sequences.values()).most_common(1)
+        return first if count > self.membership.f else None
 
     def _decide(self, operation: _Operation, outcome: Outcome, reply: bytes = b"", sequence: int | None = None) -> None:
         self.open_count, self._open_bytes = self.open_count - 1, self._open_bytes - operation.size

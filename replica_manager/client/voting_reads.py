@@ -60,8 +60,8 @@ class Owner(Protocol):
         """Report an event about a server."""
         ...
 
-    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None) -> None:
-        """Deliver the reply to a read, or have the read ordered if there is none."""
+    def end_read(self, token: int, payload: bytes, submitted_ms: float, reply: bytes | None, position: int) -> None:
+        """Deliver the reply to a read, which shows nothing beyond `position`, or have it ordered if there is none."""
         ...
 
 
@@ -88,6 +88,8 @@ class _Read:
     is_detached: bool = False
     """Whether they are more than `f`."""
     retry_count: int = 0
+    position: int = 0
+    """The highest sequence number at which a server says that it has read (Y5)."""
 
 
 @dataclass(slots=True)
@@ -274,6 +276,8 @@ class VotingReads:
                 continue
             read = reads[index]
             batch.owed[server] -= 1
+            if message.sequence > read.position:
+                read.position = message.sequence
             read.votes[server] = vote_of(value) if is_replier or len(value or b"") > VOTE_BYTES_MAX else value
             if value is not None and read.payload.startswith(UNVOTED_PREFIX):
                 read.votes[server] = b""  # The caller has asked for one domain's reply (T14).
@@ -419,4 +423,4 @@ class VotingReads:
         else:
             self.answered_count += 1
             self._credit += self._credit < CREDIT_MAX
-        self._owner.end_read(read.token, read.payload, read.submitted_ms, reply)
+        self._owner.end_read(read.token, read.payload, read.submitted_ms, reply, read.position)

@@ -73,6 +73,11 @@ def tolerance_of(config: Config) -> Tolerance:
     return Tolerance(f, min(f, membership.faults_for_liveness), membership.quorum_weight, sum(weights.values()))
 
 
+def remote_client(name: str) -> str:
+    """Return a client's name in the other cell of a pair, whose own proxy may already use the same name."""
+    return f"{name}-remote"
+
+
 def client_port(config: Config, server_id: int) -> Address:
     """Return the address at which a server accepts voting clients. Servers open no HTTP port in these modes."""
     return framed_address(config, server_id) or public_address(config, server_id)
