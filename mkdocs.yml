@@ -118,6 +118,7 @@ nav:
               - internals/rules/pbft-keys.md
               - internals/rules/pbft-pacing.md
               - internals/rules/pbft-planned-work.md
+              - internals/rules/standby.md
           - internals/rules/postgresql.md
           - internals/rules/postgresql-concurrency.md
       - Design:

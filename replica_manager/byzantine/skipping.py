@@ -69,6 +69,8 @@ class Skipping:
         """See `ByzantineCore.resolve`."""
         if not feed.deaths or feed.deadly != sequence:
             return f"operation {sequence} does not stop the domain of server {self._context.own}"
+        if skip and sequence <= self._context.agreement.history.ledger.copied_sequence:
+            return "an update of the primary cannot be skipped; check that both cells run the same image"
         if skip:
             self._allowed = sequence
         elif sequence in self._barred:

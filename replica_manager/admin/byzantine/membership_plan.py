@@ -12,7 +12,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agreement.pbft.membership import OPERATOR, RETIRED_KEYS_MAX, Client, Membership, Rules, Server, client_name_of
+from agreement.pbft.membership import (
+    FOLLOWER,
+    OPERATOR,
+    RETIRED_KEYS_MAX,
+    Client,
+    Membership,
+    Rules,
+    Server,
+    client_name_of,
+)
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
 
 RENEWAL = "renew the keys of the servers"
@@ -167,7 +176,10 @@ def _steps(
     if texts:
         servers = tuple(replace(one, key=keys[client_name_of(one.id)]) for one in now.servers)
         clients = tuple(Client(name, keys[name]) for name in wanted.clients)
-        now = now.successor(servers=servers, clients=clients, operator=keys[OPERATOR])
+        pairing = now.pairing
+        if pairing.source is not None and FOLLOWER in keys:
+            pairing = replace(pairing, source=replace(pairing.source, follower=keys[FOLLOWER]))
+        now = now.successor(servers=servers, clients=clients, operator=keys[OPERATOR], pairing=pairing)
         yield Step(", ".join(texts), now, [one.id for one in servers if client_name_of(one.id) in refreshed])
     for server in sorted(wanted.weights.keys() - now.weights.keys()):
         servers = (*now.servers, Server(server, new_key(client_name_of(server)), 0))

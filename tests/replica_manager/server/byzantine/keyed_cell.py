@@ -43,16 +43,23 @@ class End:
     def send(self, *messages: Value) -> None:
         self.writer.write(b"".join(map(frame_of, messages)))
 
-    async def receive(self) -> Any:
+    async def receive(self, kind: Any = LinkProof | PeerMessage) -> Any:
         (length,) = LENGTH.unpack(await self.reader.readexactly(LENGTH.size))
-        return msgspec.msgpack.decode(await self.reader.readexactly(length), type=LinkProof | PeerMessage)
+        return msgspec.msgpack.decode(await self.reader.readexactly(length), type=kind)
 
     async def closed(self) -> None:
         with contextlib.suppress(OSError):
             await self.reader.read()
 
 
-async def dial(config: Config, name: str, stack: contextlib.AsyncExitStack, *, is_of_version_1: bool = False) -> End:
+async def dial(
+    config: Config,
+    name: str,
+    stack: contextlib.AsyncExitStack,
+    *,
+    is_of_version_1: bool = False,
+    version: str = VERSION_2,
+) -> End:
     """Connect to server 0 with the certificate of a client or of `sN`."""
     keys = CellPaths.of(config).keys
     if name in config.byzantine.clients:
@@ -63,7 +70,7 @@ async def dial(config: Config, name: str, stack: contextlib.AsyncExitStack, *, i
         certificate, key, address = files.certificate, files.key, private_addresses(config)[MemberId.server(0)]
     context = client_context(certificate, key, keys / "authority.crt")
     if not is_of_version_1:
-        context.set_alpn_protocols([VERSION_2])
+        context.set_alpn_protocols([version])
     end = End(*await asyncio.open_connection(*address, ssl=context))
     stack.callback(end.writer.transport.abort)
     return end

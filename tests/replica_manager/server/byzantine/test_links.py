@@ -15,11 +15,12 @@ from msgspec.structs import replace
 
 from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
-from agreement.pbft.membership import Membership, Server
+from agreement.pbft.membership import Copied, Membership, Pairing, Server
 from agreement.pbft.messages import AskVotes, Fetch, Handover, LastVotes, Request
-from replica_manager.byzantine.client_messages import Reply, Submit
-from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, frame_of, prove
+from replica_manager.byzantine.client_messages import Confirmed, Ordered, Reply, Submit, ToClient
+from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, VERSION_3, LinkProof, frame_of, prove
 from replica_manager.byzantine.messages import Beacon, Cosigned, StateFetched, Vouches
+from replica_manager.byzantine.replies import LOST
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.signing_files import read_membership, read_secrets
@@ -125,6 +126,33 @@ async def test_a_large_request_may_follow_the_proof_at_once(bench: Bench) -> Non
     end.send(prove(bench.first, bench.signer, "proxy", end.binding), submit)
     await eventually(lambda: bench.received)
     assert bench.received == [("proxy", submit)]
+
+
+@on_bench
+async def test_y4_a_client_learns_that_it_must_wait_before_any_reply_and_an_old_one_is_refused(bench: Bench) -> None:
+    handover = handover_of(bench.first, bench.first.successor(pairing=Pairing(awaits=bytes(32))), bench.signer)
+    old, new = await bench.join("other"), await dial(bench.config, "proxy", bench._stack, version=VERSION_3)
+    new.send(prove(bench.first, bench.signer, "proxy", new.binding), handover)
+    await eventually(lambda: bench.epochs.handovers)
+    reply = Reply(0, bytes(32), 0, (LOST,))
+    bench.links.reply_with_sequence("proxy", reply, lambda _: 7)
+    bench.flush()
+    sent = [await new.receive(LinkProof | ToClient | Ordered) for _ in range(5)]
+    assert [one for one in sent if not isinstance(one, LinkProof)] == [handover, Ordered(bytes(32), 7), reply]
+    old.send(Submit(Request("other", 0, 1, 0, (b"write",))))
+    await old.closed()
+    assert (bench.received, bench.logged("link_shut_out", "name")) == ([], ["other"])
+
+
+@on_bench
+async def test_a_client_gets_the_position_of_a_standby_when_it_connects_and_after_each_change(bench: Bench) -> None:
+    first, second = (Confirmed(bytes(32), Copied(position)) for position in (1, 2))
+    bench.links.confirm(first)
+    end = await bench.join("proxy")
+    assert await end.receive(ToClient) == first
+    bench.links.confirm(second)
+    bench.flush()
+    assert await end.receive(ToClient) == second
 
 
 @on_bench
