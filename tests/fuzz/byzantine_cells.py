@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agreement.pbft.certificates import Signatures, statement
 from agreement.pbft.epochs import Epochs
-from agreement.pbft.membership import OPERATOR, Membership, client_name_of
+from agreement.pbft.membership import OPERATOR, Copied, Membership, client_name_of
 from agreement.pbft.messages import (
     Commit,
     Forward,
@@ -24,6 +24,9 @@ from agreement.pbft.messages import (
     Vote,
 )
 from replica_manager.byzantine.client_messages import (
+    AskRole,
+    Confirmed,
+    NotPromoted,
     ReadContinues,
     ReadOffer,
     ReadOutvoted,
@@ -190,7 +193,7 @@ def client_traffic(cell: Cell) -> list[Any]:
     """Return what the client alice could have sent to a cell."""
     batches = [message.batch for _, _, message in cell.sent if isinstance(message, PrePrepare)]
     requests = [request for batch in batches for request in batch.requests if request.client == "alice"]
-    reads = [Reads(bytes(16), 1, cell.wall_us(), 0, (b"get a", b"get b")), ReadOutvoted()]
+    reads = [Reads(bytes(16), 1, cell.wall_us(), 0, (b"get a", b"get b")), ReadOutvoted(), AskRole(bytes(16), 1)]
     return [*reads, *map(Submit, requests), *(Recall(one.summary, (0, 1)) for one in requests), *_handovers(cell)]
 
 
@@ -233,7 +236,7 @@ class WaitingClient:
         self._core.submit(2, b"get c", 0)
         self._core.take_output(0)
         self.traffic += [offer, ReadResults(bytes(16), 1, 1, ((0, b"value"), (1, None))), ReadsRefused(bytes(16))]
-        self.traffic.append(ReadContinues(bytes(16), 0))
+        self.traffic += [ReadContinues(bytes(16), 0), Confirmed(bytes(32), Copied(1)), NotPromoted(bytes(16), 0)]
 
     def run(self, duration_ms: int) -> None:
         self._now_ms += duration_ms

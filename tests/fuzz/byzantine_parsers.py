@@ -6,6 +6,7 @@
 import itertools
 from collections.abc import Callable
 from contextlib import ExitStack
+from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -17,8 +18,9 @@ from msgspec.structs import replace
 from agreement.errors import StorageError
 from agreement.pbft import records
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.membership import Client
-from agreement.pbft.messages import EMPTY_BATCH, Forward, Message, PrePrepare, Request
+from agreement.pbft.following import CopiedUpdate, Following
+from agreement.pbft.membership import Client, Copied
+from agreement.pbft.messages import EMPTY_BATCH, Follow, Forward, Message, PrePrepare, Request
 from agreement.pbft.replica import Replica
 from agreement.pbft.state import Accepted, Delivery
 from replica_manager.byzantine.client_messages import ToClient, ToServer
@@ -27,6 +29,7 @@ from replica_manager.byzantine.messages import DigestWanted, PeerMessage, StateW
 from replica_manager.byzantine.settings import Application
 from replica_manager.byzantine.settlement import Backlog
 from replica_manager.byzantine.signing import Ed25519Signer
+from replica_manager.byzantine.standby import as_standby
 from replica_manager.config import signing_files
 from replica_manager.config.key_files import MEMBERSHIP
 from replica_manager.config.signing_files import SigningFileError
@@ -97,6 +100,21 @@ def _commands() -> Parser:
 
     assert any(settles(decode(sample, type=Request)) for sample in corpus), "no mutant would get past the first check"
     return _decoding("bft-commands", corpus, Request, use)
+
+
+def _copied_updates() -> Parser:
+    standby = as_standby(membership_of(), bytes(32), Copied(10), SECRET)
+
+    def parse(data: bytes) -> None:
+        following = Following(Copied(10))
+        follow = Follow(bytes(32), 10, 20, digest=sha256(data).digest(), size_bytes=len(data))
+        if refusal := following.accept(standby, follow, Request("any", 0, 1, 0, (data,), follow)):
+            assert (following.copied, following.end_slot(is_checkpoint=False)) == (Copied(10), ())
+            raise Undecodable(refusal)
+        assert all(0 < one.sequence <= 10 for one in following.end_slot(is_checkpoint=False))
+
+    corpus = [encode([CopiedUpdate(11, 5, b"first update"), CopiedUpdate(20, 6, b"second update")])]
+    return Parser("bft-copied-updates", corpus, parse, (Undecodable,), FieldMutator)
 
 
 def _requests() -> Parser:
@@ -180,6 +198,7 @@ def make_byzantine_parsers(stack: ExitStack) -> list[Parser]:
         _peers("bft-peers", cells.strict_cell),
         _peers("bft-best-effort", cells.best_effort_cell),
         _commands(),
+        _copied_updates(),
         _requests(),
         _replies(),
         _link_proofs(),
