@@ -39,6 +39,7 @@ class ControlClient:
         self._next_id = 0
         self.stream_timeout_s: float | None = None
         """The longest silence that `stream` waits for; `None` means no limit."""
+        self.response_bytes_max = RESPONSE_BYTES_MAX
         if connection is not None:
             self._socket = connection
             return
@@ -108,8 +109,8 @@ class ControlClient:
         """Return the next response. `None` means no timeout."""
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while (end := self._received.find(b"\n")) < 0:
-            if len(self._received) > RESPONSE_BYTES_MAX:
-                raise ControlUnavailable(f"the response from {self._path} exceeds {RESPONSE_BYTES_MAX} bytes")
+            if len(self._received) > self.response_bytes_max:
+                raise ControlUnavailable(f"the response from {self._path} exceeds {self.response_bytes_max} bytes")
             self._received += self._receive_chunk(deadline_s, timeout_s)
         line = bytes(self._received[:end])
         del self._received[: end + 1]

@@ -129,7 +129,7 @@ class ByzantineCore:
         self._domains = Domains(context, scan, feed_type)
         self._skipping = Skipping(context, scan)
         self._execution = execution_type(context, self._replies, self._outcomes)
-        self._execution.archiving = None if archive is None else Archiving(context, archive)
+        self.archive_to(archive)
         self._donor = ScrubbingDonor(context, self._domains, spool)
         self._recovery = Recovery(context, self._domains, self._execution, self._outcomes, self._skipping)
         self.scrub = Scrub(context, self._domains, self._donor, self._recovery)
@@ -144,6 +144,10 @@ class ByzantineCore:
         self._passive_set: tuple[int, ...] = ()
         self._informed: set[int] = set()
         """The servers that have shown this one the newest handover."""
+
+    def archive_to(self, archive: UpdateSink | None) -> None:
+        """Pass the updates to `archive` from now on."""
+        self._execution.archiving = None if archive is None else Archiving(self.context, archive)
 
     # -- from clients and servers ----------------------------------------------------------------------------------
 

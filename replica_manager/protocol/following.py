@@ -6,6 +6,11 @@ from msgspec import Meta, Struct
 
 from replica_manager.protocol.archiving import Digest, Position
 
+OFFER_BYTES = 512 * 1024
+POLL_S = 2.0
+"""How long a server keeps a poll open."""
+LEASE_S = 10.0
+"""A second follower takes over when the first has been silent for this long."""
 TEXT_LENGTH_MAX = 300
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=1e18)]
@@ -32,3 +37,67 @@ class StandbyStatus(Struct, frozen=True):
     """Why the follower does not copy. Without a `refusal`, it may pass, as when the standby is unreachable."""
     is_retired: bool = False
     """Whether this server refuses clients, because the standby takes over."""
+
+
+class Question(Struct, frozen=True):
+    """The parameters of `follow_check` and `follow_poll`: a link of the chain in a history."""
+
+    history: Digest
+    after: Position
+    chain: Digest
+    offset: Position = 0
+    """How many bytes of the next record the follower has."""
+    is_urgent: bool = False
+    """Whether replies wait. Otherwise a server writes updates to its disk before it offers them."""
+
+
+class Piece(Struct, frozen=True, array_like=True):
+    """A record of the archive, or a part of one that is larger than `OFFER_BYTES`."""
+
+    kind: Annotated[int, Meta(ge=1, le=2)]
+    sequence: Position
+    time_us: Position
+    size: Position
+    offset: Position
+    data: bytes
+
+
+class Offer(Struct, frozen=True):
+    """The answer to `follow_poll`: all records after the question's link, up to `through`. A part comes alone."""
+
+    through: Position
+    pieces: tuple[Piece, ...] = ()
+
+
+Relation = Literal["confirms", "behind", "unknown", "contradicts", "ended", "detached"]
+"""What a server says about a link. With `unknown`, it lacks the updates that lead there. With `ended`, it has continued
+from an incomplete log, so that sequence numbers may have a second meaning."""
+
+
+class Standing(Struct, frozen=True):
+    """The answer to `follow_check`."""
+
+    relation: Relation
+    run: Digest
+    is_serving: bool
+    service: Text = ""
+    position: Position = 0
+    lacks_next: bool = False
+    """Whether it has passed the sequence number after the link, and has no record of what that did."""
+    status: StandbyStatus | None = None
+
+
+class Progress(Struct, frozen=True):
+    """The parameters of `follow_report`."""
+
+    history: Digest
+    name: Text
+    follower: Text
+    copied: Position
+    chain: Digest
+    """Empty unless enough servers have confirmed this link. Each server then compares later links with it."""
+    runs: tuple[Digest, ...]
+    """The servers that were asked about the link. One that has restarted since may have other files."""
+    refusal: Refusal = ""
+    problem: Text = ""
+    has_ended: bool = False

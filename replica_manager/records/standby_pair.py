@@ -26,7 +26,7 @@ class Pair(msgspec.Struct, frozen=True):
     """One standby of one primary. Creating it again makes another pair."""
 
     history: Digest
-    """A random name for the primary's history, from the backup on."""
+    """Names the primary's history from the backup on: the time of creation, and random digits."""
     primary: str
     standby: str
     """The names of the cells."""
@@ -41,6 +41,8 @@ class Pair(msgspec.Struct, frozen=True):
     position: Position = 0
     time_us: Position = 0
     """The last sequence number in the backup, and the service's time there."""
+    primary_file: str = ""
+    """The primary's cell file, relative to the directory of the standby's."""
 
     @property
     def base(self) -> Link:
@@ -75,6 +77,32 @@ def write_pair(pair: Pair, primary: Config, standby: Config | None) -> Pair:
     for file in (standby_record(primary), *([primary_record(standby)] if standby else [])):
         replace_file(file, msgspec.json.format(msgspec.json.encode(pair)) + b"\n")
     return pair
+
+
+def require_may_start(config: Config, *, fresh: bool) -> None:
+    """Raise `StandbyError` for a former primary, and if `fresh` would replace the state of a cell in a pair."""
+    name, own, followed = config.cell.name, as_primary(config), as_standby(config)
+    if followed and followed.phase == "creating":
+        return
+    if own and own.phase in ("promoting", "promoted") and not fresh:
+        hint = f"make it a standby with `spare standby create` in the directory of {own.standby}"
+        raise StandbyError(f"cell {name} must not serve, because its standby {own.standby} has been promoted", hint)
+    if fresh:
+        require_unpaired(config)
+
+
+def require_unpaired(config: Config) -> None:
+    """Raise `StandbyError` if the cell must not begin a new history, as in a restore, an import or an upgrade."""
+    name, own, followed = config.cell.name, as_primary(config), as_standby(config)
+    if own and own.phase in ("promoting", "promoted"):
+        hint = f"to use it as a separate cell, delete {standby_record(config)}"
+        raise StandbyError(f"cell {name} has been replaced by its standby {own.standby}", hint)
+    if own and own.phase in ("creating", "following"):
+        hint = "run `spare standby detach` first, and `spare standby create` afterwards"
+        raise StandbyError(f"the standby {own.standby} could not follow cell {name} to another state", hint)
+    if followed and followed.phase in ("following", "promoting"):
+        hint = f"run `spare standby promote` or `spare standby detach` in the directory of {followed.primary} first"
+        raise StandbyError(f"cell {name} is the standby of {followed.primary}", hint)
 
 
 def _read(file: Path) -> Pair | None:

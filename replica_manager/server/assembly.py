@@ -71,9 +71,10 @@ from replica_manager.server.stopping import stop_as_planned
 from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.recorder import Recorder, recording_path
+from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
 from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints
-from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive, open_archive
+from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
@@ -165,7 +166,6 @@ class ServerAssembly:
         self._stack.callback(parts.close)
         core = self._make_core(parts)
         self._recorder = self._open_recorder()
-        archive = self._open_archive(core)
         self._core = core
         self.server: ReplicaServer = ReplicaServer(
             core,
@@ -186,6 +186,7 @@ class ServerAssembly:
             pause_mark=self._paths.pause_mark(self._id),
             maintenance=self._maintenance,
         )
+        standby = self._open_archive(core)
         self._reloader.follow(self._apply_settings, self._stack)
         self._ports = ClientPorts(
             self._config,
@@ -226,7 +227,8 @@ class ServerAssembly:
             stack=self._stack,
             audit=self._audit,
             reloader=self._reloader,
-            archive=archive,
+            archive=standby.archived,
+            standby=standby,
             ports=self._ports,
         )
         await self._open_domains()
@@ -259,7 +261,7 @@ class ServerAssembly:
             is_from_the_future=lambda now_us: now_us > self._clock.wall_us() + skew_us,
             frontier=lambda: self.driver.core.accepted_sequence,
             incarnation=lambda: self.driver.core.identity.incarnation,
-            on_prefix=self._on_prefix if self._config.service.record or self._config.backup.is_archiving else None,
+            on_prefix=self._on_prefix,
             before_skip=self._before_skip,
             new_buffer=self._spool.new_buffer,
             update_store=UpdateSpool(parts),
@@ -299,21 +301,15 @@ class ServerAssembly:
         if self._archive_feed is not None:
             self._archive_feed.before_skip(prefix)
 
-    def _open_archive(self, core: ManagerCore) -> UpdateArchive | None:
-        is_born, report = self._log.member_state is MemberState.SERVING, self.events.report
-        archive = open_archive(
-            self._config,
-            self._id,
-            report,
-            self._stack,
-            lambda: core.stable,
-            is_born=is_born,
-            has_loss=self._log.has_loss,
-        )
-        if archive is not None:
-            self._archive_feed = ArchiveFeed(archive, core)
-            self.lifecycle.repeat(FLUSH_S, archive.flush)
-        return archive
+    def _open_archive(self, core: ManagerCore) -> StandbySource:
+        def feed(archive: UpdateArchive | None) -> None:
+            self._archive_feed = None if archive is None else ArchiveFeed(archive, core)
+
+        host = Host(self.server.pause, feed, lambda: self.domains.service(), lambda: core.stable)
+        start = {"is_born": self._log.member_state is MemberState.SERVING, "has_loss": self._log.has_loss}
+        source = StandbySource(self._config, self._id, host, self.events.report, self._stack, **start)
+        self.lifecycle.repeat(FLUSH_S, source.tick)
+        return source
 
     def _open_recorder(self) -> Recorder | None:
         if not self._config.service.record:

@@ -6,6 +6,7 @@ disk, and lasts until `end`.
 """
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +30,8 @@ class IntakePause:
         self._record = record
         self._holder_count = 0
         self._mark = mark
+        self.is_retired = False
+        """Whether the cell's standby takes over. Only `spare standby` ends such a pause."""
         self._kept_id = mark.read_text(errors="replace") if mark.exists() else None
         self.is_drained = self.is_paused
         """Whether the operator may rely on this server to acknowledge nothing more."""
@@ -40,7 +43,16 @@ class IntakePause:
     @property
     def is_paused(self) -> bool:
         """Whether a pause is kept, or any connection holds one."""
-        return self._holder_count > 0 or self._kept_id is not None
+        return self._holder_count > 0 or self._kept_id is not None or self.is_retired
+
+    def retire(self, is_retired: bool, *, is_drained: bool = False) -> None:
+        """Set `is_retired`. A server that is starting has admitted nothing, and passes `is_drained`."""
+        was_paused, self.is_retired = self.is_paused, is_retired
+        self.is_drained |= is_retired and is_drained
+        if was_paused:
+            self._note_end()
+        elif is_retired:
+            self._record("intake_paused")
 
     async def hold(self, _parameters: dict[str, Any]) -> AsyncIterator[dict[str, bool]]:
         """Pause until the control client disconnects. Yield one item once every admitted request has an outcome.
@@ -59,6 +71,12 @@ class IntakePause:
         finally:
             self._holder_count -= 1
             self._note_end()
+
+    async def before_stop(self, limit_s: float) -> None:
+        """Pause until the process ends, and wait at most `limit_s` for the admitted requests."""
+        self._holder_count += 1
+        with contextlib.suppress(TimeoutError, RequestRefused):
+            await asyncio.wait_for(self.drain({}), limit_s)
 
     def keep(self, parameters: dict[str, Any]) -> dict[str, Any]:
         """Pause durably, under the name `id`. This takes the place of a pause that is kept under another name."""

@@ -34,6 +34,7 @@ from replica_manager.server.control.scrubs import Scrubs
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
 from replica_manager.server.reloading import Reloader
+from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import monotonic_ms
 
@@ -49,9 +50,10 @@ async def open_endpoints(
     stack: contextlib.AsyncExitStack,
     reloader: Reloader | None = None,
     archive: UpdateArchive | None = None,
+    standby: StandbySource | None = None,
 ) -> None:
     """Open the endpoints of `server`, and start to watch its health. `stack` closes them."""
-    own, source = MemberId.server(server.id), StatusSource(server, archive)
+    own, source = MemberId.server(server.id), StatusSource(server, archive, standby)
     methods = Methods(server, source, lifecycle)
     reloader = reloader or Reloader(config, own, server.events.record)
     reloader.follow(source.backups.configure, stack)

@@ -40,7 +40,8 @@ from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.member_log import keep_agreed_settings
-from replica_manager.server.storage.update_archive import FLUSH_S, open_archive
+from replica_manager.server.storage.standby_source import Host, StandbySource
+from replica_manager.server.storage.update_archive import FLUSH_S
 from replica_manager.server.transfer.part_spool import DirectorySpool
 from replica_manager.system.clock import SystemClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure, from_any_thread
@@ -124,18 +125,12 @@ class _Assembly:
         trust = read_trust(self._paths.keys, first)
         settings = dataclasses.replace(settings, trust=trust, accepts_loss=accepts_loss, doubted_keys=log.doubted_keys)
         parts = (self._id, first, signatures, settings, log.storage.scan, spool)
-        self._archive = archive = open_archive(
-            config, self._id, self._events.report, self._stack, None, is_born=is_born, has_loss=log.has_accepted_loss
-        )
-        if archive is not None:
-            self.lifecycle.repeat(FLUSH_S, archive.flush)
         core = ByzantineCore(
             *parts,
             wall_us=self._wall_us,
             random=random,
             is_wrapped=self._is_wrapped,
             now_ms=monotonic_ms(),
-            archive=archive,
         )
         audit = open_audit_log(config, MemberId.server(self._id), self._wall_us, self._events.report, self._stack)
         audit.open(member_state.value, None, is_loss=log.has_accepted_loss)
@@ -159,12 +154,23 @@ class _Assembly:
             state_import=state_import,
             maintenance=self.maintenance,
         )
+        host = Host(server.pause, core.archive_to, lambda: server.service, until_logged=self._until_logged)
+        self._standby = StandbySource(
+            config, self._id, host, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss
+        )
+        self.lifecycle.repeat(FLUSH_S, self._standby.tick)
         self._reloader.follow(lambda config: core.reconfigure(settings_of(config, is_founder=is_born)), self._stack)
         self._stack.callback(server.worker.close)
         self.lifecycle.on_halt.append(server.halt)
         if self.lifecycle.has_failed:  # while the state file was verified
             server.halt()
         return server
+
+    async def _until_logged(self) -> None:
+        """An update leaves no earlier than its reply: once its slot is in the log (rules X2 and Y1)."""
+        is_logged = asyncio.Event()
+        self._opened_server().core.context.agreement.outbox.when_durable(is_logged.set)
+        await is_logged.wait()
 
     def _opened_server(self) -> ByzantineServer:
         assert self._server is not None, "maintenance is announced and followed only after `open_server`"
@@ -182,7 +188,9 @@ class _Assembly:
         config = self._config
         await server.domains.open()
         self._stack.push_async_callback(server.domains.close)
-        await open_endpoints(config, server, self.lifecycle, self._stack, self._reloader, self._archive)
+        await open_endpoints(
+            config, server, self.lifecycle, self._stack, self._reloader, self._standby.archived, self._standby
+        )
         self._stack.callback(server.halt)
         server.begin()
         await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)
@@ -193,7 +201,8 @@ class _Assembly:
 
     def _stop(self, reason: str) -> None:
         server = self._server
-        if server is None or not server.is_running or self.lifecycle.is_over or not server.core.status().selection:
+        is_open = server is not None and server.is_running and not self.lifecycle.is_over
+        if server is None or not is_open or not (server.core.status().selection or self._standby.is_followed):
             self.lifecycle.stop(reason)
         else:
             self.lifecycle.begin_stopping(reason)
@@ -210,6 +219,9 @@ class _Assembly:
                 break
             await asyncio.sleep(NOTICE_S / 10)
             status = server.core.status()
+        if self._standby.is_followed and status.has_state:
+            # An operation that the domain executes during the stop loses its update, and the standby would have a gap.
+            await server.pause.before_stop((deadline_ms - monotonic_ms()) / 1000)
         self.lifecycle.stop(reason)
 
     def _stop_as_planned(self, reason: str) -> None:

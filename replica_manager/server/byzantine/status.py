@@ -26,6 +26,7 @@ from replica_manager.server.control.backup_mark import BackupMark
 from replica_manager.server.control.member_status import member_report, usage_report
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
 from replica_manager.server.peers.certificate_watch import certificate_report
+from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import SystemClock
 from replica_manager.system.release import release
@@ -39,7 +40,9 @@ SILENCE_MS = 4000
 class StatusSource:
     """Builds the status of one server."""
 
-    def __init__(self, server: ByzantineServer, archive: UpdateArchive | None) -> None:
+    def __init__(
+        self, server: ByzantineServer, archive: UpdateArchive | None, standby: StandbySource | None = None
+    ) -> None:
         self._server, self._core = server, server.core
         self._own = MemberId.server(server.id)
         self._watch = StateWatch(server.events.record)
@@ -54,7 +57,7 @@ class StatusSource:
         self._serving_looks = self._look_count = 0
         self._slow = SlowRequestWatch()
         self.clock = ClockMonitor(server.config, self._own, SystemClock().wall_us, server.record)
-        self.backups = BackupMark(server.config, server.id, archive)
+        self.backups = BackupMark(server.config, server.id, archive, standby)
 
     def look(self) -> None:
         """Note the progress, and log changes of health. Call this every `LOOK_S`."""

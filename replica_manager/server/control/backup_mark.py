@@ -12,6 +12,8 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position, Timeline
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import Handler, checked_parameters
+from replica_manager.server.control.follow_methods import follow_handlers
+from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.durable_files import replace_file
 
@@ -72,7 +74,10 @@ class BackupMark:
     Two empty files in its state directory have the times of the last good backup and of the last test restore.
     """
 
-    def __init__(self, config: Config, server: int, archive: UpdateArchive | None = None) -> None:
+    def __init__(
+        self, config: Config, server: int, archive: UpdateArchive | None = None, standby: StandbySource | None = None
+    ) -> None:
+        self.standby = standby
         self._directory, self._archive = CellPaths.of(config).state("server", server), archive
         self.configure(config)
 
@@ -86,6 +91,7 @@ class BackupMark:
         notes: dict[str, Handler] = {
             "note_backup": self.note,
             "note_restore_test": lambda _: self._note("last-restore-test"),
+            **({} if self.standby is None else follow_handlers(self.standby, is_serving)),
         }
         return notes | ({} if self._archive is None else archive_handlers(self._archive, is_serving))
 
@@ -97,6 +103,7 @@ class BackupMark:
             "backup_interval_s": self._interval_s,
             "archive_interval_s": self._archive_interval_s,
             **({} if self._archive is None else self._archive.report()),
+            **({"standby": msgspec.to_builtins(found)} if self.standby and (found := self.standby.status()) else {}),
         }
 
     async def note(self, _parameters: dict[str, Any]) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from replica_manager.server.replica import ReplicaServer
 from replica_manager.server.stopping import leave_on_request
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.server.storage.stable_log import SqliteStableStorage
+from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system import compiled
 from replica_manager.system.clock import OffsetClock
@@ -61,6 +62,7 @@ async def open_endpoints(
     reloader: Reloader | None = None,
     archive: UpdateArchive | None = None,
     ports: ClientPorts | None = None,
+    standby: StandbySource | None = None,
 ) -> None:
     """Open the endpoints of `server` and start its periodic jobs and the check of its clock.
 
@@ -78,7 +80,7 @@ async def open_endpoints(
     drills = _drill_commands(config, server, lifecycle)
     drill_report = None if drills is None else drills.report
     handlers = ServerHandlers(
-        config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report, archive
+        config, server, storage, server.channel.transport, lifecycle.stop, clocks, drill_report, archive, standby
     )
     reloader.follow(handlers.backups.configure, stack)
     reloader.follow(handlers.scrubs.configure, stack)
@@ -151,13 +153,14 @@ class ServerHandlers:
         clocks: ClockMonitor | None,
         drill_report: Callable[[], dict[str, Any] | None] | None,
         archive: UpdateArchive | None,
+        standby: StandbySource | None = None,
     ) -> None:
         """`stop` ends the server's process. `drill_report` returns the latest drill; None if drills are disabled."""
         self._drill_report = drill_report
         self._config, self._server, self._storage = config, server, storage
         self._transport, self._stop, self._clocks = transport, stop, clocks
         self._own = MemberId.server(server.core.settings.server)
-        self.backups = BackupMark(config, self._own.number, archive)
+        self.backups = BackupMark(config, self._own.number, archive, standby)
         scrubbed = (server.core.scrub, server.domains, server.service_watch)
         self.scrubs = Scrubs(config, self._own.number, *scrubbed, server.flush, server.events.record)
         self._key_files = member_files(CellPaths.of(config).keys, self._own)

@@ -105,6 +105,13 @@ class ArchiveFiles:
                 return Segment(after, record.sequence, records)
         return Segment(after, through, records)
 
+    def read_file(self, after: int) -> Segment:
+        """Return the whole file that covers the sequence number after `after`. Raises like `read`."""
+        for file in self._files:
+            if file.after <= after < file.through:
+                return decode_segment((self._directory / file.name).read_bytes(), file.name, file.through)
+        raise ArchiveError(f"it lacks the update of sequence {after + 1}")
+
     def _records(self, after: int, through: int) -> Iterator[Record]:
         for file in self._files:
             if file.through > after and file.after < through:

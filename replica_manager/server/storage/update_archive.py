@@ -2,7 +2,7 @@
 
 The request path only appends to a list. One thread writes that list once a second, and serves the archiver. If the disk
 is slow, full or broken, updates are dropped and the cell goes on. The archiver then takes them from another server, or
-reports a gap.
+reports a gap. With a standby, updates stay until that has them too; see `standby_source`.
 
 A server does not know which timeline it is on until the archiver tells it. A new cell has none. A server that continues
 from an incomplete log may give sequence numbers a second meaning, so it begins a new timeline by itself.
@@ -13,6 +13,7 @@ import contextlib
 import secrets
 import shutil
 import time
+from bisect import bisect_right
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -34,6 +35,7 @@ FLUSH_S = 1.0
 WAITING_BYTES_MAX = 256 * 1024 * 1024
 """Memory for updates that wait for the disk."""
 RECORD_BYTES = 200
+FOLLOWING_RECORDS_MAX = 4096
 _EVERYTHING = 2**63
 ResultT = TypeVar("ResultT")
 
@@ -52,12 +54,24 @@ class UpdateArchive:
     """An `UpdateSink`, which the archiver empties. Its requests may raise `RequestRefused`."""
 
     def __init__(
-        self, directory: Path, bytes_max: int, report: Report, position: Callable[[], int] | None, *, has_loss: bool
+        self,
+        directory: Path,
+        bytes_max: int,
+        report: Report,
+        position: Callable[[], int] | None,
+        *,
+        has_loss: bool,
+        has_archiver: bool = True,
+        copied: int | None = None,
     ) -> None:
         """Continue with the files in `directory`. Raises `OSError` if it cannot be used.
 
         Each flush advances to the source's `position`. A source without one calls `advance` for every request.
+        `copied` is the position of the standby, if there is one.
         """
+        self._has_archiver, self._copied, self._has_grown = has_archiver, copied, asyncio.Event()
+        self._recent: list[Segment] = []
+        """With a standby: what the last flush has written, and what was last read."""
         self._files, self._report, self._position = ArchiveFiles(directory, bytes_max), report, position
         self.run = secrets.token_hex(32)
         """See `Holdings.run`."""
@@ -96,9 +110,12 @@ class UpdateArchive:
         self._records.append(record)
         self._waiting_bytes += len(record.data) + RECORD_BYTES
         self.through = record.sequence
+        self._has_grown.set()
 
     def advance(self, sequence: int) -> None:
         """See `UpdateSink`."""
+        if sequence > self.through:
+            self._has_grown.set()
         self.through, self._offered = max(self.through, sequence), max(self._offered, sequence)
 
     def skip_to(self, sequence: int) -> None:
@@ -107,6 +124,12 @@ class UpdateArchive:
         if sequence > self.through:
             self._close_segment()
             self.through = self._after = sequence
+
+    def catch_up(self) -> int:
+        """Advance to the source's position, and return `through`."""
+        if self._position is not None:
+            self.advance(self._position())
+        return self.through
 
     def _close_segment(self) -> None:
         if self.through > self._after:
@@ -118,11 +141,11 @@ class UpdateArchive:
     async def flush(self) -> int:
         """Write what waits, and return the position up to which that has been tried. Call this every `FLUSH_S`."""
         async with self._lock:
-            if self._position is not None:
-                self.advance(self._position())
+            self.catch_up()
             self._close_segment()
             segments, through, self._closed, self._waiting_bytes = self._closed, self.through, [], 0
             if segments:
+                self._recent = [] if self._copied is None else segments
                 self._tell(await self._in_thread(self._write, segments))
             return through
 
@@ -155,6 +178,50 @@ class UpdateArchive:
         """Write the rest."""
         await self.flush()
         await asyncio.to_thread(self._thread.shutdown)
+
+    def _unneeded(self, pushed_through: int) -> int:
+        """Return the position that both the repository and the standby have reached."""
+        return min(
+            pushed_through if self._has_archiver else _EVERYTHING, _EVERYTHING if self._copied is None else self._copied
+        )
+
+    # -- for the follower --------------------------------------------------------------------------------------
+
+    async def note_copied(self, copied: int | None) -> None:
+        """Take the standby's position, or None if there is no standby any more. Raises `OSError`."""
+        self._copied, self._recent = (
+            copied,
+            [one for one in self._recent if copied is not None and one.through > copied],
+        )
+        await self._in_thread(self._files.drop_through, self._unneeded(self._notes.pushed_through))
+        self._problem = self._problem if self._has_archiver else ""
+
+    async def wait_beyond(self, sequence: int, limit_s: float) -> bool:
+        """Wait until the position is above `sequence`, and return whether it is."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                while self.catch_up() <= sequence:
+                    self._has_grown.clear()
+                    await self._has_grown.wait()
+        return self.through > sequence
+
+    async def lacks(self, sequence: int) -> bool:
+        """Return whether the position has reached a sequence number whose update cannot be read."""
+        return sequence <= self.through and await self.following(sequence - 1) is None
+
+    async def following(self, after: int) -> Segment | None:
+        """Return a range that begins at `after`, if there is one. The newest updates come from memory."""
+        in_memory = (Segment(self._after, self.through, self._records), *self._closed, *self._recent)
+        found = next((one for one in in_memory if one.after <= after < one.through), None)
+        if found is None:
+            try:
+                found = await self._in_thread(self._files.read_file, after)
+            except (ArchiveError, OSError):
+                return None
+            self._recent = [*self._recent[:1], found]
+        start = bisect_right(found.records, after, key=lambda one: one.sequence)
+        records = found.records[start : start + FOLLOWING_RECORDS_MAX]
+        return Segment(after, records[-1].sequence if len(records) == FOLLOWING_RECORDS_MAX else found.through, records)
 
     # -- for the archiver and the status -----------------------------------------------------------------------
 
@@ -194,7 +261,7 @@ class UpdateArchive:
             if through >= notes.pushed_through:
                 notes = replace(notes, pushed_through=through, pushed_chain=chain)
             notes = replace(notes, pushed_s=now_s - age_s, gap_s=now_s if has_gap else notes.gap_s)
-            self._store(notes, notes.pushed_through)
+            self._store(notes, self._unneeded(notes.pushed_through))
 
         await self._on(timeline, store)
         self._problem = ""
@@ -222,15 +289,26 @@ def open_archive(
     *,
     is_born: bool,
     has_loss: bool,
+    copied: int | None = None,
 ) -> UpdateArchive | None:
     """Return the archive of a server, which `stack` closes. None if it is off, or its directory cannot be used."""
     directory = CellPaths.of(config).state("server", server) / "archive"
-    if is_born or not config.backup.is_archiving:
+    rules = config.backup
+    is_on = rules.is_archiving or copied is not None
+    if is_born or not is_on:
         shutil.rmtree(directory, ignore_errors=True)
-    if not config.backup.is_archiving:
+    if not is_on:
         return None
     try:
-        archive = UpdateArchive(directory, config.backup.archive_bytes_max, report, position, has_loss=has_loss)
+        archive = UpdateArchive(
+            directory,
+            rules.archive_bytes_max,
+            report,
+            position,
+            has_loss=has_loss,
+            has_archiver=rules.is_archiving,
+            copied=copied,
+        )
     except OSError as error:
         report("limit_reached", {"limit": "archive", "detail": f"this server keeps no updates to archive: {error}"})
         return None
