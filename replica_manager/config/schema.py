@@ -189,10 +189,10 @@ class ServiceSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, om
     """For a cell that serves PostgreSQL: let transactions write at the same time, with PostgreSQL's own isolation
     levels. If false, every transaction is serializable. Only the proxy reads it, when it starts. See
     docs/serve/postgresql.md."""
-    readers_keep_turn: bool = False
+    readers_keep_turn: bool = True
     """For a cell that serves PostgreSQL: let writers wait for a slow transaction that has only read, so that it need
     not retry if it writes later. It has no effect with `concurrent_writers`. Only the proxy reads it, when it starts.
-    See docs/serve/postgresql-transactions.md."""
+    `spare init` writes false. See docs/serve/postgresql-transactions.md."""
 
 
 class HttpSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -86,6 +86,9 @@ lanes = 4
 # false: every transaction is serializable. true: transactions write at the same time, with PostgreSQL's own
 # isolation levels, which suits applications that were written for PostgreSQL. Restart the proxy after a change.
 concurrent_writers = false
+# Without concurrent writers, a slow transaction that reads and then writes may have to retry after SQLSTATE 40001.
+# If the application cannot retry, set this to true. Writers then wait for such a transaction.
+readers_keep_turn = false
 # As in service.toml, for a proxy on a host that lacks the image.
 request_timeout_s = {{timeout_s}}
 {RECOVERY_SECTION}
