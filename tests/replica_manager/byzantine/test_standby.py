@@ -273,12 +273,14 @@ def test_the_time_of_the_service_never_steps_back(kind: Kind, clock_start_us: in
     application = Application(is_best_effort=bool(kind), clock_start_us=clock_start_us)
     cell, copied_us = StandbyCell(**kind | {"application": application}), START_US + lead_us
     assert backup(cell).time_us == START.time_us
+    early = cell[0].core.context.journal.end
     cell.copy(1, copied_us)
     cell.promote()
     assert backup(cell).time_us == copied_us
     expected_us = max(copied_us + 1, 0 if clock_start_us else cell.wall_us())
     assert cell.results(cell.call(b"set a 1"))[0].reply == b"%d:1" % expected_us
     assert backup(cell).time_us == expected_us
+    assert cell[0].core.context.service_time_us(early) == START.time_us, "a slow donor states the same time"
     if clock_start_us:
         cell.run(100)
         assert cell.results(cell.call(b"set a 2"))[0].reply == b"%d:2" % (expected_us + 100_000)
