@@ -95,6 +95,7 @@ def deploy(
     the command again.
     """
     from replica_manager.hosts import controller, deployment
+    from replica_manager.records.standby_pair import as_standby
 
     if role_step:
         stop_heartbeat()  # the role would take the lines for a part of an error message
@@ -113,5 +114,6 @@ def deploy(
     if dry_run and has_steps:
         click.echo("dry run: nothing was changed")
     else:
-        click.echo(f"cell {name} is {'stopped' if stop else 'serving'}" + ("" if has_steps else "; nothing to do"))
+        running = "a standby" if (pair := as_standby(config)) and pair.phase != "promoted" else "serving"
+        click.echo(f"cell {name} is {'stopped' if stop else running}" + ("" if has_steps else "; nothing to do"))
     return ExitCode.OK
