@@ -15,7 +15,17 @@ from agreement.identifiers import Identity, MemberId
 from agreement.output import Output
 from agreement.paxos.configuration import Configuration
 from agreement.paxos.messages import Accept, Message
-from agreement.paxos.records import PREFIX, PREFIX_END, put_slot, read_head, read_storage, undo_departure
+from agreement.paxos.records import (
+    PREFIX,
+    PREFIX_END,
+    BaseRecord,
+    put_base,
+    put_identity,
+    put_slot,
+    read_head,
+    read_storage,
+    undo_departure,
+)
 from agreement.paxos.settings import AgreementSettings
 from agreement.storage import StableStorage, Write
 
@@ -30,6 +40,7 @@ __all__ = [
     "is_log_empty",
     "log_owner",
     "scan_log",
+    "writes_to_begin_after",
     "writes_to_undo_departure",
 ]
 
@@ -153,6 +164,14 @@ def compacted_through(storage: StableStorage) -> int:
     """Return the sequence number after which the stored log starts; 0 if the log was never compacted."""
     base = read_head(storage).base
     return 0 if base is None else base.sequence
+
+
+def writes_to_begin_after(sequence: int, owner: Identity, members: Iterable[Identity]) -> list[Write]:
+    """Return the writes that make empty storage the log of a new cell whose first entry follows `sequence`.
+
+    Slot 0 counts as compacted. A learner could otherwise replay the log from there, and would number it from 1.
+    """
+    return [put_identity(owner, 0), put_base(BaseRecord(Configuration.first(members), 1, sequence, ()))]
 
 
 def writes_to_undo_departure(records: Iterable[tuple[bytes, bytes]]) -> list[Write]:

@@ -5,6 +5,7 @@ Every member process loads this module, so it imports as little as possible. `te
 
 import gc
 import os
+import re
 from functools import partial
 from pathlib import Path
 
@@ -95,6 +96,12 @@ def witness() -> None:
     ),
 )
 @click.option("--digest", metavar="HEX", default="", help="The digest that the imported state must have.")
+@click.option(
+    "--standby",
+    metavar="HISTORY",
+    default="",
+    help="With --import, in the default mode: follow this history instead of serving. `spare standby create` sets it.",
+)
 @config_option
 @click.pass_obj
 def run_server_command(
@@ -105,6 +112,7 @@ def run_server_command(
     vouched: tuple[int, ...],
     import_file: Path | None,
     digest: str,
+    standby: str,
 ) -> int:
     """Run one server in the foreground until it is stopped. `spare cell up` and the systemd units use this command.
 
@@ -124,6 +132,8 @@ def run_server_command(
     for lost in vouched:
         if lost == server_id or lost not in [one.id for one in config.server]:
             raise click.BadParameter(f"{lost} is not another server of the cell", param_hint="--without")
+    if standby and not (import_file and config.cell.mode == "spare" and re.fullmatch("[0-9a-f]{64}", standby)):
+        raise click.UsageError('--standby needs 64 hexadecimal digits, --import and mode = "spare"')
     runs_pbft = config.cell.is_byzantine
     if not runs_pbft and (reason := compiled.activate()) and compiled.DIRECTORY.exists():
         click.echo(f"running as plain Python: {reason}", err=True)
@@ -135,7 +145,7 @@ def run_server_command(
     # Full collections would traverse all loaded modules, and young ones every open request several times.
     gc.freeze()
     gc.set_threshold(7_000, 3, 3)
-    imported = None if import_file is None else ImportedState(import_file, digest)
+    imported = None if import_file is None else ImportedState(import_file, digest, standby)
     if runs_pbft:
         from replica_manager.server.byzantine.main import run_byzantine_server
 

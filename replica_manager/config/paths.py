@@ -56,6 +56,10 @@ class CellPaths:
         """Return the file that keeps a server paused. It is not in the server's state, so a bootstrap leaves it."""
         return self.state_dir / f".spare-paused-s{server}"
 
+    def standby_notes(self, server: int) -> Path:
+        """Return the file that exists while a server of the default mode belongs to a standby."""
+        return self.state("server", server) / "applier" / "notes.json"
+
     def control_socket(self, server: int) -> Path:
         """Return the socket on which the server accepts operator commands."""
         return self.runtime("server", server) / "control.sock"

@@ -51,7 +51,8 @@ def import_words(kind: MemberKind, imported: ImportedState | None) -> Sequence[s
     """Return the arguments that make a bootstrapping member import the state."""
     if imported is None or kind != "server":
         return ()
-    return ("--import", str(imported.path), "--digest", imported.digest)
+    standby = ("--standby", imported.standby) if imported.standby else ()
+    return ("--import", str(imported.path), "--digest", imported.digest, *standby)
 
 
 def confirm_import(config: Config, imported: ImportedState, report: Reporter) -> None:
@@ -63,6 +64,8 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
     Raises:
         ImportFailed: the states differ, or a domain was lost. The message names the domains.
     """
+    if imported.standby:
+        return  # Appliers take no checkpoint. Each has compared its domains with the file.
     taken = take_checkpoint(config, COMPARE_S)
     view = look(config)
     has_clients = (

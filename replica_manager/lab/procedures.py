@@ -23,6 +23,7 @@ from replica_manager.lab.readiness import require_warm
 from replica_manager.lab.restart_plan import Restart, require_no_outage
 from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
 from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, has_served, is_running, stored_config
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
@@ -113,7 +114,14 @@ def started_config(config: Config, *, purge: bool) -> Config:
 
 
 def start_locked(
-    config: Config, operator: Operator, restart: Restart, import_file: Path | None, digest: str, *, fresh: bool
+    config: Config,
+    operator: Operator,
+    restart: Restart,
+    import_file: Path | None,
+    digest: str,
+    *,
+    fresh: bool,
+    standby: str = "",
 ) -> bool:
     """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
@@ -130,6 +138,7 @@ def start_locked(
         return is_healthy
     old_state = [*plan_fresh(config), *hidden_state(config)] if fresh else []
     if imported is not None:
+        imported = imported._replace(standby=standby)
         require_outside(imported.path, old_state, operator)
     if operator.dry_run:
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
@@ -187,6 +196,9 @@ def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Pa
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:
     report = operator.progress()
     state = bring_up(config, network_of(config), report, restart=restart, imported=imported)
+    if state == STANDBY:
+        report(f"cell {config.cell.name} is a standby, and serves no clients")
+        return True
     require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")

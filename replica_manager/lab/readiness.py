@@ -11,6 +11,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
 from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind
 from replica_manager.records.processes import ProcessRecord, Reporter
@@ -40,7 +41,7 @@ def wait_until_serving(
     *,
     may_be_degraded: bool = False,
 ) -> str:
-    """Wait until every server reports that it is serving. Return `serving` or `degraded`.
+    """Wait until every server reports that it is serving. Return `serving`, `degraded` or `standby`.
 
     After a restart, the service may be back before its redundancy is. If the timeout expires while at least one server
     serves and the others serve or are learning, the result is `degraded` and the repair continues.
@@ -76,6 +77,10 @@ def wait_until_serving(
                 timer.restart()
         require_no_outage(answers.values())
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
+        if STANDBY in states and states <= {STANDBY, "learning"}:
+            return STANDBY
+        if STANDBY in states and states <= {STANDBY, *SERVES}:  # a server has missed the promotion
+            return "degraded"
         # With `pbft` and `rebft`, a server that has lost its log waits for the operator to order a new key.
         able = {str(answer.get("state", "starting")) for answer in answers.values() if not answer.get("needs_key")}
         is_incomplete = may_be_degraded or any(answer.get("needs_key") for answer in answers.values())

@@ -69,7 +69,7 @@ def bring_up(
     restart: Restart = PLAIN,
     imported: ImportedState | None = None,
 ) -> str:
-    """Start a stopped cell and wait until it serves. Return `serving` or `degraded`.
+    """Start a stopped cell and wait until it serves. Return `serving`, `degraded` or `standby`.
 
     A cell that has served before restarts from its disks. On failure or Ctrl-C, everything that was started is stopped.
 

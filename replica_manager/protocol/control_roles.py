@@ -77,6 +77,12 @@ RULES: Final = {
     "search_name": Rule(ADMIN, audit="hourly"),  # a viewer could list all files with it
     "send_state": Rule(ADMIN),
     "stop": Rule(ADMIN, ("reason",)),
+    # These exist only in a standby of the default mode.
+    **dict.fromkeys(
+        ("applier", "applier_upload", "applier_append", "applier_read"),
+        Rule(ADMIN, audit="hourly", is_for_follower=True),
+    ),
+    **dict.fromkeys(("applier_seal", "applier_promote"), Rule(ADMIN)),
     # These exist only with `pbft` and `rebft`.
     "handover": Rule(VIEWER, audit="remote", is_for_follower=True),
     **dict.fromkeys(("judge_states", "new_key", "submit"), Rule(ADMIN)),

@@ -36,7 +36,8 @@ async def run_server(
     """Run server `server_id` until it is stopped, and return the exit code of the process.
 
     A restarted server first tries to resume from its persistent state. If the cell has continued without it, at startup
-    or at any later time, it abandons that state and joins as a new member, in the same process.
+    or at any later time, it abandons that state and joins as a new member, in the same process. A server
+    of a standby runs its applier first, until the promotion.
 
     Args:
         config: the complete, validated configuration.
@@ -60,6 +61,13 @@ async def run_server(
     former_incarnation, loss = 0, ""
     sockets = ProcessSockets(_take_published_socket())
     systemd, own = ServiceManager(), MemberId.server(server_id)
+    if (imported is not None and imported.standby) or CellPaths.of(config).standby_notes(server_id).exists():
+        from replica_manager.server.standby.main import StandbyServer  # no other cell loads this code
+
+        standby = StandbyServer(config, server_id)
+        if (code := await standby.run(systemd, is_born=is_born, imported=imported)) is not None:
+            return code
+        config, member_state, imported = standby.reloader.config, MemberState.RETURNING, None
     # The handlers look up the current assembly when they run, so a signal that arrives between two runs stops the next.
     # They also keep SIGINT from raising KeyboardInterrupt in a protocol's `get_buffer`, which uvloop reports as
     # "unhandled error (or an empty buffer) in get_buffer()".

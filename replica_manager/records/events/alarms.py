@@ -69,6 +69,7 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("job_dead", "job_dead"),
     # The cell tolerates fewer faults than configured.
     AlarmRule("degraded", "degraded"),
+    AlarmRule("standby_degraded", "standby_degraded"),
     AlarmRule("server_left", "membership_changed", lambda data: data.get("left_server") is not None),
     AlarmRule("maintenance_overdue", "maintenance_overdue"),
     AlarmRule("server_rejoins", "rejoining"),

@@ -143,6 +143,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("replica_damaged", "A replica's disk is damaged, or its state was outvoted.", "reason"),
         Entry("replicas_split", "The replicas' states differ, and none has won the vote.", "groups"),
         Entry("export_retried state_exported export_failed", "Writing a state file is retried, finished, or failed."),
+        Entry("standby_degraded", "A domain or server of a standby in the default mode cannot apply updates."),
+        Entry("applier_promoted", "A server of such a standby starts its manager with these disks.", "domains"),
         Entry("state_imported", "A domain of a new cell has loaded the state file.", "digest"),
     ),
     "Execution with pbft and rebft": (

@@ -15,6 +15,8 @@ class ImportedState(NamedTuple):
     path: Path
     digest: str = ""
     """The required content digest in hexadecimal; empty accepts any."""
+    standby: str = ""
+    """In the default mode, the history that the new cell follows as a standby; empty if it is to serve."""
 
 
 def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest: str = "") -> None:

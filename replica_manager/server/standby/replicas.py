@@ -1,0 +1,222 @@
+"""Keeps the domains of a standby's server at the end of its journal. Each has its own task, so none delays another."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from exec_wrapper.protocol.wire import (
+    SEED_BYTES,
+    Applied,
+    ApplyUpdates,
+    Execute,
+    Executed,
+    Failed,
+    FromWrapper,
+    Sync,
+    SyncBefore,
+    Synced,
+    WrapperHello,
+)
+from images.errors import ImageError
+from replica_manager.config.schema import Config
+from replica_manager.core.execution.power import PowerAction
+from replica_manager.hypervisor.interface import HypervisorError
+from replica_manager.hypervisor.selection import open_hypervisor
+from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.identifiers import DomainId, domain_id
+from replica_manager.records.archive.segment import Kind, Segment
+from replica_manager.server.domains.disks import DomainStorage
+from replica_manager.server.domains.local_domains import ConnectLink, LocalDomains
+from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.server.standby.journal import Journal
+from replica_manager.system.host_load import load_timeout
+
+BATCH_UPDATES, BATCH_BYTES = 1000, 4 * 1024 * 1024
+UPDATE_OVERHEAD_BYTES = 12
+RETRY_S_MIN, RETRY_S_MAX = 0.5, 300.0
+"""The pause before a failed domain boots again. It doubles until the domain has applied something."""
+
+
+class ReplicaFailed(ControlError):
+    """Raised when a domain stops, hangs or violates the protocol."""
+
+
+@dataclass(slots=True)
+class Replica:
+    """What is known about one domain."""
+
+    domain: DomainId
+    synced: int = -1
+    """Its disk has everything up to this sequence number; -1 if that is unknown."""
+    problem: str = ""
+    """Why it has failed. This is cleared when it has caught up again."""
+    inbox: asyncio.Queue[FromWrapper | str] = field(default_factory=lambda: asyncio.Queue(2))
+    """Its frames, or why it is gone. It owes at most one frame, so the second item is enough to show a fault."""
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+def first_domains(server: int) -> list[DomainId]:
+    """Return the domains that a server has in a new cell."""
+    return [domain_id(server, generation) for generation in (1, 2)]
+
+
+class Replicas:
+    """The domains of one server. It implements `DomainHandler`."""
+
+    def __init__(
+        self, config: Config, server: int, journal: Journal, connect: ConnectLink, record: Callable[..., None]
+    ) -> None:
+        """`record` logs an event. The caller opens and closes `domains`."""
+        self._config, self._journal, self._record = config, journal, record
+        self._specs, self._storage = DomainSpecs(config, server), DomainStorage(config, server)
+        hypervisor = open_hypervisor(config, server, record_event=record)
+        self.domains = LocalDomains(hypervisor, connect, self, lambda: 1.0, config.timeouts.boot_ms / 1000)
+        self.all = {domain: Replica(domain) for domain in first_domains(server)}
+
+    @property
+    def current(self) -> tuple[str, ...]:
+        """The domains whose disks are at the end of the journal."""
+        return tuple(one.domain for one in self.all.values() if one.synced == self._journal.place.through)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether each domain is current or has failed."""
+        return all(one.problem or one.domain in self.current for one in self.all.values())
+
+    async def create(self) -> None:
+        """Boot fresh domains, into which `connect` loads the state, and give them the primary's sequence numbers."""
+        for index, replica in enumerate(self.all.values()):
+            await self._boot(replica, index, reuse_disk=False)
+            await self._apply(replica, Segment(0, self._journal.place.through, []))
+
+    def begin(self) -> None:
+        """Keep the domains current until `domains` is closed."""
+        for replica in self.all.values():
+            self.domains.spawn(self._keep(replica))
+
+    def wake(self) -> None:
+        """Note that the journal has grown."""
+        for replica in self.all.values():
+            replica.wake.set()
+
+    async def _keep(self, replica: Replica) -> None:
+        is_running, pause_s = replica.synced >= 0, RETRY_S_MIN
+        while True:
+            try:
+                if not is_running:
+                    await self._boot_again(replica)
+                while True:
+                    await self._wait_for_updates(replica)
+                    await self._apply(replica, await asyncio.to_thread(self._journal.read, replica.synced))
+                    pause_s = RETRY_S_MIN
+            except (ControlError, HypervisorError, ImageError, OSError) as error:
+                replica.problem, is_running = f"{replica.domain} does not follow the primary: {error}", False
+                self._record("standby_degraded", text=replica.problem)
+            await asyncio.sleep(pause_s)
+            pause_s = min(RETRY_S_MAX, 2 * pause_s)
+
+    async def _boot_again(self, replica: Replica) -> None:
+        if (index := self._storage.disk_of(replica.domain)) is None:
+            replica.synced = -1
+            raise ReplicaFailed("its disk is not there")
+        through = await self._boot(replica, index, reuse_disk=True)
+        replica.synced = -1
+        if through > self._journal.place.through:
+            raise ReplicaFailed(f"it claims to be at {through}, which it was never sent")
+        await self._sync(replica, through)
+
+    async def _boot(self, replica: Replica, index: int, *, reuse_disk: bool) -> int:
+        """Return the last sequence number that the domain has."""
+        spec = await asyncio.to_thread(self._specs.make, replica.domain, index, reuse_disk=reuse_disk)
+        while not replica.inbox.empty():
+            replica.inbox.get_nowait()
+        await self.domains.start(spec)
+        if not isinstance(hello := await self._next(replica), WrapperHello):
+            raise _unexpected(hello)
+        return hello.cursor - 1
+
+    async def _wait_for_updates(self, replica: Replica) -> None:
+        while replica.inbox.empty():
+            if replica.synced < self._journal.place.through:
+                return
+            replica.problem = ""
+            replica.wake.clear()
+            await replica.wake.wait()
+        raise _unexpected(await self._next(replica))
+
+    async def _apply(self, replica: Replica, segment: Segment) -> None:
+        for frame in frames_of(segment, min(BATCH_BYTES, self._config.limits.frame_bytes_max // 2)):
+            self.domains.send(replica.domain, frame)
+            match frame, await self._next(replica):
+                case ApplyUpdates(up_to=sent), Applied(up_to=done) if sent == done:
+                    pass
+                case Execute(sequence=sent), Executed(sequence=done) if sent == done:
+                    pass
+                case _, answer:
+                    raise _unexpected(answer)
+        await self._sync(replica, segment.through)
+
+    async def _sync(self, replica: Replica, through: int) -> None:
+        is_strict = self._config.service.determinism == "strict"
+        self.domains.send(replica.domain, Sync() if is_strict else SyncBefore(through + 1))
+        if not isinstance(answer := await self._next(replica), Synced) or answer.cursor != through + 1:
+            raise _unexpected(answer)
+        replica.synced = through
+
+    async def _next(self, replica: Replica) -> FromWrapper:
+        limit_s = self._config.timeouts.state_ms / 1000
+        try:
+            async with load_timeout(limit_s):
+                received = await replica.inbox.get()
+        except TimeoutError as error:
+            raise ReplicaFailed(f"it did not answer within {limit_s:g} s") from error
+        if isinstance(received, str | Failed):
+            raise ReplicaFailed(received if isinstance(received, str) else f"its wrapper failed: {received.text}")
+        return received
+
+    # -- DomainHandler -----------------------------------------------------------------------------------------
+
+    def on_domain_linked(self, domain: DomainId, hello: WrapperHello) -> None:
+        """See `DomainHandler`."""
+        self.on_domain_frames(domain, [hello])
+
+    def on_domain_frames(self, domain: DomainId, frames: Sequence[FromWrapper | str]) -> None:
+        """See `DomainHandler`."""
+        with contextlib.suppress(asyncio.QueueFull):
+            for frame in frames:
+                self.all[domain].inbox.put_nowait(frame)
+        self.all[domain].wake.set()
+
+    def on_domain_gone(self, domain: DomainId, reason: str) -> None:
+        """See `DomainHandler`."""
+        self.on_domain_frames(domain, [reason])
+
+    def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
+        """Do nothing: a standby's domains are never suspended."""
+
+    def on_domain_event(self, kind: str, domain: DomainId, **data: Any) -> None:
+        """See `DomainHandler`."""
+        self._record(kind, domain=domain, **data)
+
+
+def _unexpected(frame: FromWrapper) -> ReplicaFailed:
+    return ReplicaFailed(f"it sent an unexpected {type(frame).__name__}")
+
+
+def frames_of(segment: Segment, bytes_max: int) -> Iterator[ApplyUpdates | Execute]:
+    """Yield the feed that takes a domain through a segment. Only a single update may exceed `bytes_max`."""
+    previous, batch, size = segment.after, list[tuple[int, bytes]](), 0
+    for kind, sequence, time_us, _, data in segment.records:
+        if batch and (kind is Kind.REQUEST or len(batch) >= BATCH_UPDATES or size + len(data) > bytes_max):
+            yield ApplyUpdates(previous, batch[-1][0], tuple(batch))
+            previous, batch, size = batch[-1][0], [], 0
+        if kind is Kind.REQUEST:
+            yield Execute(previous, sequence, time_us, data[:SEED_BYTES], data[SEED_BYTES:])
+            previous = sequence
+        else:
+            batch.append((sequence, data))
+            size += len(data) + UPDATE_OVERHEAD_BYTES
+    if previous < segment.through:
+        yield ApplyUpdates(previous, segment.through, tuple(batch))

@@ -1,0 +1,222 @@
+"""A standby in the default mode, whose servers run appliers. docs/internals/design/standby.md has the design."""
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.byzantine.verdict import checked
+from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.connections import connect
+from replica_manager.admin.control_client import ControlClient
+from replica_manager.admin.members import in_parallel
+from replica_manager.config.schema import Config
+from replica_manager.protocol.applying import PIECE_BYTES, Cut, Place, Progress
+from replica_manager.protocol.control_errors import ControlError, ControlTimeout, RequestRefused
+from replica_manager.protocol.health import SERVES
+from replica_manager.protocol.member_state import MemberState
+from replica_manager.protocol.modes import mode_of
+from replica_manager.records.archive.chain import Link
+from replica_manager.records.archive.segment import Segment, encode_segment
+from replica_manager.records.processes import Reporter
+from replica_manager.records.standby_pair import Pair, StandbyError
+from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.state.standby.target import Promoted, Refused
+from replica_manager.system.durable_files import replace_file
+from replica_manager.system.host_load import LoadTimer
+
+ASK_S, SEND_S, POLL_S = 5.0, 120.0, 0.1
+AGAIN = "see `spare status` of the standby, and then repeat the command"
+ResultT = TypeVar("ResultT")
+
+
+class WarmTarget:
+    """A `Target`. Its position is that of the server which is furthest ahead; the others catch up from that one."""
+
+    def __init__(self, config: Config, pair: Pair, report: Reporter, start: Callable[[ImportedState], object]) -> None:
+        """`start` replaces the standby's cell by a new one that imports a state."""
+        self._config, self._pair, self._report, self._start = config, pair, report, start
+        self._servers = [one.id for one in config.server]
+        self._cut_file = config.path.with_suffix(".cut.json")
+        self._limit_s = (config.timeouts.boot_ms + config.timeouts.state_ms) / 1000
+        self._appliers: dict[int, Progress] = {}
+        self._errors: dict[int, ControlError] = {}
+        """What the servers have answered since the last survey."""
+
+    def create(self, state: ImportedState) -> None:
+        """See `Target`."""
+        self._start(state._replace(standby=self._pair.history))
+
+    def position(self) -> Link:
+        """See `Target`. This also takes servers that are behind one batch further."""
+        self._survey()
+        if self._has_manager or any(one.is_sealed for one in self._appliers.values()):
+            raise Promoted(f"cell {self._config.cell.name} has been promoted")
+        place = self._furthest()
+        self._level(place, is_final=False)
+        return Link(place.through, place.chain)
+
+    def apply(self, segment: Segment, start: Link) -> None:
+        """See `Target`."""
+        found = self.position()
+        if found.contradicts(start):
+            raise Refused("history", f"the standby has other updates up to {start.through} than the primary")
+        if found != start or segment.after != start.through:
+            raise StandbyError(f"the standby is at {found.through}, but the updates follow {segment.after}")
+        # A server that cannot catch up gets them too. It refuses them, and raises the alarm.
+        place = self._furthest()
+        takers = [server for server, one in self._appliers.items() if one.place == place or server in self._errors]
+        taken = self._ask(takers, partial(self._send, encode_segment(segment), place, False), SEND_S)
+        if not taken:
+            raise self._failure("no server of the standby takes the updates")
+
+    def promote(self) -> int:
+        """See `Target`. A server that has missed the promotion joins the cell when this is repeated."""
+        cut = self._recorded_cut()
+        self._survey()
+        if cut is None and self._has_manager:
+            message = f"cell {self._config.cell.name} is no standby, and {self._cut_file} does not show its promotion"
+            raise StandbyError(message, "copy that file from the workstation that has promoted it")
+        if cut is None:
+            self._prepare(None)  # before the seal, so that following continues after a refusal
+        self._ask(self._appliers, lambda _, client: client.call("applier_seal"), SEND_S)
+        self._prepare(cut, only_sealed=True)
+        if cut is None:
+            cut = Cut(self._furthest(), min(one.version for one in self._appliers.values()))
+            replace_file(self._cut_file, msgspec.json.encode(cut))
+        told = self._ask(self._appliers, lambda _, client: client.call("applier_promote", cut=cut), SEND_S)
+        for server in sorted(set(self._servers) - told.keys()):
+            if not isinstance(error := self._errors.get(server, "it was starting"), Promoted | _Joining):
+                self._report(f"server {server} has missed the promotion ({error}); repeat the command when it is back")
+        self._wait_until_serving(told)
+        return cut.place.through
+
+    def close(self) -> None:
+        """Do nothing: no connection outlasts a call."""
+
+    # -- the servers -------------------------------------------------------------------------------------------
+
+    def _ask(
+        self, servers: Iterable[int], ask: Callable[[int, ControlClient], ResultT], timeout_s: float
+    ) -> dict[int, ResultT]:
+        """Return the results of the servers that give one, and note the errors of the others."""
+
+        def run(member: MemberId) -> ResultT:
+            with connect(self._config, member, timeout_s) as client:
+                return ask(member.number, client)
+
+        results = in_parallel(map(MemberId.server, servers), run).items()
+        self._errors |= {member.number: one for member, one in results if isinstance(one, ControlError)}
+        return {member.number: one for member, one in results if not isinstance(one, ControlError)}
+
+    def _survey(self) -> None:
+        self._errors = {}
+        self._appliers = self._ask(self._servers, _progress, ASK_S)
+        if any(one.place.history != self._pair.history for one in self._appliers.values()):
+            raise Refused("history", f"cell {self._config.cell.name} is the standby of another history")
+
+    @property
+    def _has_manager(self) -> bool:
+        return any(isinstance(one, Promoted) for one in self._errors.values())
+
+    def _furthest(self) -> Place:
+        if not self._appliers:
+            raise self._failure("no server of the standby answers")
+        return max((one.place for one in self._appliers.values()), key=lambda place: place.through)
+
+    def _failure(self, what: str) -> StandbyError:
+        reasons = (f"; server {server}: {error}" for server, error in sorted(self._errors.items()))
+        return StandbyError(what + "".join(reasons), AGAIN)
+
+    def _send(self, data: bytes, after: Place, is_final: bool, server: int, client: ControlClient) -> Progress:
+        upload, positions = secrets.token_hex(8), [one.place.through for one in self._appliers.values()]
+        for offset in range(0, len(data), PIECE_BYTES):
+            client.call("applier_upload", upload=upload, offset=offset, data=data[offset : offset + PIECE_BYTES])
+        everywhere = min(positions) if len(positions) == len(self._servers) else 0
+        answer = client.call("applier_append", upload=upload, after=after, everywhere=everywhere, is_final=is_final)
+        return checked(answer, Progress, server)
+
+    def _level(self, goal: Place, *, is_final: bool) -> bool:
+        """Copy one batch from a server at `goal` to each that is behind. Return whether any has advanced."""
+        source = next((server for server, one in self._appliers.items() if one.place == goal), None)
+        if source is None:
+            return False
+
+        def copy(server: int, client: ControlClient) -> Progress:
+            after = self._appliers[server].place
+            with connect(self._config, MemberId.server(source), SEND_S) as donor:
+                donor.stream_timeout_s = SEND_S
+                pieces = donor.stream("applier_read", after=after.through)
+                data = b"".join(checked(piece, bytes, source) for piece in pieces)
+            return self._send(data, after, is_final, server, client)
+
+        able = {server: one for server, one in self._appliers.items() if one.current_count or not one.is_settled}
+        behind = [server for server, one in able.items() if one.place.through < goal.through]
+        advanced = self._ask(behind, copy, SEND_S)
+        self._appliers |= advanced
+        return bool(advanced)
+
+    # -- the promotion -----------------------------------------------------------------------------------------
+
+    def _recorded_cut(self) -> Cut | None:
+        try:
+            cut = msgspec.json.decode(self._cut_file.read_bytes(), type=Cut)
+        except FileNotFoundError:
+            return None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            hint = "delete it only if every server of the standby still reports the state standby"
+            raise StandbyError(f"{self._cut_file} is damaged: {error}", hint) from error
+        return cut if cut.place.history == self._pair.history else None
+
+    def _prepare(self, cut: Cut | None, *, only_sealed: bool = False) -> None:
+        """Bring the servers and their domains to one place. Raises `StandbyError` if too few get there to serve."""
+        timer = LoadTimer(self._limit_s)
+        while True:
+            self._survey()
+            if only_sealed:
+                self._appliers = {server: one for server, one in self._appliers.items() if one.is_sealed}
+            goal = self._furthest() if cut is None else cut.place
+            if self._level(goal, is_final=True):
+                timer.restart()
+            elif all(one.is_settled for one in self._appliers.values()) or not timer.left_s():
+                break
+            time.sleep(POLL_S)
+        counts = [one.current_count for one in self._appliers.values() if one.place == goal and one.current_count]
+        f, absent = self._config.cell.f, len(self._servers) - len(counts)
+        needed = mode_of("spare", f).threshold(max(0, f - absent), has_unfenced_departure=absent > 0)
+        if sum(counts) < needed and not self._has_manager:
+            raise self._failure(f"{needed} replicas must be at position {goal.through}, but only {sum(counts)} are")
+
+    def _wait_until_serving(self, told: Collection[int]) -> None:
+        timer = LoadTimer(self._limit_s)
+        while not _serves((view := look_at_servers(self._config)).answers, told):
+            outages = [one["outage"] for one in view.answers.values() if one.get("outage")]
+            if not timer.left_s() or any(one["is_final"] for one in outages):
+                reason, hint = (outages[0]["reason"], outages[0]["hint"]) if outages else (view.state, AGAIN)
+                raise ControlTimeout(f"cell {self._config.cell.name} is promoted, but does not serve: {reason}", hint)
+            time.sleep(POLL_S)
+
+
+class _Joining(ControlError):
+    """The server has no state, and gets one as soon as the cell serves."""
+
+
+def _progress(server: int, client: ControlClient) -> Progress:
+    try:
+        return checked(client.call("applier"), Progress, server)
+    except RequestRefused as error:
+        if error.code != "not_found":
+            raise
+    if client.call("status")["state"] == MemberState.LEARNING.value:
+        raise _Joining("it has no state")
+    raise Promoted("it runs its manager")
+
+
+def _serves(answers: Mapping[int, Mapping[str, Any]], told: Collection[int]) -> bool:
+    states = {server: one["state"] for server, one in answers.items()}
+    are_started = all(states.get(server) in (*SERVES, MemberState.LEARNING.value) for server in told)
+    return are_started and any(state in SERVES for state in states.values())
