@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from replica_manager.client.failover_client import Dial
+    from replica_manager.client.paired_client import Access
     from replica_manager.config.schema import Config
     from replica_manager.intake.forwarding import IpNetwork
     from replica_manager.protocol.addresses import Address
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 SOURCE, PREFIX = "/etc/spare/proxy-keys", "keys_"
 """The unit's `LoadCredential=`. systemd puts the prefix before the name of each file in that directory."""
+STANDBY_PREFIX = "standby-"
+"""Precedes the names of the standby's files there."""
 STDOUT, STDERR = 1, 2
 POSTGRES_IDLE_S = 10.0
 NFS_REQUEST_BYTES = 260 * 1024
@@ -109,6 +112,18 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
         "Sign as this client; one process per name (modes pbft and rebft).  [default: the first in [byzantine]; with "
         "--postgres-listen or --nfs-listen, `postgres` or `nfs` if it is listed]"
     ),
+)
+@click.option(
+    "--standby",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help=(
+        "The directory or file of the standby cell. Hold replies for it if the cell demands that, and use it after "
+        "its promotion (modes pbft and rebft)."
+    ),
+)
+@click.option(
+    "--standby-client", metavar="NAME", help="Sign as this client in that cell.  [default: as --client, plus `-remote`]"
 )
 @click.option(
     "--postgres-listen",
@@ -202,6 +217,8 @@ def proxy(
     nfs_listen: str | None = None,
     nfs_allow: tuple[str, ...] = (),
     nfs_key: Path | None = None,
+    standby: Path | None = None,
+    standby_client: str | None = None,
     **http_options: Any,
 ) -> None:
     """Serve HTTP, PostgreSQL or NFS clients, and fail over between servers.
@@ -239,7 +256,8 @@ def proxy(
     options = _Options(
         addresses, inside, deadline_ms, connections_max, requests_max, state_dir, gateway, postgres, nfs, *monitoring
     )
-    is_plain = not any(
+    options = options._replace(standby=_standby_options(config, standby, standby_client))
+    is_plain = not standby and not any(
         (gateway, postgres, nfs, framed_listen, inside, metrics, log_format, link_key, *http_options.values())
     )
     if is_plain and _is_gateway_at(config, listen):
@@ -276,6 +294,11 @@ class _NfsOptions(NamedTuple):
     allowed: "Sequence[IpNetwork]"
 
 
+class _StandbyOptions(NamedTuple):
+    path: Path
+    client: str | None
+
+
 class _Options(NamedTuple):
     """The checked options that apply in every mode."""
 
@@ -293,6 +316,24 @@ class _Options(NamedTuple):
     access_format: str | None
     certificate_status: Path | None
     drain_s: float
+    standby: _StandbyOptions | None = None
+
+
+def _standby_options(config: "Config", path: Path | None, client: str | None) -> _StandbyOptions | None:
+    from replica_manager.config.byzantine_rules import CLIENT_NAME
+
+    if path is None:
+        if client is not None:
+            raise click.UsageError("--standby-client needs --standby")
+        return None
+    if not config.cell.is_byzantine:
+        raise click.UsageError(
+            f'--standby does not apply to mode = "{config.cell.mode}": after a promotion, use a proxy of the new cell'
+        )
+    if client is not None and not CLIENT_NAME.fullmatch(client):
+        message = f"{client[:40]!r} cannot be a client; use a name that the standby admits"
+        raise click.BadParameter(message, param_hint="--standby-client")
+    return _StandbyOptions(path, client)
 
 
 def _gateway_options(outside: str | None, user: str | None) -> _GatewayOptions | None:
@@ -410,6 +451,7 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
     gc.set_threshold(7_000, 3, 3)
     with (
         client_keys(client, key_directory(config)) as keys,
+        _pair(config, options, client, keys) as pair,
         _monitored(options) as (monitor, tell),
         _parts(config, options, monitor, tell) as (http, framed, parts),
     ):
@@ -417,7 +459,32 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
             config, client, options.deadline_ms, options.requests_max, options.connections_max, options.state_dir, keys
         )
         voting = dataclasses.replace(voting, monitor=monitor, parts=parts)
-        event_loop.run(run_voting_proxy(voting, http, framed, tell))
+        if pair is None:
+            event_loop.run(run_voting_proxy(voting, http, framed, tell))
+        else:
+            from replica_manager.proxy.paired_server import run_paired_proxy
+
+            event_loop.run(run_paired_proxy(voting, pair, http, framed, tell))
+
+
+@contextlib.contextmanager
+def _pair(config: "Config", options: _Options, client: str, keys: Path) -> "Iterator[tuple[Access, Access] | None]":
+    """Yield how to reach this cell and the one in `--standby`, if that is given."""
+    if options.standby is None:
+        yield None
+        return
+    from replica_manager.cli.proxy_standby import load_standby, sockets_of
+    from replica_manager.client.paired_client import Access
+    from replica_manager.config.byzantine_rules import remote_client
+    from replica_manager.config.paths import key_directory
+
+    other, name = load_standby(options.standby.path), options.standby.client or remote_client(client)
+    with (
+        client_keys(name, key_directory(other), STANDBY_PREFIX) as other_keys,
+        sockets_of(config, is_leaving=options.inside) as own_sockets,
+        sockets_of(other, is_leaving=options.inside) as other_sockets,
+    ):
+        yield Access(config, client, keys, own_sockets), Access(other, name, other_keys, other_sockets)
 
 
 @contextlib.contextmanager
@@ -458,7 +525,7 @@ def _parts(
 
             registry = monitor.registry if monitor else None
             parts.append(stack.enter_context(gateway_hooks(config, gateway.service, registry, gateway.user, tell)))
-        http, framed, sql, nfs = stack.enter_context(_bound(config, options.addresses, inside=options.inside))
+        http, framed, sql, nfs = stack.enter_context(_bound(config, options))
         if options.postgres and sql:
             parts.append(PostgresSettings(sql, *options.postgres))
         if options.nfs and nfs:
@@ -499,15 +566,13 @@ def _client_name(config: "Config", given: str | None, options: _Options) -> str:
 
 
 @contextlib.contextmanager
-def _bound(
-    config: "Config", addresses: "Sequence[Address | None]", *, inside: bool
-) -> "Iterator[list[socket.socket | None]]":
+def _bound(config: "Config", options: _Options) -> "Iterator[list[socket.socket | None]]":
     """Bind the addresses, here or `inside` the clients' network, and move this process into that network."""
     with contextlib.ExitStack() as stack:
-        if inside:
+        if options.inside:
             _enter_clients_network(config, is_needed=True)
-        sockets = [None if one is None else stack.enter_context(_bind(one)) for one in addresses]
-        if not inside:
+        sockets = [None if one is None else stack.enter_context(_bind(one)) for one in options.addresses]
+        if not options.inside and options.standby is None:  # Either cell of a pair may be down.
             _enter_clients_network(config, is_needed=False)
         yield sockets
 
@@ -629,7 +694,7 @@ def _enter_clients_network(config: "Config", *, is_needed: bool) -> None:
 
 
 @contextlib.contextmanager
-def client_keys(client: str, usual: Path) -> Iterator[Path]:
+def client_keys(client: str, usual: Path, prefix: str = "") -> Iterator[Path]:
     """Yield a key directory with links to the credentials, or `usual` if the process is not given its keys that way.
 
     The unit's user cannot read a key directory, so systemd passes the keys as credentials.
@@ -642,13 +707,15 @@ def client_keys(client: str, usual: Path) -> Iterator[Path]:
 
     shared = (MEMBERSHIP, "authority.crt")
     place = os.environ.get("CREDENTIALS_DIRECTORY")
-    given = {path.name.removeprefix(PREFIX): path for path in Path(place).glob(f"{PREFIX}*")} if place else {}
+    start = PREFIX + prefix
+    given = {path.name.removeprefix(start): path for path in Path(place).glob(f"{start}*")} if place else {}
     if not place or (not given and os.access(usual / MEMBERSHIP, os.R_OK)):
         yield usual
         return
     signing = list(filter(_SIGNING_KEY.fullmatch, given))
     if missing := [name for name in (*shared, "tls.pem") if name not in given] + ["a signing key"] * (not signing):
         hint = f"copy {', '.join(shared)} and the files in signing/{client} there from the cell's key directory"
+        hint += f", those of the standby with `{prefix}` before their names" if prefix else ""
         raise SigningFileError(f"{SOURCE} lacks {', '.join(missing)}", hint)
     with tempfile.TemporaryDirectory(prefix="proxy-keys-") as temporary:
         directory = Path(temporary)

@@ -1,6 +1,7 @@
 """An asyncio client of a cell with `mode = "pbft"` or `"rebft"`. It performs the I/O for `VotingCore`.
 
-Only one process at a time may use a client's key, because a server keeps one link per key.
+Only one process at a time may use a client's key, because a server keeps one link per key. If the cell waits for a
+standby, this client refuses all operations; use `paired_client`.
 
 Example:
     async with VotingClient.of(config, "proxy") as cell:
@@ -15,10 +16,10 @@ import random
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from typing import Protocol, Self
 
 import msgspec
 
@@ -40,7 +41,7 @@ from replica_manager.byzantine.link_proof import (
 )
 from replica_manager.byzantine.signing import Ed25519Signer
 from replica_manager.client.errors import ClientClosed
-from replica_manager.client.voting_core import NEVER, Decided, Noted, Send, VotingCore, VotingSettings
+from replica_manager.client.voting_core import NEVER, Action, Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import client_port
 from replica_manager.config.paths import key_directory
@@ -50,9 +51,11 @@ from replica_manager.protocol.requests import Outcome
 from replica_manager.system.clock import monotonic_ms
 from replica_manager.system.durable_files import replace_file
 from replica_manager.system.event_loop import cancel_all
-from replica_manager.system.tcp import watch_server
+from replica_manager.system.tcp import family_of, watch_server
 
 OnDecided = Callable[[Outcome, bytes], None]
+NewSocket = Callable[[int], Awaitable[socket.socket]]
+"""Returns a TCP socket of an address family."""
 
 CONNECT_S = 10.0
 """For the TLS handshake and the server's first proof together."""
@@ -66,6 +69,26 @@ FRAMES_PER_TURN = 16
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _Message = LinkProof | ToClient | Ordered
 _decoder: msgspec.msgpack.Decoder[_Message] = msgspec.msgpack.Decoder(_Message)
+
+
+class Machine(Protocol):
+    """What decides a client's outcomes: its `VotingCore`, or one side of a `PairedCore`."""
+
+    @property
+    def next_timer_ms(self) -> float:
+        """See `VotingCore`."""
+
+    def submit(self, token: int, payload: bytes, now_ms: float) -> None:
+        """See `VotingCore`."""
+
+    def receive(self, server: int, message: ToClient | Ordered, now_ms: float) -> None:
+        """See `VotingCore`."""
+
+    def on_timer(self, now_ms: float) -> None:
+        """See `VotingCore`."""
+
+    def take_output(self, now_ms: float) -> list[Action]:
+        """See `VotingCore`."""
 
 
 class _Misbehaviour(Exception):
@@ -155,6 +178,7 @@ class VotingClient:
         memory: Path | None = None,
         on_note: Callable[[Noted], None] = lambda note: None,
         on_ordered: Callable[[bytes, int], None] | None = None,
+        new_socket: NewSocket | None = None,
     ) -> None:
         """Create a client. Start it with `async with`.
 
@@ -167,8 +191,9 @@ class VotingClient:
             on_note: called when a link changes state or a server misbehaves. Notes about no server have id -1.
             on_ordered: called with the payload of `submit` and its sequence number before its outcome, if `f + 1`
                 servers report the same number.
+            new_socket: makes the sockets, if the servers are in another network namespace.
         """
-        self._on_ordered = on_ordered
+        self._on_ordered, self._new_socket = on_ordered, new_socket
         self._payloads: dict[int, bytes] = {}
         if on_ordered is not None:
             credentials.tls.set_alpn_protocols([VERSION_3_WITH_SEQUENCES, WITH_SEQUENCES, VERSION_2])
@@ -186,6 +211,7 @@ class VotingClient:
             lambda: time.time_ns() // 1000,
             None if credentials.name == OPERATOR else lambda: os.urandom(RANDOM_BYTES),
         )
+        self.machine: Machine = self.core
         self._links: dict[int, _Link] = {}
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self._deciding: dict[int, OnDecided] = {}
@@ -265,11 +291,11 @@ class VotingClient:
         token = self._expect(on_decided)
         if self._on_ordered is not None:
             self._payloads[token] = payload
-        self.core.submit(token, payload, monotonic_ms())
+        self.machine.submit(token, payload, monotonic_ms())
 
     async def request(self, payload: bytes) -> tuple[Outcome, bytes]:
         """Have an operation executed at most once, and return its outcome and reply. Raises `ClientClosed`."""
-        return await self._decision(lambda token: self.core.submit(token, payload, monotonic_ms()))
+        return await self._decision(lambda token: self.machine.submit(token, payload, monotonic_ms()))
 
     async def command(
         self, command: Reconfigure | Command | Follow, attachments: tuple[bytes, ...] = ()
@@ -303,14 +329,24 @@ class VotingClient:
 
     def _on_timer(self) -> None:
         self._timer_ms = NEVER
-        self.core.on_timer(monotonic_ms())
+        self.machine.on_timer(monotonic_ms())
         self._touch()
 
     def _pump(self) -> None:
         self._is_touched = False
         if self._is_closed:
             return
-        for action in self.core.take_output(monotonic_ms()):
+        self.perform(self.machine.take_output(monotonic_ms()))
+        # A timer that is set too early merely fires in vain, which is cheaper than moving it for every request.
+        if (due_ms := self.machine.next_timer_ms) < self._timer_ms:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_ms = due_ms
+            self._timer = self._loop.call_later(max(0.0, due_ms - monotonic_ms()) / 1000, self._on_timer)
+
+    def perform(self, actions: list[Action]) -> None:
+        """Execute actions of the `machine`."""
+        for action in () if self._is_closed else actions:
             match action:
                 case Decided():
                     token, outcome, reply, sequence = action  # several times faster than a pattern with fields
@@ -329,12 +365,6 @@ class VotingClient:
                     self._on_note(action)
                 case Handover():
                     self._save_handovers()
-        # A timer that is set too early merely fires in vain, which is cheaper than moving it for every request.
-        if (due_ms := self.core.next_timer_ms) < self._timer_ms:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer_ms = due_ms
-            self._timer = self._loop.call_later(max(0.0, due_ms - monotonic_ms()) / 1000, self._on_timer)
 
     def _load_handovers(self) -> None:
         if not all(map(self._epochs.restore, self._credentials.trust.handovers)):
@@ -386,7 +416,7 @@ class VotingClient:
 
     async def _run_link(self, server: int, address: Address) -> None:
         async with asyncio.timeout(CONNECT_S) as timeout:
-            reader, writer = await asyncio.open_connection(*address, ssl=self._credentials.tls, limit=1024 * 1024)
+            reader, writer = await self._connect(address)
             try:
                 link = self._links[server] = self._open_link(writer)
                 for count in itertools.count(1):
@@ -397,6 +427,18 @@ class VotingClient:
                         await asyncio.sleep(0)
             finally:
                 writer.transport.abort()
+
+    async def _connect(self, address: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        tls, limit = self._credentials.tls, 1024 * 1024
+        if self._new_socket is None:
+            return await asyncio.open_connection(*address, ssl=tls, limit=limit)
+        with contextlib.ExitStack() as stack:
+            made = stack.enter_context(await self._new_socket(family_of(address.host)))
+            made.setblocking(False)
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._loop.sock_connect(made, tuple(address))
+            stack.pop_all()
+        return await asyncio.open_connection(sock=made, ssl=tls, server_hostname=address.host, limit=limit)
 
     def _open_link(self, writer: asyncio.StreamWriter) -> _Link:
         if writer.transport.is_closing():
@@ -432,7 +474,7 @@ class VotingClient:
             self._on_proof(server, link, message)
         else:
             epoch = self.membership.epoch
-            self.core.receive(server, message, monotonic_ms())
+            self.machine.receive(server, message, monotonic_ms())
             if self.membership.epoch > epoch:
                 for other, its_link in self._links.items():
                     self._prove(its_link)

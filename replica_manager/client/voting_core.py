@@ -139,7 +139,10 @@ class Noted(NamedTuple):
     """An event about a server, for logging."""
 
     kind: str
-    """`outvoted`, `silent`, or `misbehaved`, after which the caller closes the link for a while."""
+    """`outvoted`, `silent`, or `misbehaved`, after which the caller closes the link for a while.
+
+    `refused` concerns no server, and gives the reason for an `UNAVAILABLE`.
+    """
     server: int
     detail: str
 
@@ -452,6 +455,8 @@ class VotingCore:
         """Repeat requests, fetch bodies and enforce deadlines. It may be called at any time."""
         self.reads.on_timer(now_ms)
         while self._queue and self._queue_due_ms() <= now_ms:
+            if self._queue[0].command is None and self.refusal:
+                self.note("refused", -1, self.refusal)
             self._decide(self._queue.popleft(), Outcome.UNAVAILABLE)
         for flight in list(self._flights.values()):
             if flight.deadline_ms <= now_ms:

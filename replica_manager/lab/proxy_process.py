@@ -13,15 +13,19 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.byzantine_rules import proxy_address
+from replica_manager.config.byzantine_rules import proxy_address, remote_client
 from replica_manager.config.defaults import proxy_deadline_s
+from replica_manager.config.findings import ConfigError
+from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import SigningFileError
 from replica_manager.lab.member_process import start_member, tail_of
 from replica_manager.lab.network.cell_network import CellNetwork, network_of
 from replica_manager.lab.readiness import POLL_S, require_alive
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
+from replica_manager.records.standby_pair import StandbyError, as_primary
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import end_all
 
@@ -58,7 +62,23 @@ def proxy_command(config: Config) -> Sequence[str]:
         *("--deadline-s", str(deadline_s)),
         *(("--inside",) if is_inside else ()),
         *gateway,
+        *_standby_option(config),
     )
+
+
+def _standby_option(config: Config) -> Sequence[str]:
+    """A standby whose files are lost must not keep the proxy down. If the cell waits for it, the proxy says so."""
+    try:
+        pair = as_primary(config) if config.cell.is_byzantine else None
+        if pair is None or pair.phase == "detached":
+            return ()
+        from replica_manager.client.paired_client import Access, read_pair
+
+        file, name = config.path.parent / pair.standby_file, config.byzantine.clients[0]
+        read_pair(Access(config, name), Access(load(file), remote_client(name)))
+    except (ConfigError, SigningFileError, StandbyError):
+        return ()
+    return ("--standby", str(file))
 
 
 def gateway_url(config: Config) -> str:

@@ -72,7 +72,7 @@ class BaseProxy:
         self._failure = ""
         self._log = tell
         self._rate = EventRate(LINES_BURST, LINES_PER_SECOND)
-        self._unreachable: set[int] = set()
+        self._unreachable: set[str] = set()
         self._ended = asyncio.Event()
         self._signals = 0
         self._loop = asyncio.get_running_loop()
@@ -220,8 +220,9 @@ class BaseProxy:
 
     # -- logging -----------------------------------------------------------------------------------------------
 
-    def _on_note(self, note: tuple[str, int, str]) -> None:
-        kind, server, detail = note
+    def _on_note(self, note: tuple[str, int, str], cell: str = "") -> None:
+        kind, number, detail = note
+        server = f"{number} of {cell}" if cell else str(number)
         if kind == "connected":
             self._unreachable.discard(server)
         elif kind == "unreachable":

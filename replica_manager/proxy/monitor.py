@@ -70,6 +70,8 @@ class ProxyMonitor:
         self.link_expires: datetime.datetime | None = None
         self.read_counts: Callable[[], dict[str, int]] = dict
         """Returns the unordered reads by outcome. Only a voting proxy has any."""
+        self.is_standby: Callable[[], bool] = bool
+        """Returns whether the proxy's only cell awaits its promotion."""
         self.registry = own = CollectorRegistry()
         self._requests = Counter(
             "spare_proxy_requests", "Finished HTTP requests, by status and outcome.", ("code", "outcome"), registry=own
@@ -163,7 +165,8 @@ class ProxyMonitor:
 
     def _health(self) -> bytes:
         state = self._state()
-        body = json.dumps({"state": "not_serving" if state.problem else "serving", **state._asdict()}).encode()
+        name = "standby" if self.is_standby() else "not_serving" if state.problem else "serving"
+        body = json.dumps({"state": name, **state._asdict()}).encode()
         status = HTTPStatus.SERVICE_UNAVAILABLE if state.problem else HTTPStatus.OK
         return _reply(status, "application/json", body + b"\n")
 

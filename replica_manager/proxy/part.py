@@ -102,6 +102,9 @@ class Part:
     def confine(self, reread: Sequence[Path]) -> None:
         """Restrict the process. It would read the files in `reread` again if they changed."""
 
+    def on_rolled_back(self) -> None:
+        """Forget what earlier replies have shown: a standby that may lack it has taken over."""
+
     def finish(self) -> None:
         """Complete the work that has begun, and take no more."""
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from agreement.pbft.membership import Role
 from replica_manager.client.voting_client import VotingClient, client_ports, settings_of
-from replica_manager.client.voting_core import Noted
+from replica_manager.client.voting_core import Noted, VotingSettings
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.paths import key_directory
@@ -26,6 +27,7 @@ from replica_manager.proxy.listeners import BaseProxy
 from replica_manager.proxy.postgresql.part import PostgresSettings
 
 if TYPE_CHECKING:
+    from replica_manager.client.paired_client import PairedClient
     from replica_manager.proxy.monitor import ProxyMonitor
 
 LOOK_S = 1.0
@@ -64,15 +66,26 @@ class VotingProxy(BaseProxy):
             SigningFileError, CertificateUnusable: a key file is missing or damaged.
         """
         self._settings, config = settings, settings.config
+        self._logged_obstacle = ""
         super().__init__(FrontDoor.of(config), tell, settings.monitor)
-        voting = settings_of(config, settings.deadline_ms, settings.requests_max)
+        self._sender = self._create_client(settings_of(config, settings.deadline_ms, settings.requests_max))
+        self.port = VotingPort(self._sender.submit, self._loop.call_soon, self._door.spool_bytes_max)
+        if settings.monitor is not None:
+            settings.monitor.read_counts = self._read_counts
+            settings.monitor.is_standby = lambda: self._client.membership.pairing.role is Role.STANDBY
+
+    def _create_client(self, voting: VotingSettings) -> "VotingClient | PairedClient":
+        """Return what takes the requests, and set `_cells` and `_client`, which is that of the serving cell."""
+        settings, config = self._settings, self._settings.config
         self._client = VotingClient.of(
             config, settings.client, voting, settings.state_dir, self._on_cell_note, settings.keys, self._on_ordered
         )
-        self.port = VotingPort(self._client.submit, self._loop.call_soon, self._door.spool_bytes_max)
-        if settings.monitor is not None:
-            reads = self._client.core.reads
-            settings.monitor.read_counts = lambda: {"answered": reads.answered_count, "ordered": reads.ordered_count}
+        self._cells = {self._client: (config, settings.keys)}
+        return self._client
+
+    def _read_counts(self) -> dict[str, int]:
+        reads = self._client.core.reads
+        return {"answered": reads.answered_count, "ordered": reads.ordered_count}
 
     async def serve(self, http: socket.socket | None, framed: socket.socket | None = None) -> None:
         """Serve on bound sockets until a signal arrives, then finish the pending requests and return."""
@@ -84,23 +97,31 @@ class VotingProxy(BaseProxy):
             wanted.append(FramedSettings(framed, config.service.listen == "http"))
         self._create_parts(wanted, min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT), settings.connections_max)
         self._check_membership()
-        self._confine(config.path)
-        async with self._client:
-            await self._serve(self._follow_file())
+        self._confine(*(one.path for one, _ in self._cells.values()))
+        async with self._sender:
+            await self._serve(*(self._follow_file(client, FileWatch(one)) for client, (one, _) in self._cells.items()))
 
-    async def _follow_file(self) -> None:
-        watch = FileWatch(self._settings.config)
-        while True:
+    async def _follow_file(self, client: VotingClient, watch: FileWatch) -> None:
+        while client in self._cells:
             await asyncio.sleep(LOOK_S)
-            self._client.look_for_key()
+            client.look_for_key()
+            self._log_obstacle()
             if config := await asyncio.to_thread(watch.read_if_changed):
-                self._client.move(client_ports(config))
+                client.move(client_ports(config))
+
+    def _obstacle(self) -> str:
+        return self._client.core.refusal
+
+    def _log_obstacle(self) -> None:
+        if (obstacle := self._obstacle()) != self._logged_obstacle:
+            self._logged_obstacle = obstacle
+            self._log(f"requests are refused: {obstacle}" if obstacle else "requests are accepted again")
 
     def _links(self) -> tuple[int, str]:
         count, needed = len(self._client.core.connected), self._client.membership.f + 1
         if not self._client.core.is_member:
             return count, "the cell does not admit this proxy's key"
-        return count, "" if count >= needed else f"fewer than {needed} servers are connected"
+        return count, self._obstacle() if count >= needed else f"fewer than {needed} servers are connected"
 
     def _is_busy(self) -> bool:
         return super()._is_busy() or self.port.open_count > 0
@@ -111,17 +132,20 @@ class VotingProxy(BaseProxy):
         elif note.kind == "epoch":
             self._log(f"the cell is in epoch {note.detail}")
             self._check_membership()
+        elif note.kind == "refused":
+            self._log_obstacle()
         else:
             self._log(note.detail)
 
     def _check_membership(self) -> None:
-        if not self._client.core.is_member:
+        for client, (config, keys) in self._cells.items():
+            if client.core.is_member:
+                continue
             self._log(
-                f"epoch {self._client.membership.epoch} does not admit the client {self._client.core.name} with its "
+                f"epoch {client.membership.epoch} does not admit the client {client.core.name} with its "
                 "key; requests are refused until it has its current key"
             )
-            config, name = self._settings.config, self._client.core.name
-            own = party_directory(self._settings.keys or key_directory(config), name)
+            own = party_directory(keys or key_directory(config), client.core.name)
             if any(part.drops_privileges for part in self._parts) and not os.access(own, os.R_OK):
                 self._fail(f"the gateway has given up root, and must restart to read its new key in {own}")
 

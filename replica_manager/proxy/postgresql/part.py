@@ -44,6 +44,11 @@ class PostgresPart(Part):
         """See `Part`."""
         return self._database.is_busy or self._port.open_count > 0
 
+    def on_rolled_back(self) -> None:
+        """End all sessions. One may hold a temporary schema or a snapshot that the new cell does not have."""
+        for writer in self._listener.connections:
+            writer.transport.abort()
+
     def finish(self) -> None:
         """See `Part`."""
         self._database.finish()

@@ -1,0 +1,56 @@
+"""Prepares the process of `spare proxy --standby`. Only that option imports this module."""
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import click
+
+from replica_manager.cli.options import DEFAULT_FILE
+from replica_manager.client.voting_client import NewSocket
+from replica_manager.config.address_plan import namespace_name
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.lab.network import namespaces
+from replica_manager.lab.network.errors import NetworkError
+
+
+def load_standby(path: Path) -> Config:
+    """Return the configuration in a cell's file or directory. Raises `ConfigError`."""
+    config = load(path / DEFAULT_FILE if path.is_dir() else path)
+    if not config.cell.is_byzantine:
+        message = f'cell {config.cell.name} has mode = "{config.cell.mode}"; both cells need pbft or rebft'
+        raise click.BadParameter(message, param_hint="--standby")
+    return config
+
+
+@contextlib.contextmanager
+def sockets_of(config: Config, *, is_leaving: bool) -> Iterator[NewSocket | None]:
+    """Yield a source of sockets that reach a cell, if it has a network namespace or the caller `is_leaving` its own.
+
+    A thread makes them. It enters the cell's namespace at once, because a gateway soon gives up that privilege.
+    """
+    has_namespace = config.cell.kind == "one-machine" and config.cell.network == "namespaces"
+    name = namespace_name(config.cell.name, "clients")
+    if not has_namespace and not is_leaving:
+        yield None
+        return
+
+    def enter() -> None:
+        try:
+            if has_namespace and not os.path.samefile(namespaces.path_of(name), "/proc/thread-self/ns/net"):
+                namespaces.enter_thread(name)
+        except (OSError, NetworkError) as error:
+            raise OSError(f"the network {name} cannot be entered; start its cell, and restart a gateway") from error
+
+    def create(family: int) -> socket.socket:
+        enter()  # `spare cell up` makes a new namespace.
+        return socket.socket(family, socket.SOCK_STREAM)
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(enter).exception()  # The cell may be down. Each attempt to connect reports that.
+        yield lambda family: asyncio.wrap_future(thread.submit(create, family))
