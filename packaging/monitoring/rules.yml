@@ -12,7 +12,7 @@ groups:
       - alert: SpareCellNotServing
         expr: |
           count by (cell) (up{job="spare"})
-            unless on (cell) spare_server_state{state=~"serving|degraded"} == 1
+            unless on (cell) spare_server_state{state=~"serving|degraded|standby"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -22,7 +22,7 @@ groups:
       # A server needs minutes to rejoin if its domains boot slowly.
       - alert: SpareServerNotServing
         expr: |
-          sum without (state) (spare_server_state{state=~"serving|degraded"}) == 0
+          sum without (state) (spare_server_state{state=~"serving|degraded|standby"}) == 0
             unless on (cell, instance) (spare_member_info and on (cell, member) spare:maintenance)
         for: 10m
         labels: {severity: warning}
@@ -126,11 +126,11 @@ groups:
             spare_last_alarm_age_seconds{
               alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|replicas_split"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused"
             } < 900 or increase(spare_alarms_total{
               alarm!~"vote_exceeded|state_vote_exceeded|images_differ|request_held|cell_reboots|fencing_failed|storage_failed|internal_error",
               alarm!~"below_threshold|not_serving|degraded|server_left|certificate_expires|recovery_incomplete|domain_convicted",
-              alarm!~"update_not_applied|effect_abandoned|replicas_split"
+              alarm!~"update_not_applied|effect_abandoned|replicas_split|standby_lags|follower_silent|standby_refused"
             }[15m]) > 0
           )
         labels: {severity: warning}
@@ -286,6 +286,7 @@ groups:
           max by (cell) (spare_backup_interval_seconds) > 0
             unless time() - max by (cell) (spare_last_backup_timestamp_seconds < time() + 300)
               < max by (cell) (spare_backup_interval_seconds)
+            unless min by (cell) (spare_is_standby) == 1
         for: 3h
         labels: {severity: warning}
         annotations:
@@ -318,6 +319,7 @@ groups:
           max by (cell) (spare_archive_interval_seconds) > 0
             unless time() - max by (cell) (spare_archive_pushed_timestamp_seconds < time() + 300)
               < max by (cell) (spare_archive_interval_seconds) + 120
+            unless min by (cell) (spare_is_standby) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -330,3 +332,33 @@ groups:
         annotations:
           summary: 'The archive of cell {{ $labels.cell }} lacks some updates.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#archive_gap'
+
+      # The primary's servers judge the standby by `lag_alarm_s`. One is enough, so that a liar cannot silence an alert.
+      - alert: SpareStandbyLags
+        expr: count by (cell) (spare_standby_state{state="lagging"} == 1 or spare_last_alarm_age_seconds{alarm="standby_lags"} < 120)
+        labels: {severity: warning}
+        annotations:
+          summary: 'The standby of cell {{ $labels.cell }} does not keep up.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#standby_lags'
+
+      - alert: SpareFollowerSilent
+        expr: count by (cell) (spare_standby_state{state="silent"} == 1 or spare_last_alarm_age_seconds{alarm="follower_silent"} < 120)
+        labels: {severity: warning}
+        annotations:
+          summary: 'No follower copies the updates of cell {{ $labels.cell }} to its standby.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#follower_silent'
+
+      - alert: SpareStandbyRefused
+        expr: count by (cell) (spare_standby_state{state="refused"} == 1 or spare_last_alarm_age_seconds{alarm="standby_refused"} < 120)
+        labels: {severity: critical}
+        annotations:
+          summary: 'The standby of cell {{ $labels.cell }} can no longer follow it.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#standby_refused'
+
+      - alert: SpareRepliesWait
+        expr: count by (cell) (spare_standby_lag_seconds > 10 and spare_standby_awaited == 1)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: 'The clients of cell {{ $labels.cell }} get no replies, because these wait for its standby.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#standby_lags'

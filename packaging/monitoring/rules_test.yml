@@ -434,6 +434,43 @@ tests:
           - {labels: '{alertname="SpareArchiveGap"}', value: 1}
       - {expr: *firing, eval_time: 125m}
 
+  - name: a standby lags, its follower dies while replies wait, and it is refused and detached
+    interval: 1m
+    input_series:
+      - {series: 'spare_standby_state{cell="shop", instance="a", state="lagging"}', values: '0x4 1x4 0x14'}
+      - {series: 'spare_standby_state{cell="shop", instance="a", state="silent"}', values: '0x9 1x4 0x9'}
+      - {series: 'spare_standby_state{cell="shop", instance="a", state="refused"}', values: '0x14 1x4 0x4'}
+      - {series: 'spare_standby_lag_seconds{cell="shop", instance="a"}', values: '0x4 60+60x14 stale'}
+      - {series: 'spare_standby_awaited{cell="shop", instance="a"}', values: '1x4 0x4 1x4 0x9'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SpareStandbyLags"}', value: 1}
+      - expr: *firing
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="SpareFollowerSilent"}', value: 1}
+          - {labels: '{alertname="SpareRepliesWait"}', value: 1}
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="SpareStandbyRefused"}', value: 1}
+      - {expr: *firing, eval_time: 23m}
+
+  - name: a standby neither serves nor writes backups
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="shop", instance="a", job="spare"}', values: '1x200'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="standby"}', values: '1x200'}
+      - {series: 'spare_server_state{cell="shop", instance="a", state="serving"}', values: '0x200'}
+      - {series: 'spare_is_standby{cell="shop", instance="a"}', values: '1x200'}
+      - {series: 'spare_backup_interval_seconds{cell="shop", instance="a"}', values: '3600x200'}
+      - {series: 'spare_archive_interval_seconds{cell="shop", instance="a"}', values: '60x200'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 190m}
+
   - name: the last backup is dated in the future
     interval: 1m
     input_series:

@@ -19,6 +19,7 @@ from replica_manager.admin.members import in_parallel, servers_of, witnesses_of
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import (
     AccessDenied,
     ControlError,
@@ -87,7 +88,7 @@ class CellView:
 
     @property
     def state(self) -> str:
-        """The cell's state as a client sees it: `serving`, `degraded`, one of `COMING`, `not_serving` or `unknown`."""
+        """What a client sees: `serving`, `degraded`, `standby`, one of `COMING`, `not_serving` or `unknown`."""
         states = [str(answer.get("state")) for answer in self.answers.values()]
         members = [*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()]
         is_whole = not {"no answer", "ended", NOT_LIVE, REPLACED}.intersection(members)
@@ -95,9 +96,26 @@ class CellView:
             return "serving"
         if any(state in SERVES for state in states):
             return "degraded"
+        if STANDBY in states:
+            return STANDBY
         if self.elsewhere and not any(map(_is_in_quorum, self.answers.values())):
             return UNKNOWN
         return next((state for state in COMING if state in states), "not_serving")
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the cell awaits its promotion. With `pbft` and `rebft`, `state` then describes its agreement."""
+        claims = sum(bool(one.get("is_standby")) for one in self.answers.values())
+        return claims >= self.verdict.needed if self.verdict else self.state == STANDBY
+
+    @property
+    def shown_state(self) -> str:
+        """Like `state`, but in every mode, a standby that works is `standby` if it is whole, and else `degraded`."""
+        if not self.is_standby or self.state not in ("serving", STANDBY):
+            return self.state
+        members = {*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()}
+        is_whole = members <= {STANDBY, "running"} and all(one["effect"] == Effect.WARNING for one in self.conditions())
+        return STANDBY if is_whole or self.verdict else "degraded"
 
     @property
     def faults_tolerated_now(self) -> int | None:
@@ -108,7 +126,7 @@ class CellView:
         """
         serving = [answer for answer in self.answers.values() if answer.get("state") in SERVES]
         figures: list[int] = [answer["faults_tolerated_now"] for answer in serving if "faults_tolerated_now" in answer]
-        return min(figures, default=None if serving or self.state == UNKNOWN else 0)
+        return min(figures, default=None if serving or self.state in (UNKNOWN, STANDBY) else 0)
 
     def conditions(self) -> list[Mapping[str, str]]:
         """Return the health conditions that the servers report, without duplicates, most severe first."""

@@ -158,6 +158,24 @@ class Outbox(Model):
     bytes_max: int
 
 
+class Standby(Model):
+    """The cell's role in a pair. Only a primary knows the fields from `name` on."""
+
+    role: Literal["primary", "standby", "former_primary"]
+    text: str
+    copied: int | None
+    """The primary's last sequence number that the standby has."""
+    name: str | None
+    state: str | None
+    """`following`, `lagging`, `silent`, `refused` or `taken_over`."""
+    waits: bool | None
+    behind: int | None
+    """Ordered requests that the standby lacks."""
+    lag_s: float | None
+    report_age_s: float | None
+    """The time since the follower's last report."""
+
+
 class Backup(Model):
     """The ages of the cell's backups, in seconds. Null means that the servers know of none."""
 
@@ -222,6 +240,8 @@ class Cell(Model):
     """Null if too few servers respond."""
     upkeep: Upkeep | None = None
     """Null if no server responds."""
+    standby: Standby | None = None
+    """Null unless the cell has a standby, or is one."""
 
 
 class Sample(Model):

@@ -10,6 +10,7 @@ from replica_manager.admin.cell_view import COMING, UNKNOWN, CellView
 from replica_manager.admin.drill_report import progress_lines
 from replica_manager.admin.hostile_text import masked_text
 from replica_manager.admin.scrubs import upkeep_of
+from replica_manager.admin.standby_view import standby_view
 from replica_manager.admin.trusted import merged_recovery, roll_out_text
 from replica_manager.api.models import (
     Backup,
@@ -22,6 +23,7 @@ from replica_manager.api.models import (
     Guarantee,
     Outbox,
     Server,
+    Standby,
     Step,
     Task,
     Upkeep,
@@ -43,13 +45,14 @@ _ABOUT_THE_NAMED = (Kind.LINK_MISSING, Kind.REPLICA_MISSING)
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
     """Return the API's document for `view`. `cores` has the CPU use by name of member or domain."""
     config, facts = view.config, view.verdict.facts if view.verdict else {}
+    has_upkeep = view.answers and view.state != "standby"
     return Cell(
         name=config.cell.name,
         mode=view.mode,
         f=view.f,
         observed_at_us=at_us,
         age_s=0.0,
-        state=view.state,
+        state=view.shown_state,
         faults_tolerated_now=view.faults_tolerated_now,
         votes_needed=view.newest.get("threshold"),
         guarantee=guarantee(view),
@@ -72,13 +75,14 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         outbox=Outbox(**outbox) if (outbox := view.outbox) else None,
         maintenance=list(map(masked_text, view.maintenance)),
         backup=_backup(view, at_us / 1e6),
-        upkeep=Upkeep.model_validate(upkeep_of(view, at_us / 1e6).document) if view.answers else None,
+        upkeep=Upkeep.model_validate(upkeep_of(view, at_us / 1e6).document) if has_upkeep else None,
+        standby=Standby(**standby._asdict()) if (standby := standby_view(view)) else None,
     )
 
 
 def guarantee(view: CellView) -> Guarantee:
     """Say what clients can rely on now, and name a drill or maintenance. Claim no more than the servers report."""
-    plain = _plain_guarantee(view)
+    plain = _guarantee_of_pair(view) or _plain_guarantee(view)
     if drills := [f"{one['kind']} on {one['domain']}" for one in _running_drills(view)]:
         cause, remark = "Drill", f"A drill is running: {', '.join(drills)}."
     elif view.is_in_maintenance:
@@ -94,6 +98,22 @@ def _running_drills(view: CellView) -> Iterator[Mapping[str, Any]]:
         drill = (answer.get("drills") or {}).get("latest")
         if drill and not drill["outcome"] and server_of(drill["domain"]) == server:
             yield drill
+
+
+def _guarantee_of_pair(view: CellView) -> Guarantee | None:
+    """Return None unless the cell's role, or its standby, keeps clients from getting replies."""
+    if (standby := standby_view(view)) is None:
+        return None
+    if standby.role == "former_primary":
+        detail = f"Clients belong at cell {standby.name}. This cell can return as its standby."
+        return Guarantee(level="warning", headline="Replaced by its standby", detail=detail)
+    if standby.waits and standby.state != "following" and view.state in SERVES:
+        detail = "Clients get no replies until the standby follows again, or is detached."
+        return Guarantee(level="critical", headline="Waiting for the standby", detail=detail)
+    detail = "The cell applies the updates of its primary, and serves no clients until it is promoted."
+    if view.is_standby and view.shown_state == "degraded":
+        return Guarantee(level="warning", headline="Standby, but degraded", detail=detail)
+    return Guarantee(level="ok", headline="Standby", detail=detail) if view.shown_state == "standby" else None
 
 
 def _plain_guarantee(view: CellView) -> Guarantee:
@@ -190,7 +210,7 @@ def _disks(answer: Mapping[str, Any]) -> list[Disk]:
 
 
 def _backup(view: CellView, now_s: float) -> Backup | None:
-    if len(view.answers) < (view.verdict.needed if view.verdict else 1):
+    if view.is_standby or len(view.answers) < (view.verdict.needed if view.verdict else 1):
         return None
     ages = backup_ages(view, now_s)
     return Backup(

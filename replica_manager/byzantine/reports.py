@@ -6,6 +6,7 @@ from msgspec import Meta, Struct
 
 from agreement.pbft.membership import CLIENTS_MAX, SERVERS_MAX, Name, Number, ServerNumber
 from agreement.pbft.messages import ServerSet
+from replica_manager.protocol.following import StandbyStatus
 
 TEXT_LENGTH_MAX = 500
 
@@ -149,6 +150,11 @@ class Report(Struct, frozen=True, kw_only=True):
     is_selective: bool = False
     execution_share: Amount | None = None
     """With selective execution: its executions per ordered operation since it started."""
+    standby: StandbyStatus | None = None
+    awaits_standby: bool = False
+    is_standby: bool = False
+    copied: Number | None = None
+    """In a cell that began as a standby: the primary's last sequence number that it has."""
 
 
 class Explanation(Struct, frozen=True):

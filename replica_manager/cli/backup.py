@@ -132,7 +132,7 @@ def _rules(config: "Config", directory: str | None, overrides: dict[str, int | N
 def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool) -> str:
     """The timer runs on every host. Those with a server each keep their own backups, so that none is the only copy."""
     from agreement.identifiers import MemberId
-    from replica_manager.admin.cell_view import servers_here
+    from replica_manager.admin.cell_view import look_at_servers, servers_here
     from replica_manager.admin.connections import is_local
 
     if rules.repository and not rules.directory:
@@ -140,6 +140,8 @@ def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool)
         return "on this host, the unit spare-archive writes to the repository" if is_host else ""
     if not rules.directory:
         return "[backup] sets no directory"
+    if look_at_servers(config).is_standby:
+        return "the cell is a standby"
     has_witness = any(is_local(config, MemberId.witness(one.id)) for one in config.witness)
     return "this host runs only a witness" if has_witness and not is_named and not servers_here(config) else ""
 

@@ -102,7 +102,7 @@ _COLOURS = {
         "magenta": ("unknown", "unconfirmed"),
         "bold yellow": ("warning",),
         "bold red": ("error",),
-        "cyan": ("passive", "suspended"),
+        "cyan": ("passive", "suspended", "standby"),
         "red": (
             *("not_serving", "no answer", "ended", "retired", "stopped", "differs", "diverged", "exceeded"),
             "contradicts",

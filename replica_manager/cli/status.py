@@ -36,7 +36,7 @@ INTERVAL = click.FloatRange(min=0.1)
 def status(settings: Settings, output: str, watch: float | None, is_all: bool = False) -> int:
     """Show the health of the cell, its members and domains.
 
-    Exit codes: 0 serving, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
+    Exit codes: 0 serving or standby, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
     """
     from replica_manager.admin.cell_view import look
     from replica_manager.lab.mode_change import require_compatible_mode
@@ -135,4 +135,5 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
 def _exit_code(view: "CellView") -> ExitCode:
     if view.is_timeout or view.state == "unknown":
         return ExitCode.TIMEOUT
-    return {"serving": ExitCode.OK, "degraded": ExitCode.DEGRADED}.get(view.state, ExitCode.NOT_SERVING)
+    codes = {"serving": ExitCode.OK, "standby": ExitCode.OK, "degraded": ExitCode.DEGRADED}
+    return codes.get(view.shown_state, ExitCode.NOT_SERVING)

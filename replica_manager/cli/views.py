@@ -8,6 +8,7 @@ from typing import Any
 from replica_manager.admin.cell_view import CellView, version_lines, version_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.scrubs import upkeep_of
+from replica_manager.admin.standby_view import standby_view
 from replica_manager.admin.trusted import merged_recovery, recovery_text, roll_out_text
 from replica_manager.cli.output import bytes_text, paragraph, seconds_text, state_text, table
 from replica_manager.protocol.health import Kind, offset_text
@@ -36,7 +37,7 @@ def status_document(view: CellView) -> dict[str, Any]:
     """Return the status as a JSON document: the cell, each server's own report, and each domain once."""
     return {
         "cell": view.config.cell.name,
-        "state": view.state,
+        "state": view.shown_state,
         "mode": view.config.cell.mode,
         "f": view.config.cell.f,
         "faults_tolerated_now": view.faults_tolerated_now,
@@ -53,6 +54,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "outbox": view.outbox,
         "maintenance": view.maintenance,
         "backup": backup_ages(view, time.time())._asdict(),
+        "standby": standby._asdict() if (standby := standby_view(view)) else None,
         "upkeep": upkeep_of(view, time.time()).document,
         **({"confirmed": view.newest, "version": None} if view.verdict else {}),
     }
@@ -71,22 +73,24 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
     from rich.text import Text
 
     newest = view.newest
-    head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.state))
+    head = Text.assemble((f"cell {view.config.cell.name}", "bold"), "  ", state_text(view.shown_state))
     head.append(f"  {_kind_text(view)}")
     if view.answers and view.faults_tolerated_now is not None:
         head.append(f" (now {view.faults_tolerated_now})")
     parts = [paragraph(head.append(f"  {time.strftime('%H:%M:%S')}"))]
     if view.verdict:
         parts += map(paragraph, [*_confirmed_lines(newest), *_share_lines(view)])
-    elif newest:
+    elif newest and not view.is_standby:
         agreed = f"votes needed {newest.get('threshold')}  leader {newest.get('leader') or 'none'}"
         parts.append(paragraph(f"{agreed}  configuration {newest.get('configuration')}  version {version_of(newest)}"))
+    if standby := standby_view(view):
+        parts.append(paragraph(standby.line))
     if outbox := view.outbox:
         used = f"{bytes_text(outbox['used_bytes'])} of {bytes_text(outbox['bytes_max'])}"
         parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))
-    if view.answers and (backups := backup_ages(view, time.time()).text):
+    if view.answers and not view.is_standby and (backups := backup_ages(view, time.time()).text):
         parts.append(paragraph(backups))
-    if view.answers:
+    if view.answers and view.state != "standby":
         parts += map(paragraph, upkeep_of(view, time.time()).lines)
     parts += [*map(paragraph, front_lines), Text(), server_table(view)]
     if view.answers:

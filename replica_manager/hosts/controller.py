@@ -21,6 +21,7 @@ from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import host_config, layout_of, require_deployable
 from replica_manager.hosts.planner import Plan, make_plan
 from replica_manager.hosts.safety import check, leaving_out, unreachable_error, without_faulty_hosts
+from replica_manager.records.standby_pair import require_may_start
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
@@ -54,6 +55,8 @@ def answer(step: str, question: bytes) -> Any:
     survey = _survey(request, {name: _facts(raw) for name, raw in asked.hosts.items()}, catalog)
     hosts_may_lie = fault_model(local.cell).liars_max > 0
     if step == "layout":
+        if request.action != "stop":
+            require_may_start(local, fresh=request.discard_state or bool(request.state_file))
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
         timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000

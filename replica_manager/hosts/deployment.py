@@ -18,12 +18,14 @@ from replica_manager.hosts.archivers import archiver_files, deploy_archivers
 from replica_manager.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.hosts.errors import DeployError, HostsFailed, StillAlive
 from replica_manager.hosts.facts import Request
+from replica_manager.hosts.followers import followers_of
 from replica_manager.hosts.front.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
 from replica_manager.hosts.workstation import catalog_directory
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.standby_pair import require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
 
 __all__ = ["Options", "deploy", "replace_member", "start_member", "stop_cell"]
@@ -56,10 +58,11 @@ def deploy(
         DeployError: the deployment was refused, or a step failed.
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
-    _deployable_text(config)
-    gateways = Gateways(config, _request(config, options, dry_run=dry_run), options, report)
-    gateways.check()
-    archiver_files(config)  # refuses before anything is changed
+    state |= {"standby": imported.standby} if imported else {}
+    require_may_start(config, fresh=discard_state or imported is not None)
+    check_deployment(config, options, report)
+    request = request_of(config, options, dry_run=dry_run)
+    followers = followers_of(config, request, options, report)
     flags = {"discard_state": discard_state, "dry_run": dry_run, "prepares_upgrade": prepares_upgrade}
     has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
     has_membership = fault_model(config.cell).has_membership
@@ -70,14 +73,23 @@ def deploy(
         has_steps |= _admit(config, options, report)
         if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
             _run(config, options, report, pause_id=pause_id)
-    has_steps |= gateways.deploy()
-    return deploy_archivers(config, _request(config, options, dry_run=dry_run), options, report) or has_steps
+    for follower in followers:
+        has_steps |= follower.converge()
+    has_steps |= Gateways(config, request, options, report).deploy()
+    return deploy_archivers(config, request, options, report) or has_steps
+
+
+def check_deployment(config: Config, options: Options, report: Report) -> None:
+    """Refuse, without contacting a host, what would fail after the members have changed. Raises as `deploy`."""
+    _deployable_text(config)
+    Gateways(config, request_of(config, options), options, report).check()
+    archiver_files(config)
 
 
 def _admit(config: Config, options: Options, report: Report, *refreshed: str) -> bool:
     """Replace these keys, or else apply the file to the membership. Wait until the cell is whole, if it can be."""
     # An image implies some of the agreed settings, and `config` was read without the catalog in `options`.
-    if read := host_config(str(read_text(config.path)), catalog_directory(_request(config, options), config)):
+    if read := host_config(str(read_text(config.path)), catalog_directory(request_of(config, options), config)):
         config = replace(config, service=read.service, http=read.http)
     limit_s = options.timeout_s or 2 * config.timeouts.boot_ms / 1000
     steps = refresh_keys(config, refreshed, report, limit_s) if refreshed else reconfigure(config, report, limit_s)
@@ -91,7 +103,7 @@ def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool
     Raises:
         DeployError: a host cannot be reached. The members on the other hosts have stopped.
     """
-    had_gateway = Gateways(config, _request(config, options, dry_run=dry_run), options, report).stop()
+    had_gateway = Gateways(config, request_of(config, options, dry_run=dry_run), options, report).stop()
     return _run(config, options, report, action="stop", dry_run=dry_run) or had_gateway
 
 
@@ -129,7 +141,7 @@ def replace_member(
     moved = host_config(text, Path(config.hypervisor.image_dir))
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
-    request = _request(config, options, dry_run=dry_run, **change)
+    request = request_of(config, options, dry_run=dry_run, **change)
     try:
         _run_role(config, moved, replace(request, may_be_alive=True), options, report)
     except StillAlive:
@@ -139,8 +151,10 @@ def replace_member(
     if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
     if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
-        Gateways(load(config.path), _request(config, options), options, report).deploy()
-        deploy_archivers(load(config.path), _request(config, options), options, report)
+        for follower in followers_of(load(config.path), request_of(config, options), options, report):
+            follower.converge()
+        Gateways(load(config.path), request_of(config, options), options, report).deploy()
+        deploy_archivers(load(config.path), request_of(config, options), options, report)
 
 
 def _retire(config: Config, options: Options, member: MemberId, report: Report, *, dry_run: bool) -> None:
@@ -155,7 +169,7 @@ def _retire(config: Config, options: Options, member: MemberId, report: Report, 
 
 def _run(config: Config, options: Options, report: Report, **fields: Any) -> bool:
     _deployable_text(config)
-    return _run_role(config, config, _request(config, options, **fields), options, report)
+    return _run_role(config, config, request_of(config, options, **fields), options, report)
 
 
 def _run_role(config: Config, target: Config, request: Request, options: Options, report: Report) -> bool:
@@ -183,6 +197,7 @@ def _deployable_text(config: Config) -> str:
     return text
 
 
-def _request(config: Config, options: Options, **fields: Any) -> Request:
+def request_of(config: Config, options: Options, **fields: Any) -> Request:
+    """Return the role's variables."""
     package, images = (str(path.resolve()) if path else "" for path in (options.package, options.images))
     return Request(str(config.path), package=package, images=images, timeout_s=options.timeout_s, **fields)

@@ -42,6 +42,8 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """With `replace`: if the member still runs on its former host, only prepare the new one, instead of refusing."""
     prepares_upgrade: bool = False
     """Deliver the images of the cell file now, because `spare service upgrade` is about to bootstrap with them."""
+    standby: str = ""
+    """See `ImportedState.standby`."""
 
 
 class MemberFacts(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from cryptography import x509
+from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from images.manifest import file_digest
@@ -49,6 +50,7 @@ class HostKeys:
         """`local` is the cell file as this machine reads it."""
         self._survey, found = survey, key_directory(local)
         self._directory = found if (found / AUTHORITIES[0]).exists() else local.path.parent / "keys"
+        self._cell_file = local.path
         self._to_revoke = list(dict.fromkeys([*self._displaced(), *self._retired()]))
         self._is_new_membership = survey.model.has_membership and needs_bootstrap(survey)
 
@@ -168,7 +170,8 @@ class HostKeys:
         if self._is_new_membership:
             erase_server_keys(self._survey.config, self._directory)
             self._keep_former_membership()
-            ensure_membership(self._survey.config, self._directory, is_new_cell=True)
+            # The record that makes the cell a standby is beside this machine's cell file.
+            ensure_membership(replace(self._survey.config, path=self._cell_file), self._directory, is_new_cell=True)
         while self._to_revoke:
             replace_member_key(self._survey.config, self._directory, self._to_revoke.pop())
 

@@ -77,7 +77,8 @@ def journals_of(config: Config, ssh_user: str = "", ssh_config: Path | None = No
     """
     names, is_trusted = HostNames.of(config), not fault_model(config.cell).liars_max
     fronts = {host.name: host for host in map(Host.parse, (*config.gateway.hosts, *config.front.hosts))}
-    destinations = fronts | {one.host: Host.parse(one.ssh or one.host) for one in sections(config).values()}
+    followers = {host.name: host for host in map(Host.parse, filter(None, [config.standby.follower_host]))}
+    destinations = followers | fronts | {one.host: Host.parse(one.ssh or one.host) for one in sections(config).values()}
     shared = {unit: _writer_of(unit) for unit in names.units if unit.endswith(".service")}
     journals = []
     for name, host in destinations.items():

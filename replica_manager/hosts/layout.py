@@ -155,6 +155,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
     section, paths = sections(config)[member], CellPaths.of(config)
     kind: Any = "server" if member.is_server else "witness"
     imports = ["--import", import_file(config), "--digest", request.state_digest] if request.state_file else []
+    imports += ["--standby", request.standby] if request.standby else []
     names = HostNames.of(config)
     unit = names.member_unit(member)
     return {

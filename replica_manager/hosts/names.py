@@ -19,6 +19,7 @@ PORTS_PER_SLOT = 1000
 
 CELL_UNITS: tuple[str, ...] = (
     # One entry per template, with `{}` for the cell's name. `spare undeploy` stops them in this order.
+    "spare-follower@{}.service",
     "spare-archive@{}.service",
     "spare-certificate@{}.timer",
     "spare-certificate@{}.service",

@@ -25,6 +25,7 @@ from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import Copy, Supplies, Survey
 from replica_manager.hosts.safety import check, is_live_move, listens_everywhere, needs_bootstrap, unreachable_error
 from replica_manager.hosts.settings import is_fencing
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.image_sets import images_in
 
 
@@ -163,6 +164,8 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
             f"{error}\nno other server is restarted meanwhile, since that would be one more fault", error.hint
         )
     is_whole = [status["state"] for status in survey.serving.values()] == ["serving"] * len(survey.config.server)
+    states = [(survey.of(one).status or {}).get("state") for one in survey.members if one.is_server]
+    is_whole |= states == [STANDBY] * len(survey.config.server)
     if plan.turns or not is_whole or any(work.start for work in plan.hosts.values()):
         # With `pbft` and `rebft`, a server that has missed the bootstrap gets its key only after the role, and the cell
         # is degraded until then.

@@ -18,6 +18,7 @@ from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.hosts.cell_file import Host, sections
 from replica_manager.hosts.errors import DeployError, HostUnreachable
 from replica_manager.hosts.facts import Request
+from replica_manager.hosts.followers import HOST_FILE
 from replica_manager.hosts.front.gateways import INSTALLED_FILE
 from replica_manager.hosts.host_keys import AUTHORITY_KEY
 from replica_manager.hosts.layout import host_config, referenced_files, require_deployable
@@ -72,11 +73,11 @@ def undeploy(
 
 
 def _hosts(config: Config) -> dict[str, Host]:
-    """Return the SSH destinations of the members' hosts, and of those that run only a gateway or the front."""
+    """Return the SSH destinations of the members' hosts, and of those that run only a gateway, front or follower."""
     hosts = {one.host: Host.parse(one.ssh or one.host) for one in sections(config).values()}
     known = {*hosts, *(host.name for host in hosts.values())}
-    file = key_directory(config) / INSTALLED_FILE
-    others = map(Host.parse, file.read_text().split() if file.exists() else ())
+    files = [key_directory(config) / name for name in (INSTALLED_FILE, HOST_FILE)]
+    others = [Host.parse(line) for file in files if file.exists() for line in file.read_text().split()]
     return hosts | {host.name: host for host in others if host.name not in known}
 
 

@@ -42,6 +42,7 @@ ROUNDS_MAX = 12
 @pytest.fixture(scope="module")
 def cell() -> Iterator[WebCell]:
     rest = "[timeouts]\ncrash_ms = 2000\n[drills]\nenabled = true\n[backup]\nrepository = 'backups'"
+    rest += "\n[standby]\nlag_alarm_s = 3600"
     with web_cell(rest=rest, witness=f"admin_address = '127.0.0.1:{free_port()}'") as running:
         running.wait_until_whole()
         yield running
@@ -100,6 +101,7 @@ def test_a_real_recovery_fires_no_alert_and_gives_every_panel_its_data(
     cell.call(0, "scrub")
     wait_until(lambda: cell.call(0, "status")["last_scrub_s"], "the scrub ends")
     cell.call(0, "archive_pushed", timeline=0, through=0, age_s=0, has_gap=True)  # a gap in promtool's future
+    cell.call(0, "follow_attach", history="1" * 64, name="shop-b")
     rounds = [series_of(scrape(cell))]
 
     def has_recovered() -> bool:

@@ -38,8 +38,6 @@ from replica_manager.config.key_files import DEFAULT_OPERATOR, OPERATORS, OPERAT
 from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, VIEWER
 
 OPERATORS_KEY = "operator-authority.key"
-FOLLOWER_FILE = f"{OPERATORS}/_follower.pem"
-"""No operator can have this name."""
 OPERATOR_DAYS = 365
 REVOCATIONS_MAX = 1000
 """The ids of all revoked keys must fit into one control request."""
@@ -109,7 +107,12 @@ def add_operator(
     return file
 
 
-def ensure_follower(directory: Path, cell: str) -> Path:
+def follower_file(directory: Path, standby: str) -> Path:
+    """Return the certificate with which the follower of `standby` reaches this cell. No operator has such a name."""
+    return directory / OPERATORS / f"_follower-{standby}.pem"
+
+
+def ensure_follower(directory: Path, cell: str, standby: str) -> Path:
     """Return the file of the follower's certificate. Issue one if it is missing, revoked or due.
 
     A follower cannot renew it, and its expiry would stop a cell whose replies wait. So it lasts as long as a proxy's.
@@ -117,7 +120,7 @@ def ensure_follower(directory: Path, cell: str) -> Path:
     Raises:
         KeysError: the authority is missing, or a file cannot be read or written.
     """
-    file, key = directory / FOLLOWER_FILE, new_key()
+    file, key = follower_file(directory, standby), new_key()
     if file.exists() and read_operator(file).key_id not in revoked_keys(directory):
         members = certificate_bytes(load_certificate(directory / "authority.crt"))
         if not is_due(load_certificate(file), utc_now()) and file.read_bytes().endswith(members):
@@ -127,9 +130,9 @@ def ensure_follower(directory: Path, cell: str) -> Path:
     return file
 
 
-def revoke_follower(directory: Path, cell: str) -> None:
+def revoke_follower(directory: Path, cell: str, standby: str) -> None:
     """Revoke the follower's certificate, if there is one. Raises as `revoke`."""
-    if (file := directory / FOLLOWER_FILE).exists():
+    if (file := follower_file(directory, standby)).exists():
         revoke(directory, cell, read_operator(file).key_id, file.stem)
         file.unlink()
 

@@ -5,9 +5,10 @@ import { ago, bytes, count, empty, icon, number, percent, status, time } from ".
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
-  serving: "ok", running: "ok", degraded: "warning", "no answer": "warning",
+  serving: "ok", standby: "ok", running: "ok", degraded: "warning", "no answer": "warning",
   not_serving: "critical", "not live": "critical", "wrong clock": "critical", ended: "critical", disagrees: "critical",
 };
+const STANDBY_LEVELS = { following: "ok", lagging: "warning", silent: "critical", refused: "critical" };
 const JOINING = ["starting", "restarting", "returning", "learning", "maintenance"];
 const FREE_SHARE_MIN = 0.1; // as in the alert SpareDiskLow
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
@@ -106,6 +107,16 @@ export const outbox = ({ waiting, failed, used_bytes: used, bytes_max: limit }) 
     h("span", {}, "Space used"), h("span", {}, `${percent(used / (limit || 1))} of ${bytes(limit)}`),
     h("progress", { value: used, max: limit || 1, "aria-label": "Space used" })),
 ];
+
+export function standby(one) {
+  const details = [
+    one.copied != null && `Copied up to request ${number(one.copied)}`,
+    one.role === "primary" && (one.waits ? "Replies wait for the standby" : "Replies do not wait for the standby"),
+  ];
+  return h("div.backup", {},
+    status(STANDBY_LEVELS[one.state] ?? "info", one.text[0].toUpperCase() + one.text.slice(1)),
+    h("p.note", {}, details.filter(Boolean).join(" · ")));
+}
 
 export const storage = (cell) => [
   cell.backup && backups(cell.backup),

@@ -1,7 +1,7 @@
 // Logs in, polls the API once a second, and draws the page from the latest answers.
 
 import { Refusal, call, forgetToken, hasToken, keepToken, takeTokenFromUrl } from "./api.js";
-import { activity, cpu, guarantee, isByzantine, members, outbox, storage } from "./cell.js";
+import { activity, cpu, guarantee, isByzantine, members, outbox, standby, storage } from "./cell.js";
 import { Chart, linearScale, logarithmicScale } from "./chart.js";
 import { byId, h, render } from "./dom.js";
 import { dispute, isIncident, timeline } from "./incidents.js";
@@ -120,6 +120,9 @@ function drawPanels(cell, isLive) {
   render(byId("members-note"), cell.votes_needed && `a reply needs ${count(cell.votes_needed, "equal vote")}`);
   render(byId("cpu"), cpu(cell));
   render(byId("storage"), storage(cell));
+  byId("standby-card").hidden = !cell.standby;
+  render(byId("standby-role"), cell.standby && `this cell is the ${cell.standby.role.replace("_", " ")}`);
+  render(byId("standby"), cell.standby && standby(cell.standby));
   byId("outbox-card").hidden = !cell.outbox;
   render(byId("outbox"), cell.outbox && outbox(cell.outbox));
   for (const element of document.querySelectorAll("[data-trusts]")) {

@@ -19,22 +19,24 @@ import tomlkit
 from images.errors import ImageNotApproved, ImageUnknown
 from images.services.gateway import SETTINGS_FILE, GatewaySettings
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.byzantine_rules import remote_client
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
-from replica_manager.config.loader import read_text
+from replica_manager.config.loader import load, read_text
 from replica_manager.config.member_rules import ANY_ADDRESS
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
-from replica_manager.config.signing_files import party_directory
+from replica_manager.config.signing_files import party_directory, trusted_membership
 from replica_manager.hosts import workstation
-from replica_manager.hosts.cell_file import Host, sections
+from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError, HostUnreachable
-from replica_manager.hosts.facts import Request
+from replica_manager.hosts.facts import Package, Request
 from replica_manager.hosts.front.certificates import Certificates
 from replica_manager.hosts.front.installation import Front, Unit
 from replica_manager.hosts.layout import host_config
 from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.records.standby_pair import as_primary, as_standby
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.system.durable_files import replace_file
 
@@ -196,25 +198,8 @@ class Gateways:
         """Make `host` run `units`, and stop or remove the templates in `unwanted`. Return whether that took a step."""
         package = workstation.find_package(self._request) if units else None
         is_front = self._config.front.is_enabled and action in ("survey", "start")
-        layout = {
-            "action": action,
-            "cell": self._config.cell.name,
-            "server_addresses": [server.private_address for server in self._config.server],
-            "digests": {one.template: [_digest(one.files), _digest(one.reloaded_files)] for one in units},
-            "public": [name for one in units for name in one.reloaded_files],
-            "unwanted": sorted(unwanted),
-            "front": self._front.layout(units) if is_front else {},
-            "packages": [name for one in units for name in _PACKAGES[one.template]],
-            "package": package.path if package else "",
-            "build": package.build if package else "",
-            "may_downgrade": bool(self._request.package),
-        }
-        # Not JSON, which Ansible would decode on the way.
-        files = " ".join(
-            f"{one.template}/{name}:{base64.b64encode(content).decode()}"
-            for one in units
-            for name, content in (one.files | one.reloaded_files).items()
-        )
+        layout, files = unit_tasks(self._config, self._request, action, units, unwanted, package)
+        layout["front"] = self._front.layout(units) if is_front else {}
         has_steps, answer = run_gateway_tasks(host, layout, files, self._request, self._options, self._report)
         if is_front:
             self._front.take_answer(host, answer)
@@ -240,18 +225,37 @@ class Gateways:
             arguments += ["--outside", self._credential(SETTINGS_FILE)]
             files[SETTINGS_FILE] = msgspec.json.encode(settings, order="sorted")
         arguments += ["--client", client_name(number)] if fault_model(config.cell).has_membership else []
+        if other := self._other_cell(number):
+            arguments += ["--standby", self._credential("standby-cell.toml")]
         files["environment"] = f"ARGUMENTS={shlex.join(arguments)}\n".encode()
         if not self._request.dry_run or self._has_keys(number):
-            files |= self._files(settings, number)
+            files |= self._files(settings, number, other)
         return Unit("gateway", files, {})
+
+    def _other_cell(self, number: int) -> Config | None:
+        """Return the other cell of a pair, if the `number`th proxy is to use whichever of the two serves."""
+        config, client = self._config, remote_client(client_name(number))
+        if not fault_model(config.cell).has_proxy:
+            return None
+        if (pair := as_primary(config)) and pair.phase == "following":
+            standby = load(config.path.resolve().parent / pair.standby_file)
+            if client not in trusted_membership(key_directory(standby)).client_keys:
+                hint = f'add "{client}" to `clients` in {standby.path}, and deploy that cell first'
+                raise DeployError(f"the proxy {client_name(number)} has no key in the standby {pair.standby}", hint)
+            return standby
+        if (pair := as_standby(config)) and pair.phase in ("creating", "following"):
+            # After a switch, clients may still come through the proxies of the former primary.
+            primary = load(config.path.resolve().parent / pair.primary_file)
+            return primary if client in trusted_membership(key_directory(primary)).client_keys else None
+        return None
 
     def _has_keys(self, number: int) -> bool:
         is_needed = fault_model(self._config.cell).has_membership
         return not is_needed or party_directory(key_directory(self._config), client_name(number)).exists()
 
-    def _files(self, settings: GatewaySettings | None, number: int) -> dict[str, bytes]:
+    def _files(self, settings: GatewaySettings | None, number: int, other: Config | None) -> dict[str, bytes]:
         """Return the cell file and the keys that it needs, by name."""
-        config, keys, text = self._config, key_directory(self._config), str(read_text(self._config.path))
+        config, text = self._config, str(read_text(self._config.path))
         # The host may lack the image, from which these defaults come.
         document: Any = tomlkit.parse(text)
         timeout_s = config.service.request_timeout_s or (settings.request_timeout_s if settings else 0)
@@ -267,8 +271,10 @@ class Gateways:
             http.update(tls_certificate=self._credential("site-certificate"), tls_key=self._credential("site-key"))
         try:
             if fault_model(config.cell).has_membership:
-                shared = [keys / name for name in (MEMBERSHIP, HANDOVERS, "authority.crt") if (keys / name).exists()]
-                sources |= {one.name: one for one in (*shared, *party_directory(keys, client_name(number)).iterdir())}
+                sources |= _client_files(config, client_name(number))
+            if other is not None:
+                theirs = {"cell.toml": other.path} | _client_files(other, remote_client(client_name(number)))
+                sources |= {f"standby-{name}": path for name, path in theirs.items()}
             files = {name: path.read_bytes() for name, path in sources.items()}
         except OSError as error:
             message = f"the gateway needs {error.filename}, which cannot be read: {error.strerror}"
@@ -284,6 +290,43 @@ class Gateways:
             replace_file(key_directory(self._config) / INSTALLED_FILE, "".join(f"{one}\n" for one in hosts).encode())
 
 
+def unit_tasks(
+    config: Config,
+    request: Request,
+    action: str,
+    units: Sequence[Unit],
+    unwanted: Iterable[str],
+    package: Package | None,
+) -> tuple[dict[str, Any], str]:
+    """Return the `layout` and the `files` for `run_gateway_tasks`."""
+    layout = {
+        "action": action,
+        "cell": config.cell.name,
+        "server_addresses": [server.private_address for server in config.server],
+        "digests": {one.template: [_digest(one.files), _digest(one.reloaded_files)] for one in units},
+        "public": [name for one in units for name in one.reloaded_files],
+        "unwanted": sorted(unwanted),
+        "front": {},
+        "packages": [name for one in units for name in _PACKAGES.get(one.template, ())],
+        "package": package.path if package else "",
+        "build": package.build if package else "",
+        "may_downgrade": bool(request.package),
+    }
+    # Not JSON, which Ansible would decode on the way.
+    return layout, " ".join(
+        f"{one.template}/{name}:{base64.b64encode(content).decode()}"
+        for one in units
+        for name, content in (one.files | one.reloaded_files).items()
+    )
+
+
+def _client_files(config: Config, client: str) -> dict[str, Path]:
+    """Return what a client of a cell with `pbft` or `rebft` needs, by name. Raises `OSError`."""
+    keys = key_directory(config)
+    shared = [keys / name for name in (MEMBERSHIP, HANDOVERS, "authority.crt") if (keys / name).exists()]
+    return {one.name: one for one in (*shared, *party_directory(keys, client).iterdir())}
+
+
 def _digest(files: Mapping[str, bytes]) -> str:
     """Files with a password also include a random key, so the digest reveals nothing about a weak one."""
     return hashlib.sha256(repr(sorted(files.items())).encode()).hexdigest()
@@ -292,6 +335,14 @@ def _digest(files: Mapping[str, bytes]) -> str:
 def client_name(number: int) -> str:
     """Return the name under which the gateway on the `number`th host is a client of a cell with `pbft` or `rebft`."""
     return f"gateway-{number}"
+
+
+def server_hosts(config: Config) -> set[str]:
+    """Return every name and address under which the cell file knows the hosts of its servers."""
+    names = {Host.parse(text).name for one in config.server for text in (one.host, one.ssh or one.host)}
+    return names | {
+        parse_address(text).host for one in config.server for text in (one.public_address, one.private_address)
+    }
 
 
 def gateway_hosts(config: Config) -> list[Host]:
@@ -311,9 +362,7 @@ def gateway_hosts(config: Config) -> list[Host]:
     hint = f'name two hosts that run no server: hosts = ["HOST", "STANDBY"] in [{section}]'
     if not hosts:
         raise DeployError(f'the service needs a {section}, which has no host with mode = "{config.cell.mode}"', hint)
-    servers = {Host.parse(text).name for one in sections(config).values() for text in (one.host, one.ssh or one.host)}
-    servers |= {parse_address(text).host for one in config.server for text in (one.public_address, one.private_address)}
-    if shared := [host.name for host in hosts if host.name in servers]:
+    if shared := [host.name for host in hosts if host.name in server_hosts(config)]:
         raise DeployError(f"{shared[0]} runs a server, which could take the {section}'s keys and forge answers", hint)
     if missing := [name for name in map(client_name, range(len(hosts))) if name not in config.byzantine.clients]:
         clients = json.dumps([*config.byzantine.clients, *missing])

@@ -23,6 +23,7 @@ from replica_manager.hosts.front.certificates import haproxy_lines, shared_file,
 from replica_manager.hosts.front.files import LOOPBACK, PEER_KEY, Place, Ports
 from replica_manager.hosts.playbook import Report
 from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.records.standby_pair import as_standby
 from replica_manager.services.description_check import load_description
 from replica_manager.system.durable_files import replace_file
 
@@ -103,7 +104,9 @@ class Front:
     def layout(self, units: Sequence[Unit] = ()) -> dict[str, Any]:
         """Return what a host needs to know to report its `Place`, and to check that these units work."""
         front, ports = self._config.front, Ports.of(self._config)
-        checks = {"gateway": (ports.health, '"serving"')}
+        is_standby = (pair := as_standby(self._config)) and pair.phase != "promoted"
+        # The proxy of a standby need only answer. It becomes ready with the promotion.
+        checks = {"gateway": (ports.health, '"state"' if is_standby else '"serving"')}
         for unit in (one for one in units if one.template == "haproxy"):
             checks["haproxy"] = ports.vote, front_files.stamp_of(unit.reloaded_files["haproxy.cfg"].decode())
         return {

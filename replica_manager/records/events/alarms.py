@@ -94,6 +94,10 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("clock_wrong", "peer_refused", _is_postdated),
     AlarmRule("member_replaced", "member_replaced"),
     AlarmRule("site_certificate_refused", "site_certificate_refused"),
+    # The loss of the site would lose more writes than usual.
+    AlarmRule("standby_lags", "standby_lags"),
+    AlarmRule("follower_silent", "follower_silent"),
+    AlarmRule("standby_refused", "standby_refused"),
     # The infrastructure or the server software has failed.
     AlarmRule("storage_failed", "storage_failed"),
     AlarmRule("set_aside_full", "set_aside_full"),

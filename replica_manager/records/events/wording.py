@@ -35,6 +35,7 @@ SENTENCES: Mapping[str, str] = {
     "internal_error": "internal error: {reason}[ ({where})]",
     "program_too_old": "this release is too old for the cell: {reason}",
     **dict.fromkeys(("degraded", "below_threshold", "not_serving", "member_replaced"), _OWN_TEXT),
+    **dict.fromkeys(("standby_lags", "standby_follows", "follower_silent", "standby_refused"), _OWN_TEXT),
     # Members
     "standing_changed": "this server is {standing} (it was {former})",
     "leaving": "this server is leaving the cell: {reason}",

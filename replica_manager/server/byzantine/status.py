@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from agreement.identifiers import MemberId
-from agreement.pbft.membership import client_name_of, digest_of
+from agreement.pbft.membership import Role, client_name_of, digest_of
 from replica_manager.byzantine import reports
 from replica_manager.byzantine.output import CoreStatus, DomainStatus
 from replica_manager.config.key_files import member_files
@@ -195,6 +195,9 @@ class StatusSource:
             "f": membership.f,
             "threshold": membership.weak_count,
             "configuration": membership.epoch,
+            "is_standby": membership.pairing.role is Role.STANDBY,
+            "awaits_standby": membership.pairing.awaits is not None,
+            "copied": status.copied and status.copied.position,
             "is_member": server.id in membership.weights,
             "needs_key": self._needs_key(),
             "view": status.view,

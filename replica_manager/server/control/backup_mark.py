@@ -13,6 +13,8 @@ from replica_manager.protocol.archiving import Digest, Position, Timeline
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.control_socket import Handler, checked_parameters
 from replica_manager.server.control.follow_methods import follow_handlers
+from replica_manager.server.control.standby_watch import LOOK_S, StandbyWatch
+from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.durable_files import replace_file
@@ -78,13 +80,21 @@ class BackupMark:
         self, config: Config, server: int, archive: UpdateArchive | None = None, standby: StandbySource | None = None
     ) -> None:
         self.standby = standby
+        self._watch: StandbyWatch | None = None
         self._directory, self._archive = CellPaths.of(config).state("server", server), archive
         self.configure(config)
 
     def configure(self, config: Config) -> None:
         """Apply a reloaded cell file."""
+        self._lag_alarm_s = config.standby.lag_alarm_s
         self._interval_s = config.backup.interval_s if config.backup.directory or config.backup.repository else 0
         self._archive_interval_s = config.backup.archive_interval_s if config.backup.is_archiving else 0
+
+    def watch_standby(self, lifecycle: Lifecycle, record: Callable[..., object]) -> None:
+        """Begin to raise the alarms about the cell's standby."""
+        if self.standby is not None:
+            self._watch = StandbyWatch(self.standby.status, lambda: self._lag_alarm_s, record)
+            lifecycle.repeat(LOOK_S, self._watch.look)
 
     def handlers(self, is_serving: Callable[[], bool]) -> dict[str, Handler]:
         """Return the control methods for backups and for the archive."""
@@ -103,6 +113,7 @@ class BackupMark:
             "backup_interval_s": self._interval_s,
             "archive_interval_s": self._archive_interval_s,
             **({} if self._archive is None else self._archive.report()),
+            **({} if self._watch is None else self._watch.report()),
             **({"standby": msgspec.to_builtins(found)} if self.standby and (found := self.standby.status()) else {}),
         }
 

@@ -85,6 +85,7 @@ async def open_endpoints(
     reloader.follow(handlers.backups.configure, stack)
     reloader.follow(handlers.scrubs.configure, stack)
     handlers.scrubs.begin(lifecycle)
+    handlers.backups.watch_standby(lifecycle, server.events.record)
     server.core.backdate_recovery(handlers.scrubs.rested_ms)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
@@ -200,6 +201,8 @@ class ServerHandlers:
             **server.maintenance.report(),
             "leader": None if node.leader is None else str(node.leader),
             "is_leader": node.is_leader,
+            "is_standby": False,
+            "awaits_standby": False,
             "configuration": node.configuration.number,
             **cell_report(core),
             "version": self._version(),

@@ -18,8 +18,9 @@ from prometheus_client.registry import Collector
 
 from replica_manager.intake.certificate_status import CertificateStatus, certificate_metrics
 from replica_manager.protocol.health import Kind
+from replica_manager.protocol.standby_health import STATES as STANDBY_STATES
 
-SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning")
+SERVER_STATES = ("starting", "serving", "degraded", "not_serving", "returning", "restarting", "learning", "standby")
 ROLES = ("starting", "passive", "active", "retired")
 COUNTERS_MAX = 500
 """Bounds a scrape, in case counter names ever come from outside the code."""
@@ -153,6 +154,11 @@ _SERVER_MEASURES = (
     ),
     _Measure("spare_archive_gap_timestamp_seconds", "Unix time of the last gap in the archive.", ("archive_gap_s",)),
     _Measure("spare_archive_bytes", "Disk space of the updates that this server keeps to archive.", ("archive_bytes",)),
+    _Measure("spare_is_standby", "Whether the cell is a standby that has not been promoted.", ("is_standby",)),
+    _Measure("spare_standby_awaited", "Whether replies wait for the cell's standby.", ("awaits_standby",)),
+    _Measure("spare_standby_lag_seconds", "Age of the oldest request that the standby lacks.", ("standby", "lag_s")),
+    _Measure("spare_standby_lag_requests", "Ordered requests that the standby lacks.", ("standby", "behind")),
+    _Measure("spare_follower_silent_seconds", "Time since the follower's last report.", ("standby", "report_age_s")),
     _Measure(
         "spare_drill_running", "Whether a drill is running; only if drills are enabled.", ("drills", "is_running")
     ),
@@ -204,6 +210,8 @@ class StatusCollector(Collector):
         yield _one_of(
             "spare_server_state", "1 for the current state.", ("state",), SERVER_STATES, [((), status)], "state"
         )
+        text = "1 for the state of the cell's standby, if it has one."
+        yield _one_of("spare_standby_state", text, ("state",), STANDBY_STATES, [((), status)], "standby_state")
         yield from _tallies(status)
         yield _conditions(status.get("conditions", ()))
         site = status.get("site_certificate")

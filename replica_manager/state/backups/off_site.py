@@ -289,6 +289,9 @@ class Turn:
         if self._config.cell.kind != "hosts" or not (here := servers_here(self._config)):
             return True
         view = look_at_servers(self._config)
+        if view.is_standby:
+            self._started_s = time.monotonic()
+            return False
         # This host can ask only its own server, which knows the others.
         rows = [row for answer in view.answers.values() if takes_commands(answer) for row in answer.get("servers", ())]
         age_s = getattr(backup_ages(view, time.time()), age_name)

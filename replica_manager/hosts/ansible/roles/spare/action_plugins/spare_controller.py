@@ -11,7 +11,8 @@ from ansible import constants
 from ansible.plugins.action import ActionBase
 from ansible.utils.display import Display
 
-_TEXTS = ("cell_file", "action", "member", "package", "images", "state_file", "state_digest", "cell_text", "pause_id")
+_STATE = ("state_file", "state_digest", "standby")
+_TEXTS = ("cell_file", "action", "member", "package", "images", *_STATE, "cell_text", "pause_id")
 _FLAGS = ("discard_state", "may_be_alive", "prepares_upgrade")
 
 

@@ -18,6 +18,8 @@ spare_member: ""
 # A state file for a new cell, and its digest.
 spare_state_file: ""
 spare_state_digest: ""
+# Set by `spare standby create` in the default mode: the history that the new cell follows.
+spare_standby: ""
 # Set the existing state aside and bootstrap again. This applies to every run: never put it in an inventory.
 spare_discard_state: false
 # Set by `spare service upgrade` before its pause: deliver the images with which it will bootstrap.

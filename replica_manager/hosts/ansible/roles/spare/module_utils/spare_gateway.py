@@ -1,4 +1,4 @@
-"""Inspects and changes the units of a gateway or a front: the proxy, HAProxy and keepalived."""
+"""Inspects and changes the units of a gateway or a front: the proxy, HAProxy and keepalived; or a follower."""
 
 import contextlib
 import http.client
@@ -14,8 +14,10 @@ from .spare_network import floating_place, source_address
 from .spare_supplies import PACKAGE, build_of, installed, release_of
 from .spare_system import CELLS, done, failure_of, read, require, run, stage, unit_state
 
-GATEWAY_UNITS = {"keepalived": "keepalived", "haproxy": "HAProxy", "gateway": "the proxy"}
+GATEWAY_UNITS = {"keepalived": "keepalived", "haproxy": "HAProxy", "gateway": "the proxy", "follower": "the follower"}
 """The title of each template that the host of a gateway may run, in the order in which they stop."""
+OF_RELEASE = ("gateway", "follower")
+"""The templates that run SPARE's own code. They cannot reload."""
 HEALTHY_S = 60.0
 ELECTION_S = 7.0
 """The time from the start of keepalived until it has taken the address, or found its holder."""
@@ -28,7 +30,7 @@ def inspect_gateway(layout: Any, _names: list[str]) -> dict[str, Any]:
         require_own_gateway(layout)
     needs_package = is_start and bool(layout["package"]) and build_of(layout) != layout["build"]
     if is_start and not layout["package"] and not installed(PACKAGE):
-        raise Failure("the gateway needs the package, and none was found", "run `make deb`, or pass --package FILE")
+        raise Failure("this host needs the package, and none was found", "run `make deb`, or pass --package FILE")
     missing = [name for name in layout["packages"] if not installed(name)]
     installs = [f"install {name}" for name in (*["the package"] * needs_package, *missing)]
     steps = [
@@ -86,10 +88,10 @@ def gateway_steps(layout: Any, *, is_new_release: bool = False) -> list[tuple[st
         is_current = not is_new_release and f"{release_of(layout)}/" in read(Path(f"/proc/{unit['MainPID']}/cmdline"))
         if unit["ActiveState"] != "active":
             starts.append(("start", template))
-        elif deployed[:1] != digests[:1] or (template == "gateway" and not is_current):
+        elif deployed[:1] != digests[:1] or (template in OF_RELEASE and not is_current):
             starts.append(("restart", template))
         elif deployed != digests or unit.get("UnitFileState") != "enabled":
-            starts.append(("restart" if template == "gateway" else "reload", template))
+            starts.append(("restart" if template in OF_RELEASE else "reload", template))
     # HAProxy must know the other hosts before it has to do without its proxy.
     return ends + sorted(starts, key=lambda step: step != ("reload", "haproxy"))
 

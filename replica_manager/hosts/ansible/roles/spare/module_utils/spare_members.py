@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from .spare_common import Failure
-from .spare_status import SERVES, ask, ask_status
+from .spare_status import SERVES, STANDBY, ask, ask_status
 from .spare_system import done, entries, failure_of, read, require, run, stage, titles, unit_state
 
 RUN = Path("/run/spare")
@@ -90,8 +90,9 @@ def stop(layout: Any, names: list[str], *, may_leave: bool = False) -> dict[str,
 def restart(layout: Any, names: list[str]) -> dict[str, Any]:
     """Stop and start members."""
     for name in names:
-        if layout["members"][name]["is_fenced_if_silent"]:
-            leave(name, layout["members"][name])
+        member = layout["members"][name]
+        if member["is_fenced_if_silent"] and (ask_status(member["socket"]) or {}).get("state") != STANDBY:
+            leave(name, member)
     stop(layout, names, may_leave=True)
     start(layout, names)
     return done(f"restarted {titles(names)}")

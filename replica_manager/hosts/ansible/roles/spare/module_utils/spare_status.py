@@ -12,6 +12,7 @@ ATTEMPT_S = 5.0
 RESTARTS_MAX = 2
 """A member that systemd has restarted this often since the role started it is failing."""
 SERVES = ("serving", "degraded")
+STANDBY = "standby"
 BOOT_FAILED = "it could not be booted: "
 BUSY = {"repair": "a repair", "recovery": "a recovery", "roll_out": "a roll-out"}
 
@@ -91,6 +92,8 @@ def gap_of(status: Any, goal: str) -> str:
     if status.get("is_member") is False or (status.get("needs_key") and goal == "joined"):
         return ""  # only the operator's key can admit it
     state = status["state"]
+    if state == STANDBY:
+        return ""
     if state not in (SERVES if goal == "joined" else ("serving",)):
         problems = [one["text"] for one in status.get("conditions", ()) if one["effect"] != "warning"]
         return f"is {state.replace('_', ' ')}" + (f": {problems[0]}" if problems else "")

@@ -1,0 +1,75 @@
+"""A cell's role in a pair, and the lag of its standby, according to its servers. No I/O."""
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from replica_manager.admin.cell_view import CellView
+from replica_manager.admin.hostile_text import masked_text
+from replica_manager.protocol.following import StandbyStatus
+from replica_manager.protocol.standby_health import describe, state_of
+
+
+class StandbyView(NamedTuple):
+    """The key `standby` in `spare status -o json`. Only a primary knows the fields from `name` on."""
+
+    role: Literal["primary", "standby", "former_primary"]
+    text: str
+    copied: int | None
+    """The primary's last sequence number that the standby has."""
+    name: str | None = None
+    state: str | None = None
+    """One of `standby_health.STATES`."""
+    waits: bool | None = None
+    behind: int | None = None
+    lag_s: float | None = None
+    report_age_s: float | None = None
+
+    @property
+    def line(self) -> str:
+        """One line for `spare status`."""
+        position = "" if self.copied is None else f"  copied {self.copied}"
+        return f"role {self.role.replace('_', ' ')}{position}{'  replies wait' * bool(self.waits)}  {self.text}"
+
+
+def standby_view(view: CellView) -> StandbyView | None:
+    """Return None if the cell neither has a standby nor is one, or if too few servers say so."""
+    liars_max, answers = view.verdict.needed - 1 if view.verdict else 0, view.answers.values()
+    if view.is_standby:
+        positions = sorted((one.get("copied") or 0 for one in answers), reverse=True)
+        return StandbyView("standby", "it serves no clients until it is promoted", positions[liars_max])
+    reports = [msgspec.convert(one["standby"], StandbyStatus) for one in answers if one.get("standby")]
+    if (found := _confirmed(reports, liars_max)) is None:
+        return None
+    state = state_of(found, view.config.standby.lag_alarm_s)
+    return StandbyView(
+        "former_primary" if found.is_retired else "primary",
+        masked_text(describe(found, state)),
+        found.copied,
+        masked_text(found.name),
+        state,
+        not found.is_retired and sum(bool(one.get("awaits_standby")) for one in answers) > liars_max,
+        found.behind,
+        found.lag_s,
+        found.report_age_s,
+    )
+
+
+def _confirmed(reports: Sequence[StandbyStatus], liars_max: int) -> StandbyStatus | None:
+    """Return the newest standby that a correct server knows. Each figure is the highest that one of them confirms."""
+
+    def vouched(*keys: str) -> list[tuple[Any, ...]]:
+        counts = Counter(tuple(getattr(one, key) for key in keys) for one in reports)
+        return [values for values, count in counts.items() if count > liars_max]
+
+    if not (known := vouched("history", "name")):
+        return None
+    history, name = max(known)
+    reports = [one for one in reports if one.history == history]
+    keys = ("copied", "behind", "lag_s", "report_age_s", "is_retired")
+    figures = {key: sorted((getattr(one, key) for one in reports), reverse=True)[liars_max] for key in keys}
+    refusal, problem = max(vouched("refusal", "problem"), default=("", ""))
+    return replace(StandbyStatus(name, history, refusal=refusal, problem=problem), **figures)
