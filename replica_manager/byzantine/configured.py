@@ -5,7 +5,7 @@ from msgspec.structs import asdict
 from agreement.pbft.context import Settings as AgreementSettings
 from agreement.pbft.membership import Membership, Rules
 from replica_manager.byzantine.settings import Application, Settings
-from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT, weights_of
+from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT, listed_clients, weights_of
 from replica_manager.config.schema import Config
 from replica_manager.intake.forwarding import ADDED_BYTES_MAX
 
@@ -18,11 +18,12 @@ def rules_of(config: Config) -> Rules:
         request_bytes_max=min(config.limits.request_bytes_max, REQUEST_BYTES_LIMIT) + forwarded,
         max_clock_skew_ms=config.cell.max_clock_skew_ms,
         has_passive_servers=config.cell.mode == "rebft",
-        application=_application_of(config).encode(),
+        application=application_of(config).encode(),
     )
 
 
-def _application_of(config: Config) -> Application:
+def application_of(config: Config) -> Application:
+    """Return the settings of the file that decide execution."""
     return Application(
         is_http=config.service.listen == "http",
         is_best_effort=config.service.determinism == "best-effort",
@@ -37,10 +38,11 @@ def _application_of(config: Config) -> Application:
 
 def differences(config: Config, membership: Membership) -> list[str]:
     """Return the names of the agreed settings in which the file differs from a membership."""
-    in_file = asdict(rules_of(config)) | asdict(_application_of(config))
+    in_file = asdict(rules_of(config)) | asdict(application_of(config))
     in_file |= {"f": config.cell.f, "weights": weights_of(config), "clients": set(config.byzantine.clients)}
     agreed = asdict(membership.rules) | asdict(Application.of(membership))
-    agreed |= {"f": membership.f, "weights": membership.weights, "clients": {one.name for one in membership.clients}}
+    agreed |= {"f": membership.f, "weights": membership.weights}
+    agreed["clients"] = listed_clients(config, (one.name for one in membership.clients))
     keys = {"has_passive_servers": "mode", "is_http": "listen", "is_best_effort": "determinism"}
     return [keys.get(name, name) for name, value in agreed.items() if name != "application" and value != in_file[name]]
 

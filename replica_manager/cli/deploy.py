@@ -60,6 +60,11 @@ def host_options(function: Callable[..., int], offered: Sequence[Any] = _HOST_OP
     return functools.reduce(lambda command, option: option(command), reversed(offered), collect)
 
 
+def install_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Like `host_options`, for a command whose `--wait` has another meaning."""
+    return host_options(function, _HOST_OPTIONS[:-1])
+
+
 def login_options(function: Callable[..., int]) -> Callable[..., int]:
     """Like `host_options`, for a command that installs nothing."""
     return host_options(function, _LOGIN_OPTIONS)

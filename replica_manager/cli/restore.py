@@ -58,6 +58,7 @@ def restore(
     The request that --until names is not included. A time without an offset is in this machine's zone.
     """
     from replica_manager.lab.import_state import read_import
+    from replica_manager.records.standby_pair import require_unpaired
     from replica_manager.state.backups.directory import newest_backup
 
     if source and (until or timeline or to_file):
@@ -69,6 +70,8 @@ def restore(
         raise click.UsageError("name a state file or a directory of backups, or set `repository` in [backup]")
     if to_file and not to_file.parent.is_dir():
         raise click.UsageError(f"the directory {to_file.parent} does not exist")
+    if not to_file:
+        require_unpaired(config)
     if not source and not to_file and config.cell.kind == "one-machine":
         from replica_manager.lab.replace_state import replaces_state
 

@@ -44,6 +44,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
+        "standby": _Lazy(".standby", "standby", "Keep a second cell up to date, and switch to it."),
         "service": _Lazy(".service", "service", "Wrap, test and upgrade a service, and move its data."),
         "image": _Lazy(".image", "image", "Build, approve and roll out images."),
         "doctor": _Lazy(".about", "doctor", "Show what this machine lacks, and how to get it."),

@@ -264,8 +264,12 @@ def upgrade(
     Without --run, the management command `migrate` runs if the description has one.
     """
     from replica_manager.lab.replace_state import upgrade_cell
+    from replica_manager.records.standby_pair import require_unpaired
 
-    if (config := context.obj.load()).cell.kind != "one-machine":
+    config = context.obj.load()
+    if not cancel:
+        require_unpaired(config)
+    if config.cell.kind != "one-machine":
         if cancel:
             return _cancel_on_hosts(config, yes=yes, dry_run=dry_run)
         return _upgrade_on_hosts(config, commands, keep_in, options, yes=yes, dry_run=dry_run)
@@ -368,8 +372,10 @@ def _new_cell(settings: Settings, *, fresh: bool) -> "Config":
     """Return the configuration. Fail now if `cell up` would refuse the state after a long import."""
     from replica_manager.lab.former_state import has_state
     from replica_manager.lab.up import is_running
+    from replica_manager.records.standby_pair import require_unpaired
 
     config = _one_machine(settings, "write a state file with --to")
+    require_unpaired(config)
     if is_running(config) or (has_state(config) and not fresh):
         raise click.UsageError(
             f"The cell {config.cell.name} already has a state. To replace it, run `spare cell down` and add --fresh."

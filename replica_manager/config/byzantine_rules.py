@@ -1,7 +1,7 @@
 """Validation rules and derived settings of the modes `pbft` and `rebft`. Does no I/O."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from agreement.pbft.membership import CLIENTS_MAX, OPERATOR, SERVERS_MAX, Membership, Rules, Server
@@ -76,6 +76,16 @@ def tolerance_of(config: Config) -> Tolerance:
 def remote_client(name: str) -> str:
     """Return a client's name in the other cell of a pair, whose own proxy may already use the same name."""
     return f"{name}-remote"
+
+
+def is_remote_client(name: str) -> bool:
+    """Return whether `remote_client` gives such a name. A cell file need not list it."""
+    return name.endswith(remote_client(""))
+
+
+def listed_clients(config: Config, names: Iterable[str]) -> set[str]:
+    """Return those clients of a membership that are compared with the cell file."""
+    return {name for name in names if name in config.byzantine.clients or not is_remote_client(name)}
 
 
 def client_port(config: Config, server_id: int) -> Address:

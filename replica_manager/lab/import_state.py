@@ -13,7 +13,8 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import Reporter
-from replica_manager.records.state_files.fitting import ImportedState, clock_warning, require_fit
+from replica_manager.records.standby_pair import as_standby
+from replica_manager.records.state_files.fitting import ImportedState, clock_warning, for_standby, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.state.nfs.capacity import require_room_for_state
 
@@ -35,7 +36,8 @@ def read_import(config: Config, path: Path, digest: str, report: Reporter) -> Im
     """
     with OpenStateFile(path) as file:
         state = file.verify()
-        require_fit(state, file.name, config, time.time_ns() // 1000, digest)
+        is_standby = (pair := as_standby(config)) is not None and pair.phase == "creating"
+        require_fit(state, file.name, for_standby(config) if is_standby else config, time.time_ns() // 1000, digest)
         require_room_for_state(config, state, report)
     head = state.head
     report(

@@ -28,6 +28,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import Reporter
+from replica_manager.records.standby_pair import require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
@@ -126,6 +127,7 @@ def start_locked(
     """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
+    require_may_start(config, fresh=fresh or import_file is not None)
     if not operator.dry_run:
         settle(config, operator.progress())  # first, because the members of a killed restore keep running
     imported = _checked_import(config, operator, import_file, digest, fresh=fresh)

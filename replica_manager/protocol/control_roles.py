@@ -58,6 +58,9 @@ RULES: Final = {
     "drill": Rule(ADMIN, ("id", "kind", "domain")),
     "drill_begin": Rule(ADMIN, ("id", "kind", "domain")),
     "export": Rule(LOCAL, ("path",)),
+    **dict.fromkeys(("follow_attach", "follow_detach", "follow_resume"), Rule(ADMIN, ("name",))),
+    **dict.fromkeys(("follow_check", "follow_poll", "follow_report"), Rule(audit="hourly", is_for_follower=True)),
+    "follow_retire": Rule(audit="hourly", is_for_follower=True),
     "halt_roll": Rule(ADMIN, ("reason",)),
     "inject": Rule(ADMIN, ("fault", "domain")),
     "leave": Rule(ADMIN),
@@ -84,6 +87,7 @@ RULES: Final = {
     ),
     **dict.fromkeys(("applier_seal", "applier_promote"), Rule(ADMIN)),
     # These exist only with `pbft` and `rebft`.
+    "copied": Rule(VIEWER, audit="remote", is_for_follower=True),
     "handover": Rule(VIEWER, audit="remote", is_for_follower=True),
     **dict.fromkeys(("judge_states", "new_key", "submit"), Rule(ADMIN)),
     **dict.fromkeys(("offer", "part", "result", "standing"), Rule(ADMIN, audit="hourly")),

@@ -4,6 +4,9 @@ Each of the two cell files has a copy beside it: `cell.standby.json` for the pri
 `cell.primary.json` for the standby's. A follower needs only the latter.
 """
 
+import contextlib
+import fcntl
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -43,11 +46,57 @@ class Pair(msgspec.Struct, frozen=True):
     """The last sequence number in the backup, and the service's time there."""
     primary_file: str = ""
     """The primary's cell file, relative to the directory of the standby's."""
+    clients: tuple[str, ...] = ()
+    """The names under which the standby admits the primary's proxies."""
+    is_lossless: bool = False
+    """Whether the standby has every acknowledged write, because replies wait or a planned switch has copied all."""
+    is_fenced: bool = False
+    """Whether all servers of the primary are known to refuse clients after the promotion."""
+
+    @property
+    def is_chosen(self) -> bool:
+        """Whether the operator has chosen the promotion or the detachment."""
+        return self.phase not in ("creating", "following")
+
+    @property
+    def is_promoted(self) -> bool:
+        """Whether the operator has chosen the promotion."""
+        return self.phase in ("promoting", "promoted")
 
     @property
     def base(self) -> Link:
         """The link at which the standby begins."""
         return Link(self.position, self.history)
+
+
+def choose(pair: Pair, choice: Literal["promoting", "detaching"]) -> Pair:
+    """Return the record to store before that step is signed. Raises `StandbyError` if the other one was chosen."""
+    if not pair.is_chosen:
+        return msgspec.structs.replace(pair, phase=choice)
+    if pair.is_promoted and choice == "detaching":
+        hint = "`spare standby promote` finishes the promotion; if that cell is lost, restore it from a backup"
+        raise StandbyError(f"cell {pair.standby} may have been promoted, so {pair.primary} must not go on alone", hint)
+    if not pair.is_promoted and choice == "promoting":
+        raise StandbyError(f"cell {pair.standby} has been detached", "run `spare standby create` again")
+    return pair
+
+
+@contextlib.contextmanager
+def locked(primary: Config) -> Iterator[None]:
+    """Keep other commands from changing the record. Raises `StandbyError` if one is at work, and `OSError`."""
+    with primary.path.with_name(f".{primary.path.stem}.standby.lock").open("a") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            message = f"another `spare standby` command is at work on cell {primary.cell.name}"
+            raise StandbyError(message, "wait for it, or interrupt it") from None
+        yield
+
+
+def clients_of(config: Config) -> tuple[str, ...]:
+    """Return the clients in the cell file, and the proxies of the cell whose standby this one is or was."""
+    pair = as_standby(config)
+    return tuple(dict.fromkeys((*config.byzantine.clients, *(pair.clients if pair else ()))))
 
 
 def standby_record(primary: Config) -> Path:
@@ -82,9 +131,9 @@ def write_pair(pair: Pair, primary: Config, standby: Config | None) -> Pair:
 def require_may_start(config: Config, *, fresh: bool) -> None:
     """Raise `StandbyError` for a former primary, and if `fresh` would replace the state of a cell in a pair."""
     name, own, followed = config.cell.name, as_primary(config), as_standby(config)
-    if followed and followed.phase == "creating":
+    if fresh and followed and followed.phase == "creating":
         return
-    if own and own.phase in ("promoting", "promoted") and not fresh:
+    if own and own.is_promoted and not fresh:
         hint = f"make it a standby with `spare standby create` in the directory of {own.standby}"
         raise StandbyError(f"cell {name} must not serve, because its standby {own.standby} has been promoted", hint)
     if fresh:
@@ -94,13 +143,13 @@ def require_may_start(config: Config, *, fresh: bool) -> None:
 def require_unpaired(config: Config) -> None:
     """Raise `StandbyError` if the cell must not begin a new history, as in a restore, an import or an upgrade."""
     name, own, followed = config.cell.name, as_primary(config), as_standby(config)
-    if own and own.phase in ("promoting", "promoted"):
+    if own and own.is_promoted:
         hint = f"to use it as a separate cell, delete {standby_record(config)}"
         raise StandbyError(f"cell {name} has been replaced by its standby {own.standby}", hint)
-    if own and own.phase in ("creating", "following"):
+    if own and not own.is_chosen:
         hint = "run `spare standby detach` first, and `spare standby create` afterwards"
         raise StandbyError(f"the standby {own.standby} could not follow cell {name} to another state", hint)
-    if followed and followed.phase in ("following", "promoting"):
+    if followed and followed.phase == "following":
         hint = f"run `spare standby promote` or `spare standby detach` in the directory of {followed.primary} first"
         raise StandbyError(f"cell {name} is the standby of {followed.primary}", hint)
 

@@ -53,6 +53,7 @@ HAVE_THEIR_OWN_TESTS = {
     *("server reload", "witness reload"),
     *("clock accept", "dashboard", "drill", "keys renew", "keys operator add", "keys operator revoke"),
     "keys proxy revoke",
+    *(f"standby {name}" for name in ("create", "follow", "promote", "detach")),  # these need a second cell
     "image reject",  # this needs a cell with two images
 }
 ALTERNATIVES = {

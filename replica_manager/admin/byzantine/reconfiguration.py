@@ -33,6 +33,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES, Effect
 from replica_manager.records.processes import Reporter
+from replica_manager.records.standby_pair import clients_of
 
 LIMIT_S = 600.0
 """The default for each wait. The longest is that for a server's boot and state transfer."""
@@ -47,7 +48,7 @@ def reconfigure(config: Config, tell: Reporter, limit_s: float = LIMIT_S, *, dry
     Raises:
         ControlError: the change is refused, or a step has not finished in time.
     """
-    wanted = Wanted(config.cell.f, weights_of(config), config.byzantine.clients, rules_of(config))
+    wanted = Wanted(config.cell.f, weights_of(config), clients_of(config), rules_of(config))
     return _change(config, wanted, (), tell, limit_s, dry_run=dry_run)
 
 

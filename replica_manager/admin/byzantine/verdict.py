@@ -16,7 +16,7 @@ from agreement.identifiers import MemberId
 from agreement.pbft.membership import Membership
 from agreement.pbft.messages import Handover, SignedHandover
 from replica_manager.byzantine.reports import Members, Report
-from replica_manager.config.byzantine_rules import weights_of
+from replica_manager.config.byzantine_rules import listed_clients, weights_of
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
 from replica_manager.protocol.health import SERVES, Condition, Effect, Kind
@@ -259,7 +259,7 @@ def _claims(members: Members, reports: Mapping[int, Report]) -> Iterator[Conditi
 
 def _pending_changes(config: Config, members: Members) -> Iterator[Condition]:
     wanted = (config.cell.mode, config.cell.f, weights_of(config), set(config.byzantine.clients))
-    if wanted != (members.mode, members.f, dict(members.weights), set(members.clients)):
+    if wanted != (members.mode, members.f, dict(members.weights), listed_clients(config, members.clients)):
         yield _warning(f"{config.path.name} differs from the membership; run `spare cell reconfigure`")
 
 

@@ -6,15 +6,17 @@ from pathlib import Path
 
 from cryptography import x509
 
-from agreement.pbft.membership import OPERATOR, Client, Membership, Server, client_name_of
+from agreement.pbft.membership import FOLLOWER, OPERATOR, Client, Copied, Membership, Server, client_name_of
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, leaf_certificate
 from replica_manager.admin.pki.keys import certificate_bytes, key_bytes, load_authority, new_key, utc_now, write_private
+from replica_manager.byzantine import standby
 from replica_manager.byzantine.configured import rules_of
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.key_files import MEMBERSHIP
 from replica_manager.config.schema import Config
+from replica_manager.records.standby_pair import as_standby, clients_of
 
 
 def create_key(directory: Path, name: str) -> bytes:
@@ -48,9 +50,19 @@ def ensure_client_certificate(directory: Path, cell: str, name: str) -> None:
 def membership_of(config: Config, keys: Mapping[str, bytes], origin: bytes = b"") -> Membership:
     """Return the membership of epoch 0 that the file describes, given everyone's public key by name."""
     servers = tuple(Server(one, keys[client_name_of(one)], weight) for one, weight in weights_of(config).items())
-    clients = tuple(Client(name, keys[name]) for name in config.byzantine.clients)
+    clients = tuple(Client(name, keys[name]) for name in clients_of(config))
     origin = origin or secrets.token_bytes(32)
     return Membership(0, origin, config.cell.f, servers, clients, keys[OPERATOR], rules_of(config))
+
+
+def _paired(config: Config, directory: Path, first: Membership) -> Membership:
+    """Return the first membership of a standby, if `spare standby create` is making the cell one."""
+    if (pair := as_standby(config)) is None or pair.phase != "creating":
+        return first
+    key = ensure_key(directory, FOLLOWER)
+    ensure_client_certificate(directory, config.cell.name, FOLLOWER)
+    start = Copied(pair.position, pair.time_us, bytes.fromhex(pair.base.digest))
+    return standby.as_standby(first, bytes.fromhex(pair.primary_id), start, key)
 
 
 def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = False) -> Membership:
@@ -64,7 +76,7 @@ def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = Fa
     Raises:
         KeysError, SigningFileError: a file cannot be read or written.
     """
-    clients, servers = [*config.byzantine.clients, OPERATOR], [client_name_of(one.id) for one in config.server]
+    clients, servers = [*clients_of(config), OPERATOR], [client_name_of(one.id) for one in config.server]
     former = signing_files.read_membership(directory) if (directory / MEMBERSHIP).exists() else None
     is_kept = former is not None and not is_new_cell
     # A missing key of a member is not replaced: it is on the machine of that member.
@@ -76,9 +88,11 @@ def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = Fa
         return former
     keys = {name: ensure_key(directory, name) for name in (*clients, *servers)}
     used = [mark for name in servers if (mark := signing_files.bootstrap_mark(directory, name)).exists()]
-    if former is not None and not used and former == membership_of(config, keys, former.origin):
-        return former
-    membership = membership_of(config, keys)
+    if former is not None and not used:
+        origin = former.origin if isinstance(former.origin, bytes) else former.origin.digest
+        if former == _paired(config, directory, membership_of(config, keys, origin)):
+            return former
+    membership = _paired(config, directory, membership_of(config, keys))
     signing_files.write_membership(directory, membership)
     for mark in used:
         mark.unlink()

@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from replica_manager.config.schema import Config
 from replica_manager.protocol.health import span_text
 from replica_manager.records.state_files.errors import StateUnfit
@@ -46,6 +48,11 @@ def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest
     if 0 < begin_us <= state_us:
         message = f"the service's clock in {name} is at {state_us}, but this cell's clock would start at {begin_us}"
         raise StateUnfit(message, f"set clock_start_us = {state_us + 1} or later in [service]")
+
+
+def for_standby(config: Config) -> Config:
+    """Return what a standby's first state must fit. With `pbft` and `rebft`, its clock continues the primary's."""
+    return replace(config, service=replace(config.service, clock_start_us=0)) if config.cell.is_byzantine else config
 
 
 def clock_warning(head: StateHead, config: Config, now_us: int) -> str:

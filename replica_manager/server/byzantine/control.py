@@ -62,6 +62,7 @@ async def open_endpoints(
     )
     reloader.follow(scrubs.configure, stack)
     scrubs.begin(lifecycle)
+    source.backups.watch_standby(lifecycle, server.events.record)
 
     def status() -> dict[str, Any]:
         return source.status() | scrubs.report()
@@ -71,6 +72,7 @@ async def open_endpoints(
         **image_handlers(config, server.id),
         **server.pause.handlers(),
         **scrubs.handlers(),
+        "copied": lambda _: server.core.status().copied,
         "status": lambda _: status(),
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),

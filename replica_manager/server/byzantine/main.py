@@ -25,7 +25,7 @@ from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
-from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.records.state_files.fitting import ImportedState, for_standby
 from replica_manager.server.byzantine.control import open_endpoints
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.ports import Ports
@@ -256,6 +256,7 @@ class _Assembly:
             return connect, None
         from replica_manager.server.byzantine.importing import open_import
 
+        config = for_standby(config) if membership.pairing.source else config
         return connect, await open_import(config, log, self._events, imported, connect, self.lifecycle, self._stack)
 
     async def _close_log(self, log: ServerLog) -> None:

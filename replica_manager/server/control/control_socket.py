@@ -30,7 +30,7 @@ from replica_manager.protocol.control_messages import (
     decode_request,
     encode,
 )
-from replica_manager.protocol.control_roles import ADMIN, FORBIDDEN, LOCAL, MEMBER, VIA, is_allowed, rule_of
+from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, FORBIDDEN, LOCAL, MEMBER, VIA, is_allowed, rule_of
 from replica_manager.records.audit.chain import COMMAND, COMMAND_REFUSED
 from replica_manager.server.storage.audit_log import AuditLog
 from replica_manager.system.event_loop import cancel_all, close_server
@@ -216,7 +216,7 @@ class ControlSocket:
         """Answer requests until the client disconnects, is idle for too long, or stops reading."""
         try:
             while (request := await self._read(reader, writer, caller)) is not None:
-                if caller.role not in (LOCAL, ADMIN):
+                if caller.role not in (LOCAL, ADMIN, FOLLOWER):
                     async with self._turn:
                         await asyncio.sleep(TURN_S)
                 if request.method == VIA:

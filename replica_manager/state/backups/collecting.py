@@ -90,17 +90,23 @@ class Survey:
         return self.silent_count + len({*behind, *untold, *self.ends_after(cursor)}) < self.needed
 
 
+def voters_of(config: Config) -> tuple[tuple[int, ...], int]:
+    """Return the servers of the cell, and how many of them must agree. Raises `ControlError`."""
+    servers = tuple(one.id for one in config.server)
+    if not fault_model(config.cell).liars_max:
+        return servers, 1
+    membership = current_membership(config)
+    return tuple(one for one in servers if one in membership.weights), needed_count(config.cell.f, membership)
+
+
 def survey(config: Config) -> Survey:
     """Ask every server what it has.
 
     Raises:
         ControlError: too few servers answer.
     """
-    needed, members = 1, servers_of(config)
-    if fault_model(config.cell).liars_max:
-        membership = current_membership(config)
-        needed = needed_count(config.cell.f, membership)
-        members = [one for one in members if one.number in membership.weights]
+    servers, needed = voters_of(config)
+    members = map(MemberId.server, servers)
     results = in_parallel(members, lambda one: checked(_call(config, one, "archive"), Holdings, one.number), 2 * ASK_S)
     holdings = {member.number: one for member, one in results.items() if isinstance(one, Holdings)}
     errors = {member.number: one for member, one in results.items() if isinstance(one, ControlError)}

@@ -37,7 +37,7 @@ WORKS = """
     keys operator revoke, keys refresh, keys renew, keys show, proxy, recover, replicas, resolve, restore, retire,
     keys proxy add, keys proxy list, keys proxy revoke,
     server join, server replace, server run, service dump, service import, service quota, service upgrade,
-    state export, state import, status, topology,
+    standby create, standby detach, standby follow, standby promote, state export, state import, status, topology,
     undeploy
 """
 USES_NO_CELL = """

@@ -1,0 +1,195 @@
+"""`spare standby`."""
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from replica_manager.cli.deploy import install_options, login_options
+from replica_manager.cli.exit_codes import ExitCode
+from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, plan_options
+from replica_manager.cli.output import progress
+from replica_manager.cli.questions import confirm_plan
+from replica_manager.cli.streams import stop_heartbeat
+
+if TYPE_CHECKING:
+    from replica_manager.config.schema import Config
+    from replica_manager.hosts.deployment import Options
+    from replica_manager.records.state_files.fitting import ImportedState
+    from replica_manager.state.standby.procedures import Cells
+
+_standby_argument = click.argument("place", metavar="STANDBY", type=click.Path(path_type=Path, exists=True))
+
+
+@click.group()
+def standby() -> None:
+    """Keep a second cell up to date, and switch to it.
+
+    Run these commands in the primary's directory. STANDBY is the directory or the cell file of the other cell.
+    """
+
+
+@standby.command()
+@_standby_argument
+@click.option("--wait", "waits", is_flag=True, help="Hold replies until the standby has their effects (pbft, rebft).")
+@click.option("--fresh", is_flag=True, help="Stop the other cell and replace its state, if it has one.")
+@install_options
+@config_option
+@plan_options
+@click.pass_obj
+def create(
+    settings: Settings, place: Path, waits: bool, fresh: bool, options: "Options", yes: bool, dry_run: bool
+) -> int:
+    """Start a standby from a backup of this cell.
+
+    This cell keeps serving. After an interruption, run the command again. For an existing standby, it only copies the
+    updates and applies --wait.
+    """
+    from replica_manager.hosts.standby import check_pair
+    from replica_manager.records.standby_pair import locked
+
+    cells = _cells(settings, place)
+    own, name = cells.primary.cell.name, cells.standby.cell.name
+    with locked(cells.primary):
+        pair = cells.check(waits=waits)
+        is_new = pair is None or pair.phase == "creating"
+        check_pair(cells.primary, cells.standby, options)
+        is_replaced = is_new and _replaces_state(cells.standby, fresh=fresh)
+        plan = [f"stop cell {name} and discard its state, with any writes that {own} lacks"] * is_replaced
+        plan += [f"start cell {name} from a backup of {own}"] * is_new + [f"copy the updates of {own} to {name}"]
+        plan += [f"make {own} answer only while {name} and the follower run"] * waits
+        if not confirm_plan(plan, yes=yes or not is_replaced, dry_run=dry_run):
+            return ExitCode.OK
+        if pair is None or is_new:
+            pair = cells.create(partial(_start, cells, options, fresh=fresh))
+        pair = cells.activate(pair, partial(_connect, cells, options), waits=waits)
+    click.echo(f"cell {name} is the standby of {own}")
+    if not cells.primary.cell.kind == cells.standby.cell.kind == "hosts":
+        click.echo(f"keep `spare standby follow {place}` running" + "; replies wait for it" * pair.waits)
+    return ExitCode.OK
+
+
+@standby.command()
+@_standby_argument
+@config_option
+@click.pass_obj
+def follow(settings: Settings, place: Path) -> int:
+    """Keep copying this cell's updates to the standby.
+
+    On hosts, `spare deploy` runs this command. It ends after a detachment or a promotion. A second follower waits until
+    the first one stops.
+    """
+    stop_heartbeat()
+    _cells(settings, place).follow()
+    return ExitCode.OK
+
+
+@standby.command()
+@_standby_argument
+@click.option("--accept-loss", is_flag=True, help="Promote even if the standby may lack acknowledged writes.")
+@login_options
+@config_option
+@plan_options
+@click.pass_obj
+def promote(settings: Settings, place: Path, accept_loss: bool, options: "Options", yes: bool, dry_run: bool) -> int:
+    """Make the standby serve in place of this cell.
+
+    If this cell can be reached, its writes are stopped and copied first, and nothing is lost. It can return only as a
+    new standby.
+    """
+    from replica_manager.hosts.standby import finish_pair
+    from replica_manager.records.standby_pair import choose, locked
+
+    cells = _cells(settings, place)
+    with locked(cells.primary):
+        pair = choose(cells.recorded(), "promoting")
+        plan = [f"stop the writes of cell {pair.primary} for good", f"make cell {pair.standby} serve"]
+        plan += ["lose the writes that cannot be copied any more"] * accept_loss
+        if not confirm_plan(plan, yes=yes, dry_run=dry_run):
+            return ExitCode.OK
+        pair, cut = cells.promote(accepts_loss=accept_loss)
+        loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
+        click.echo(f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}")
+        finish_pair(cells.primary, cells.standby, options, cells.report)
+    return ExitCode.OK
+
+
+@standby.command()
+@login_options
+@config_option
+@plan_options
+@click.pass_obj
+def detach(settings: Settings, options: "Options", yes: bool, dry_run: bool) -> int:
+    """Let this cell go on without its standby.
+
+    Replies stop waiting, and the standby can no longer be promoted. It need not be reachable.
+    """
+    from replica_manager.config.findings import ConfigError
+    from replica_manager.config.loader import load
+    from replica_manager.hosts.standby import finish_pair
+    from replica_manager.records.standby_pair import StandbyError, as_primary, choose, locked
+    from replica_manager.state.standby import procedures
+
+    config, report = settings.load(), progress()
+    with locked(config):
+        if (pair := as_primary(config)) is None:
+            raise StandbyError(f"cell {config.cell.name} has no standby", "run this command in the primary's directory")
+        choose(pair, "detaching")
+        if not confirm_plan([f"give up the standby {pair.standby} for good"], yes=yes, dry_run=dry_run):
+            return ExitCode.OK
+        other = None
+        try:
+            other = load(config.path.resolve().parent / pair.standby_file)
+        except ConfigError:
+            report(f"warning: {pair.standby_file} cannot be read; never promote that cell from another workstation")
+        procedures.detach(config, other, pair, report)
+        finish_pair(config, other, options, report)
+    click.echo(f"cell {pair.primary} has no standby; you can remove cell {pair.standby}")
+    return ExitCode.OK
+
+
+def _cells(settings: Settings, place: Path) -> "Cells":
+    from replica_manager.cli.proxy_standby import sockets_of
+    from replica_manager.config.loader import load
+    from replica_manager.state.standby.procedures import Cells
+
+    primary, other = settings.load(), load(place / DEFAULT_FILE if place.is_dir() else place)
+    if not other.cell.is_byzantine:
+        return Cells(primary, other, progress())
+    sockets = click.get_current_context().with_resource(sockets_of(other, is_leaving=False))
+    return Cells(primary, other, progress(), sockets)
+
+
+def _replaces_state(config: "Config", *, fresh: bool) -> bool:
+    """Return whether the operator must confirm the loss of a state. Without `fresh`, that is a usage error."""
+    from replica_manager.cli.cell import Terminal
+    from replica_manager.lab.replace_state import replaces_state
+    from replica_manager.records.standby_pair import as_standby
+
+    if config.cell.kind != "one-machine":
+        return fresh  # `deploy` refuses to replace a state without it
+    operator, earlier = Terminal(Settings(config.path), yes=True), as_standby(config)
+    operator.checked_config()
+    return not (earlier and earlier.phase == "creating") and replaces_state(config, operator, fresh=fresh)
+
+
+def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh: bool) -> None:
+    from replica_manager.cli.cell import Terminal
+    from replica_manager.hosts.deployment import deploy
+    from replica_manager.lab.replace_state import restore_cell
+
+    config = cells.standby
+    if config.cell.kind == "one-machine":
+        restore_cell(config, Terminal(Settings(config.path), yes=True), state, lambda _: True, fresh=True)
+    else:
+        deploy(config, options, cells.report, imported=state, discard_state=fresh)
+
+
+def _connect(cells: "Cells", options: "Options") -> None:
+    from replica_manager.hosts.standby import deploy_pair
+    from replica_manager.lab.proxy_process import restart_proxy
+
+    if cells.primary.cell.kind == "one-machine" and cells.primary.cell.is_byzantine:
+        restart_proxy(cells.primary, cells.report)
+    deploy_pair(cells.primary, cells.standby, options, cells.report)

@@ -1,0 +1,191 @@
+"""Copies the primary's updates to the standby, for as long as that is one (rule Y1).
+
+The follower has no lasting state: the standby says where it is, and a server deletes only what it is told is there.
+One thread applies the updates. Another one compares the histories and reports to the servers, once a second, so that a
+silent server delays no update. Of several followers, one works, and the others wait for it to fall silent.
+"""
+
+import contextlib
+import fcntl
+import os
+import socket
+import threading
+import time
+from types import NoneType
+
+from msgspec.structs import asdict
+
+from replica_manager.admin.byzantine.verdict import reached
+from replica_manager.admin.members import start_thread
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.protocol.following import TEXT_LENGTH_MAX, Progress, Question, Standing
+from replica_manager.records.archive.chain import Link
+from replica_manager.records.processes import Reporter
+from replica_manager.records.standby_pair import Pair, as_standby
+from replica_manager.state.backups.collecting import voters_of
+from replica_manager.state.standby.judgement import Judgement, judge, rival_of
+from replica_manager.state.standby.primary import Connections, Updates, Voters
+from replica_manager.state.standby.target import Promoted, Refused, Target
+
+ROUND_S = 1.0
+MEMBERSHIP_S = 10.0
+"""How often the follower looks for a change of the primary's servers, or of `f`."""
+
+
+class Follower:
+    """Follows one pair. Other threads may read its public attributes, and set `stop`."""
+
+    def __init__(
+        self, primary: Config, standby: Config, pair: Pair, target: Target, report: Reporter, round_s: float = ROUND_S
+    ) -> None:
+        self._primary, self._standby, self._pair, self._target = primary, standby, pair, target
+        self._report, self._round_s, self._connections = report, round_s, Connections(primary)
+        self._voters: Voters | None = None
+        self._link: Link | None = None
+        """What the standby has on its disks; None while this follower does not know."""
+        self._trouble = self._judged = Judgement()
+        """What the standby, and what the primary's servers, have against copying."""
+        self._has_turn, self._said, self._voters_problem = threading.Event(), "", "the primary has not answered yet"
+        self.stop = threading.Event()
+        self.copied = -1
+        """The position that the servers have been told, by this follower or another one."""
+        self.obstacle = Judgement()
+
+    def run(self) -> None:
+        """Follow until `stop` is set, or the standby is detached. Raises `Promoted`."""
+        threads = [start_thread(self._watch), start_thread(self._learn_voters)]
+        for thread in threads:
+            thread.add_done_callback(lambda _: self.stop.set())
+        try:
+            while not self.stop.is_set():
+                if self._has_turn.wait(self._round_s):
+                    self._try_copying()
+        finally:
+            self.stop.set()
+            threads[0].result()
+            if threads[1].done():
+                threads[1].result()
+
+    def _try_copying(self) -> None:
+        try:
+            with contextlib.closing(self._target):
+                self._copy()
+        except (ControlError, OSError) as error:
+            # In the default mode, a cell that was started in the standby's place looks like a promoted one.
+            if isinstance(error, Promoted) and (self._pair.primary_id or self._recorded().is_promoted):
+                raise
+            self._trouble = Judgement(False, error.kind if isinstance(error, Refused) else "", str(error))
+            self.stop.wait(self._round_s)
+        finally:
+            self._link = None
+
+    def _recorded(self) -> Pair:
+        found = as_standby(self._standby)
+        return found if found and found.history == self._pair.history else self._pair
+
+    def _copy(self) -> None:
+        self._link, self._judged = self._target.position(), Judgement()
+        while not self._may_copy:
+            if self.stop.wait(self._round_s / 10) or not self._has_turn.is_set():
+                return
+            if self._judged.problem and not self.stop.wait(self._round_s):
+                self._link, self._trouble = self._target.position(), Judgement()
+        pair, voters, due_s = self._pair, self._voters, time.monotonic()
+        assert voters is not None
+        with contextlib.closing(Updates(self._primary, voters, pair, self._link)) as updates:
+            while self._has_turn.is_set() and not self.stop.is_set() and (pair, voters) == (self._pair, self._voters):
+                start, segment = updates.take(self._round_s)
+                if self._judged.refusal:
+                    return
+                if segment.through > segment.after:
+                    self._target.apply(segment, start)
+                self._trouble, through = Judgement(), segment.through
+                del segment
+                if time.monotonic() >= due_s:
+                    self._link, due_s = self._target.position(), time.monotonic() + self._round_s
+                    if self._link.through > through:  # Another follower was at work.
+                        return
+
+    @property
+    def _may_copy(self) -> bool:
+        return self._judged.is_confirmed and not self._judged.refusal
+
+    def _learn_voters(self) -> None:
+        while not self.stop.is_set():
+            try:
+                self._pair, self._voters = self._recorded(), Voters(*voters_of(self._primary))
+            except ControlError as error:
+                self._voters_problem = str(error)
+            self.stop.wait(MEMBERSHIP_S if self._voters else self._round_s)
+
+    def _watch(self) -> None:
+        with contextlib.closing(self._connections), self._standby.path.open() as file:
+            # Followers with one name lock the same file, so a restarted one need not wait for its own lease.
+            name = f"{socket.gethostname()}/{os.fstat(file.fileno()).st_ino}"
+            while not self.stop.wait(self._round_s if self._said else self._round_s / 10):
+                self._round(name, has_lock=_try_lock(file.fileno()))
+            if self._has_turn.is_set() and not self.obstacle.problem:
+                self._round("", has_lock=True)  # This gives up the lease.
+
+    def _round(self, name: str, *, has_lock: bool) -> None:
+        pair, voters, link, trouble = self._pair, self._voters, self._link, self._trouble
+        if voters is None:
+            self.obstacle = Judgement(problem=self._voters_problem)
+            self._say(f"waiting: {self._voters_problem}")
+            return
+        asked = link or Link(0, "")
+        standings = self._connections.call_all(
+            voters, Standing, "follow_check", **asdict(Question(pair.history, *asked))
+        )
+        judged = judge(standings, len(voters.servers), voters.needed, asked.through, pair.service)
+        told = [one.status for one in standings.values() if one.status and one.status.history == pair.history]
+        self.copied = reached((one.copied + 1 for one in told if one.follower), voters.needed) - 1
+        if judged.is_detached:
+            self.obstacle = judged
+            self.stop.set()
+        elif rival := name and (rival_of(name, standings, voters.needed) if has_lock else "on this machine"):
+            self._has_turn.clear()
+            found = [Judgement(False, one.refusal, one.problem) for one in told]
+            self.obstacle = next((one for one in found if found.count(one) >= voters.needed), Judgement())
+            self._say(f"waiting: the follower {rival} is at work")
+        else:
+            self._has_turn.set()
+            self._judged = judged = judged if link else Judgement()
+            self.obstacle = obstacle = judged if judged.refusal or not trouble.problem else trouble
+            if link or trouble.problem or not name:
+                place = (asked.through, asked.digest if judged.is_confirmed else "")
+                runs, words = tuple(one.run for one in standings.values()), obstacle.problem[:TEXT_LENGTH_MAX]
+                progress = Progress(
+                    pair.history, pair.standby, name, *place, runs, obstacle.refusal, words, judged.has_ended
+                )
+                self._connections.call_all(voters, NoneType, "follow_report", **asdict(progress))
+                self._say(_state_text(pair, obstacle) if name else self._said)
+
+    def _say(self, text: str) -> None:
+        if text != self._said:
+            self._said = text
+            self._report(text)
+
+
+def retire(primary: Config, pair: Pair, limit_s: float) -> tuple[dict[int, int], list[int]]:
+    """Make the primary's servers refuse clients for good. Return their last positions, and those that may not."""
+    everyone = Voters(tuple(one.id for one in primary.server), 1)
+    with contextlib.closing(Connections(primary, limit_s)) as servers:
+        positions = servers.call_all(everyone, int, "follow_retire", limit_s, history=pair.history)
+    codes = {server: one.code if isinstance(one, RequestRefused) else "" for server, one in servers.errors.items()}
+    return positions, [server for server, code in codes.items() if code not in ("no_effect", "not_found")]
+
+
+def _state_text(pair: Pair, obstacle: Judgement) -> str:
+    if obstacle.refusal:
+        return f"refused: {obstacle.problem}; run `spare standby detach`, and create the standby again"
+    return f"waiting: {obstacle.problem}" if obstacle.problem else f"cell {pair.standby} follows {pair.primary}"
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -1,0 +1,52 @@
+"""Decides from the servers' answers whether the primary continues the standby's history. No I/O.
+
+A refusal needs the word of `needed` servers, or so many that the others could not supply the updates. Servers that lie
+or are silent therefore cause none while `needed` correct ones can continue.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from replica_manager.protocol.following import LEASE_S, Refusal, Standing
+
+
+class Judgement(NamedTuple):
+    """What follows from one round of `follow_check`."""
+
+    is_confirmed: bool = False
+    """Whether the link is part of the primary's history."""
+    refusal: Refusal = ""
+    problem: str = ""
+    has_ended: bool = False
+    is_detached: bool = False
+
+
+def judge(standings: Mapping[int, Standing], server_count: int, needed: int, position: int, service: str) -> Judgement:
+    """Judge the answers about the link at `position`, for a standby that runs `service`."""
+    counts = Counter(one.relation for one in standings.values())
+    if counts["detached"] >= needed:
+        return Judgement(problem="the standby has been detached", is_detached=True)
+    if counts["ended"] >= needed:
+        return Judgement(False, "history", "the primary has continued from incomplete logs", has_ended=True)
+    for name, count in Counter(one.service for one in standings.values()).items():
+        if service and name not in ("", service) and count >= needed:
+            return Judgement(False, "service", f"the primary runs the service {name}, but the standby runs {service}")
+    if counts["confirms"] >= needed:
+        if server_count - sum(one.lacks_next for one in standings.values()) < needed:
+            return Judgement(True, "gap", f"too few servers still have the update of sequence {position + 1}")
+        return Judgement(True)
+    denials = Counter(one.relation for one in standings.values() if one.is_serving and one.relation != "confirms")
+    if server_count - denials.total() >= needed:
+        return Judgement(problem=f"too few servers of the primary confirm position {position}")
+    if denials["unknown"] >= needed > denials["contradicts"]:
+        return Judgement(False, "gap", f"the primary has lost the updates around sequence {position}, as in a crash")
+    cause = "it was restored or upgraded, or its files were put back from a copy"
+    return Judgement(False, "history", f"the primary does not continue from position {position}: {cause}")
+
+
+def rival_of(name: str, standings: Mapping[int, Standing], needed: int) -> str:
+    """Return another follower that is at work, or an empty string. Two would only disturb each other."""
+    reports = (one.status for one in standings.values() if one.status)
+    names = Counter(one.follower for one in reports if one.report_age_s < LEASE_S and not one.problem)
+    return next((one for one, count in names.items() if one not in ("", name) and count >= needed), "")

@@ -1,0 +1,147 @@
+"""What a primary's server keeps and offers, on real files."""
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.following import Progress, Question, Standing
+from replica_manager.records.archive.chain import Link
+from replica_manager.records.archive.segment import Kind, Record
+from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.storage.standby_source import Host, StandbySource
+from replica_manager.server.storage.update_archive import UpdateArchive
+from tests.operations.live_cell import LiveCell
+
+HISTORY = "1" * 64
+BASE = Link(0, HISTORY)
+
+
+class Server:
+    """The part of a server that deals with the follower."""
+
+    archive: UpdateArchive
+
+    def __init__(self, directory: Path, repository: str = "") -> None:
+        cell = LiveCell(directory)
+        self.config = replace(cell.config, backup=replace(cell.config.backup, repository=repository))
+        self.state = cell.paths.state("server", 0)
+        self.state.mkdir(parents=True)
+
+    @contextlib.asynccontextmanager
+    async def running(self, *, is_born: bool = False, has_loss: bool = False) -> AsyncIterator[StandbySource]:
+        self.pause, self.is_logged = IntakePause(int, str, self.state / "paused"), asyncio.Event()
+        self.is_logged.set()
+        host = Host(self.pause, lambda one: setattr(self, "archive", one), str, until_logged=self.is_logged.wait)
+        async with contextlib.AsyncExitStack() as stack:
+            self.source = StandbySource(self.config, 0, host, print, stack, is_born=is_born, has_loss=has_loss)
+            if is_born:
+                await self.source.attach(HISTORY, "b")
+                await self.report(BASE)
+            yield self.source
+
+    def write(self, link: Link, data: bytes = b"update") -> Link:
+        self.archive.add(record := Record(Kind.UPDATE, link.through + 1, 0, "", data))
+        return link.extended([record], record.sequence)
+
+    async def check(self, link: Link) -> Standing:
+        return await self.source.check(Question(HISTORY, *link), is_serving=True)
+
+    async def report(self, link: Link, run: str = "") -> None:
+        await self.source.report(Progress(HISTORY, "b", "one", *link, (run or (await self.check(link)).run,)))
+
+    @property
+    def has_segments(self) -> bool:
+        return any(self.state.glob("archive/*.updates"))
+
+
+@pytest.fixture
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("s")
+
+
+def test_y1_a_poll_is_answered_once_the_update_is_logged_without_a_timer_or_the_disk(directory: Path) -> None:
+    async def turns() -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            server.is_logged.clear()
+            poll = asyncio.create_task(source.poll(Question(HISTORY, *BASE, is_urgent=True)))
+            await turns()
+            server.write(BASE)
+            await turns()
+            assert not poll.done()
+            server.is_logged.set()
+            await turns()
+            assert ([one.data for one in poll.result().pieces], server.has_segments) == ([b"update"], False)
+
+    asyncio.run(run(Server(directory)))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_segment_stays_until_the_repository_and_the_standby_have_it(directory: Path, order: int) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True):
+            link = server.write(BASE)
+        steps = [lambda: server.report(link), lambda: server.archive.note_pushed(0, 1, 0, has_gap=False)]
+        for step in steps[::order]:
+            async with server.running():
+                assert server.has_segments
+                await step()
+        assert not server.has_segments
+
+    asyncio.run(run(Server(directory, "repository")))
+
+
+def test_a_server_that_was_put_back_from_a_copy_offers_nothing(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True):
+            shutil.copytree(server.state, directory / "copy")
+            before = await server.check(link := server.write(BASE))
+            assert before.relation == "confirms"
+        shutil.rmtree(server.state)
+        (directory / "copy").rename(server.state)
+        async with server.running() as source:
+            await server.report(link, before.run)
+            assert (await server.check(link)).relation == "behind"
+            server.write(server.write(BASE, b"another"))
+            assert (await server.check(link)).relation == "contradicts"
+            with pytest.raises(RequestRefused):
+                await source.poll(Question(HISTORY, *link))
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_a_server_offers_nothing_across_a_gap_and_takes_part_again_behind_it(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            server.archive.skip_to(5)
+            server.write(link := Link(5, "2" * 64))
+            assert ((await server.check(BASE)).lacks_next, (await server.check(link)).relation) == (True, "unknown")
+            with pytest.raises(RequestRefused):
+                await source.poll(Question(HISTORY, *BASE))
+            await server.report(link)
+            assert (await source.poll(Question(HISTORY, *link))).through == 6
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_a_fence_outlasts_restarts_and_a_detachment_outlasts_reports(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            await source.retire(HISTORY, is_retired=True)
+        async with server.running(has_loss=True) as source:
+            server.pause.end({})
+            assert (server.pause.is_paused, (await server.check(BASE)).relation) == (True, "ended")
+            await source.detach(HISTORY)
+            await server.report(BASE)
+            assert (server.pause.is_paused, source.status(), server.archive) == (False, None, None)
+
+    asyncio.run(run(Server(directory)))
