@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from benchmarks.byzantine import loads, selective, switch, wide_area
+from benchmarks.byzantine import loads, selective, standby, switch, wide_area
 from benchmarks.byzantine.settings import ByzantineSettings, PartResult
 from benchmarks.evaluation.figure import Figure, figure_lines
 from benchmarks.evaluation.systems import remove_all_systems
@@ -19,6 +19,7 @@ PARTS: Mapping[str, Callable[[ByzantineSettings, Report], PartResult]] = {
     "reads": loads.measure_reads,
     "scaling": loads.measure_scaling,
     "selective": selective.measure_selective,
+    "standby": standby.measure_standby,
     "switch": switch.measure_switch,
     "wide-area": wide_area.measure_wide_area,
     "rubis": loads.measure_rubis,

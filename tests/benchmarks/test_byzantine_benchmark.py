@@ -100,5 +100,5 @@ def test_a_run_of_all_parts_reports_every_goal(tmp_path: Path) -> None:
     report = json.loads((tmp_path / "report.json").read_text())
     assert set(report["samples"]) == set(PARTS) - {"reads"}
     assert all(one["rounds"] == 1 or "no refresh occurred" in one["note"] for one in report["figures"])
-    assert len({one["figure"] for one in report["figures"] if one["goal"]}) == 11
+    assert len({one["figure"] for one in report["figures"] if one["goal"]}) == 12
     assert not list((tmp_path / "cells").iterdir())
