@@ -1,11 +1,13 @@
 """An operator's commands on a cell that serves PostgreSQL."""
 
+import shlex
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from benchmarks.byzantine.standby import awaited_standby
 from benchmarks.sql.cell import SERVICE, cell_document, running_front
 from images.catalog import Catalog
 from replica_manager.lab.cell import LocalCell, config_text, spare_command, write_config
@@ -44,3 +46,30 @@ def test_the_data_survives_an_upgrade_a_restore_and_an_import(directory: Path, c
         spare("service", "import", "--yes", "dump")
         with running_front(cell, site) as front:  # A dump has no roles, so the password is the initial one.
             assert front.sql("INSERT INTO t DEFAULT VALUES; TABLE t") == "1|7\n2|7\n3|7"
+
+
+@pytest.mark.release
+def test_a_session_keeps_its_transaction_and_channels_in_a_switch_to_the_standby(
+    directory: Path, catalog: Catalog
+) -> None:
+    site = open_site(SERVICE, catalog)
+    documents = [
+        cell_document(cell_name(), "pbft", "lxc", site.build(catalog).image_id, catalog.directory) for _ in "ab"
+    ]
+    primary, standby = (
+        LocalCell(write_config(directory / one["cell"]["name"] / "spare.toml", config_text(one))) for one in documents
+    )
+    promote = spare_command("standby", "promote", "--yes", str(standby.file), "-c", str(primary.file))
+    with (
+        primary.running(),
+        awaited_standby(primary, standby),
+        running_front(primary, site, "--standby", str(standby.file)) as front,
+    ):
+        said = front.sql(f"""
+            CREATE TABLE t (id serial PRIMARY KEY); INSERT INTO t DEFAULT VALUES;
+            CREATE TEMPORARY TABLE own (word text); INSERT INTO own VALUES ('kept'); LISTEN news;
+            BEGIN; INSERT INTO t DEFAULT VALUES; NOTIFY news, 'switched';
+            \\! {shlex.join(promote)} 2>&1
+            COMMIT; SELECT word, sum(id) FROM t, own GROUP BY word;
+        """)
+        assert all(words in said for words in ("no acknowledged write is lost", '"switched"', "kept|3")), said
