@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from agreement.pbft.membership import OPERATOR, client_name_of
+from agreement.pbft.membership import OPERATOR, Membership, client_name_of
 from replica_manager.byzantine.messages import PeerMessage
 from replica_manager.byzantine.output import Output
 from replica_manager.byzantine.settings import Settings
@@ -41,14 +41,17 @@ class Cell:
     """Addresses are strings: a client's name, or `s` and a server's id, with a mark for each further machine."""
 
     order_type, fragile_type, domains_type, client_type = Order, Fragile, Domains, SimulatedClient
+    settled_order_type, server_type = SettledOrder, SimulatedServer
 
-    def __init__(self, seed: int, options: Options) -> None:
-        self.options, self.world, self.first = options, World(seed), options.membership()
+    def __init__(
+        self, seed: int, options: Options, world: World | None = None, first: Membership | None = None
+    ) -> None:
+        self.options, self.world, self.first = options, world or World(seed), first or options.membership()
         faults = NetworkFaults(options.loss, options.duplication, options.latency_ms * 1000, options.spike)
         self.network: Any = Network(self.world, faults)
         self.dissent_turns: list[tuple[Conduct, int, int, int]] = []
         """Who has begun to replace an outvoted domain, with the epoch, its wall clock and its timer."""
-        self.order = (SettledOrder if options.is_best_effort else self.order_type)(self.first)
+        self.order = (self.settled_order_type if options.is_best_effort else self.order_type)(self.first)
         self.votes, self.fragile, self.bandwidth = checkers.Votes(self), self.fragile_type(self), Bandwidth(self)
         self.reads = ReadWatch(self)
         self.situations: Counter[str] = Counter()
@@ -75,7 +78,7 @@ class Cell:
         addresses = self._addresses.setdefault(server, [])
         address = client_name_of(server) + "'" * len(addresses)
         addresses.append(address)
-        self.servers[address] = SimulatedServer(self, server, address, key, is_founder=is_founder)
+        self.servers[address] = self.server_type(self, server, address, key, is_founder=is_founder)
         return self.servers[address]
 
     @property
@@ -96,6 +99,10 @@ class Cell:
     def addresses_of(self, server: int) -> list[str]:
         """Return the addresses of all machines with this id."""
         return self._addresses.get(server, [])
+
+    def shows_handovers(self, server: SimulatedServer, address: str) -> bool:
+        """Return whether a server lets the machine at `address` learn of new epochs."""
+        return True
 
     def post(
         self, sender: SimulatedServer, sends: Iterable[tuple[int, Any]], replies: Iterable[tuple[str, Any]] = ()

@@ -11,7 +11,7 @@ from agreement.pbft.messages import Command, Handover, Reconfigure, Request
 from agreement.pbft.pending import SMALL_FRACTION
 from replica_manager.byzantine.client_messages import Recall, Submit
 from replica_manager.byzantine.messages import StateWanted
-from replica_manager.client.voting_core import Decided, Noted, Send, VotingCore, VotingSettings
+from replica_manager.client.voting_core import Action, Decided, Noted, Send, VotingCore, VotingSettings
 from replica_manager.protocol.requests import Outcome
 from tests.agreement.pbft.fake_signer import FakeSigner, key_of
 from tests.simulation.byzantine.options import ELECTION_MS, FAULTY_CLIENT
@@ -45,7 +45,7 @@ class SimulatedClient:
     def __init__(self, cell: "Cell", name: str) -> None:
         self._cell, self._world, self.address = cell, cell.world, name
         signatures = Signatures(FakeSigner(key_of(name)))
-        settings = VotingSettings(
+        self.settings = settings = VotingSettings(
             DEADLINE_MS,
             stall_ms=120,
             pause_ms_max=500,
@@ -55,6 +55,7 @@ class SimulatedClient:
             read_ms=400,
             survey_ms=100,
             has_lanes=True,
+            held_read_ms=200,
         )
         self.core = VotingCore(
             name,
@@ -90,7 +91,8 @@ class SimulatedClient:
         ]
         for server in near:
             for handover in server.context.epochs.handovers[core.membership.epoch :]:
-                core.receive(server.id, handover, now_ms)
+                if cell.shows_handovers(server, self.address):
+                    core.receive(server.id, handover, now_ms)
             if missing := core.epochs.handovers[server.membership.epoch :]:
                 cell.send(self, server.address, missing)
         proven = {server.id for server in near if core.membership.server_keys.get(server.id) == server.key}
@@ -111,26 +113,29 @@ class SimulatedClient:
         self._pass()
 
     def _pass(self) -> None:
-        cell, world = self._cell, self._world
+        world = self._world
         for action in self.core.take_output(world.now_ms):
-            match action:
-                case Send(server, message):
-                    cell.reads.on_sent(message)
-                    for address in cell.addresses_of(server):
-                        cell.send(self, address, [message])
-                case Decided(token, outcome, reply):
-                    self._decide(self.calls[token], outcome, reply)
-                case Noted(kind, server, detail) if kind != "silent":
-                    is_by_chance = cell.options.is_best_effort and "a read" in detail
-                    require(
-                        server in cell.suspects or is_by_chance, "no correct server is blamed", f"s{server}: {detail}"
-                    )
-                    cell.note("outvoted reply")
-                case Handover():
-                    cell.on_links_changed()
+            self.act(action)
         if (due_ms := self.core.next_timer_ms) < self._timer_ms:
             self._timer_ms = due_ms
             world.after(int(due_ms + 1) * 1000 - world.now_us, lambda: self._on_timer(due_ms))
+
+    def act(self, action: Action) -> None:
+        """Carry out one action of the core."""
+        cell = self._cell
+        match action:
+            case Send(server, message):
+                cell.reads.on_sent(message)
+                for address in cell.addresses_of(server):
+                    cell.send(self, address, [message])
+            case Decided(token, outcome, reply):
+                self._decide(self.calls[token], outcome, reply)
+            case Noted(kind, server, detail) if kind != "silent":
+                is_by_chance = cell.options.is_best_effort and "a read" in detail
+                require(server in cell.suspects or is_by_chance, "no correct server is blamed", f"s{server}: {detail}")
+                cell.note("outvoted reply")
+            case Handover():
+                cell.on_links_changed()
 
     def _on_timer(self, due_ms: float) -> None:
         if due_ms == self._timer_ms:

@@ -94,11 +94,14 @@ class Domains:
             disk = domain.service.disk
             disk.lose(self._draw.choice((0, disk.unsynced_count, self._draw.randint(0, disk.unsynced_count))))
 
+    def _new_disk(self, name: DomainId) -> FakeDisk:
+        return FakeDisk()
+
     def _boot(self, boot: Boot) -> None:
         name, server, options = boot.domain, self._server, self._cell.options
         assert name not in self.running, f"{name} is booted while it runs"
         if boot.is_fresh:
-            self.disks[name] = FakeDisk()
+            self.disks[name] = self._new_disk(name)
         elif name not in self.disks:
             server.later(1000, lambda: self.kill(name, "its disk is missing"))
             return

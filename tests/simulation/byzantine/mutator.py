@@ -36,6 +36,7 @@ from agreement.pbft.messages import (
     Vote,
 )
 from replica_manager.byzantine.client_messages import (
+    AskRole,
     ReadOutvoted,
     ReadResults,
     Reads,
@@ -122,7 +123,7 @@ class Mutator:
         """Return whether the server gets a message. A censor ignores one client."""
         if isinstance(message, Submit | Forward) and message.request.client == CLIENTS[0]:
             return not self._does("censorship")
-        if not isinstance(message, Submit | Recall | Reads | ReadOutvoted | Status):
+        if not isinstance(message, Submit | Recall | Reads | ReadOutvoted | AskRole | Status):
             self._heard.append(message)
         return True
 

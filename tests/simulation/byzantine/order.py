@@ -45,6 +45,8 @@ def execute(rows: Rows, payload: bytes, time_us: int) -> tuple[bytes, Rows]:
 class Order:
     """The fold of the decided batches under strict determinism."""
 
+    _start_us = 0
+
     def __init__(self, first: Membership) -> None:
         self.memberships = [first]
         self.batches: list[Batch] = []
@@ -88,16 +90,21 @@ class Order:
             elif isinstance(request.command, Reconfigure) and self.memberships[-1] is membership:
                 successor = request.command.membership
                 self.memberships += [] if membership.objection_to(successor) else [successor]
+            else:
+                self._command(request)
         self._positions.append((sha256(self._positions[-1][0] + batch.digest).digest(), len(self.operations)))
         self._settle(batch)
         self._result_counts.append(len(self.states) - 1)
+
+    def _command(self, request: Request) -> None:
+        """Only in a standby does another command change the state."""
 
     def _number(self, batch: Batch, request: Request) -> None:
         self.first_sequences[request.digest] = len(self.operations) + 1
         for payload in request.operations:
             require(payload not in self._payloads, "at most once", payload)
             self._payloads.add(payload)
-            time_us = max(batch.time_us, self.operations[-1].time_us + 1 if self.operations else 1)
+            time_us = max(batch.time_us, (self.operations[-1].time_us if self.operations else self._start_us) + 1)
             seed = sha256(batch.digest + (len(self.operations) + 1).to_bytes(8)).digest()
             self.operations.append(Ordered(time_us, seed, payload))
 

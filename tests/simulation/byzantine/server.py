@@ -9,6 +9,7 @@ from agreement.pbft.messages import Handover
 from replica_manager.byzantine.client_messages import ReadOffer
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.output import Output
+from replica_manager.protocol.archiving import UpdateSink
 from tests.agreement.pbft.fake_signer import FakeSigner
 from tests.simulation.byzantine.conduct import Conduct
 from tests.simulation.byzantine.invariants import check_invariants
@@ -30,6 +31,8 @@ WRITES_PER_CHECK = 16
 
 class SimulatedServer:
     """One machine. Twins, and a reinstalled server and its predecessor, are two machines with one id."""
+
+    archive: UpdateSink | None = None
 
     def __init__(self, cell: "Cell", own: int, address: str, key: bytes, *, is_founder: bool) -> None:
         self.cell, self.world, self.id, self.address = cell, cell.world, own, address
@@ -64,6 +67,7 @@ class SimulatedServer:
             random=lambda: world.random.randbytes(16),
             is_wrapped=lambda: False,
             now_ms=world.now_ms,
+            archive=self.archive,
         )
         self.context = self.core.replica.context
         self.conduct = Conduct(self)
@@ -172,9 +176,7 @@ class SimulatedServer:
                 check_invariants(self.address, self.core, self.storage)
         if output.membership is not None:
             self._follow(output.membership)
-        if output.offer is not None:
-            self.offer = output.offer
-            output.replies[:0] = [(client, output.offer) for client in CLIENTS]
+        self._add_replies(output)
         if self.mutator is not None:
             self.mutator.mutate(self, output)
         if output.sends or output.replies:
@@ -184,6 +186,12 @@ class SimulatedServer:
         if output.token is not None and self.on_write is not None:
             self.world.after(0, self.on_write)
             self.on_write = None
+
+    def _add_replies(self, output: Output) -> None:
+        """Add what the shell tells the clients."""
+        if output.offer is not None:
+            self.offer = output.offer
+            output.replies[:0] = [(client, output.offer) for client in CLIENTS]
 
     def _write(self, output: Output) -> None:
         """The disk syncs one batch after the other."""
