@@ -127,18 +127,19 @@ def shop_cell(
     timeout_s: int = REQUEST_TIMEOUT_S,
     sections: str = "",
     call_timeout_s: int = CALL_TIMEOUT_S,
+    clients: list[str] | None = None,
     **rule_keys: Any,
 ) -> Iterator[ShopCell]:
     """Run a cell with f = 1, on disks whose power can be cut.
 
     `deadline_s` is that of an unanswered call, if the timeouts of a request and of a call have their defaults.
-    `sections` are added to the cell file.
+    `sections` are added to the cell file. `clients` are those of a Byzantine mode.
     """
     with scratch_directory() as place, PaymentServer(place) as payments, MailServer(place) as relay:
         rules = payments.rules(**{"timeout_s": call_timeout_s, "per_minute": 100_000} | rule_keys)
         site = create_shop(place / "site", place / "secrets", relay.section(SENDER, per_minute=100_000) + rules)
         _describe_domain(site, timeout_s)
-        (place / "cell.toml").write_text(_cell_text(site, mode, deadline_s, network) + sections)
+        (place / "cell.toml").write_text(cell_text(site, mode, deadline_s, network, clients) + sections)
         cell = ShopCell(place / "cell.toml", site, payments, relay)
         try:
             cell.up()
@@ -171,7 +172,8 @@ def _describe_domain(site: Site, timeout_s: int) -> None:
     (site.directory / "hosts").write_text(f"127.0.0.1 localhost\n{outside.ADDRESS} {PaymentServer.host}\n")
 
 
-def _cell_text(site: Site, mode: str, deadline_s: int, network: str) -> str:
+def cell_text(site: Site, mode: str, deadline_s: int, network: str, clients: list[str] | None) -> str:
+    """Return the cell file, with new ports."""
     enter = ["unshare", "--net", "--mount", "--propagation=slave", "sh", "-ec", DOMAIN, "sh", "{disk}", site.directory]
     program = ADAPTER.format(change_s=deadline_s - DEADLINE_S)
     adapter = [sys.executable, "-P", "-c", program, "exec_wrapper.adapters", "--description", "service.json"]
@@ -201,7 +203,7 @@ def _cell_text(site: Site, mode: str, deadline_s: int, network: str) -> str:
         "timeouts": {"boot_ms": 120_000, "stall_start_ms": 5000, "crash_ms": 2000 if mode == "spare" else None},
         "limits": {"request_bytes_max": 12_000_000 if mode == "spare" else None},
     }
-    members = loopback_members(is_http=True) if mode == "spare" else byzantine_members(is_http=True)
+    members = loopback_members(is_http=True) if mode == "spare" else byzantine_members(is_http=True, clients=clients)
     return config_text(document) + (members if network == "loopback" else "")
 
 

@@ -23,9 +23,9 @@ Reply = tuple[int, str]
 class Customers:
     """Each request names an item of its own, and is sent only once."""
 
-    def __init__(self, cell: ShopCell, pause_s: float) -> None:
+    def __init__(self, cell: ShopCell, pause_s: float, first_item: int = 0) -> None:
         self._cell = cell
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(first_item)
         self._pause_s = pause_s
         self.orders: dict[str, Reply] = {}
         self.carts: dict[str, Reply] = {}

@@ -28,17 +28,19 @@ CHECKPOINT_SLOTS, CALM_SLOTS = 20, 20
 """Far below the defaults, so that each fault spans checkpoints, and servers become passive again before the next."""
 
 
-def cell_text(mode: str, directory: Path, *, has_disks: bool) -> str:
-    """Return the configuration of four servers with the key-value service. `has_disks` is needed for a power cut."""
+def cell_text(mode: str, directory: Path, *, has_disks: bool, servers: int = 4, f: int = 1) -> str:
+    """Return the configuration of a cell with the key-value service. `has_disks` is needed for a power cut."""
     cell = {"name": f"chaos-{directory_mark(directory)}", "mode": mode, "network": "loopback", "state_dir": "cell"}
     document = {
         "fault_injection": True,
-        "cell": cell | {"restart": "never", "state_disk_mib": DISK_MIB if has_disks else None},
+        "cell": cell | {"f": f, "restart": "never", "state_disk_mib": DISK_MIB if has_disks else None},
         "hypervisor": hypervisor_section("subprocess", directory),
         "service": {"listen": "framed", "command": python_command(*KEY_VALUE_PROGRAM, "--directory", "{disk}/data")},
     }
     calm_slots = CALM_SLOTS if mode == "rebft" else None
-    members = byzantine_members(clients=[PROXY, BYSTANDER], checkpoint_slots=CHECKPOINT_SLOTS, calm_slots=calm_slots)
+    members = byzantine_members(
+        servers, clients=[PROXY, BYSTANDER], checkpoint_slots=CHECKPOINT_SLOTS, calm_slots=calm_slots
+    )
     return HEADER + config_text(document) + members
 
 

@@ -7,7 +7,8 @@ reports its lies and the messages that it has received in `sN.counts`, which is 
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,12 @@ class LyingCore(ByzantineCore):
         self._order_slot = self._look_ms = 0
         self._counts: Counter[str] = Counter()
         self._offers: dict[int, StateOffer] = {}
+        if (archive := options.get("archive")) is not None:
+            archive.add_update = partial(self._archive_update, archive.add_update)
+
+    def _archive_update(self, add: Callable[..., None], sequence: int, time_us: int, update: bytes) -> None:
+        """With the order `wrong-archive`, keep forged updates for the archiver and for a standby."""
+        add(sequence, time_us, self._counted(update, FORGED_UPDATE if self._order == "wrong-archive" else update))
 
     def on_timer(self, now_ms: int) -> None:
         """Also follow the order, and report the counts."""
@@ -112,7 +119,10 @@ class LyingCore(ByzantineCore):
     def take_output(self) -> Output:
         """Return the output, with the lies of the present order."""
         output = super().take_output()
-        if self._order:
+        if self._order == "silent":
+            self._counts["lies"] += len(output.sends)
+            output.sends, output.replies = [], []
+        elif self._order:
             output.sends = [(server, self._counted(one, self._to_peer(server, one))) for server, one in output.sends]
             output.replies = [(client, self._counted(one, self._to_client(one))) for client, one in output.replies]
         return output
