@@ -28,7 +28,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import require_may_start
+from replica_manager.records.standby_pair import as_standby, require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
@@ -198,9 +198,9 @@ def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Pa
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:
     report = operator.progress()
     state = bring_up(config, network_of(config), report, restart=restart, imported=imported)
-    if state == STANDBY:
+    if state == STANDBY or ((pair := as_standby(config)) and not pair.is_chosen):
         report(f"cell {config.cell.name} is a standby, and serves no clients")
-        return True
+        return state != "degraded"
     require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")

@@ -163,13 +163,16 @@ class StandbySource:
         async with self._lock:
             await self._store(_Note(history))
 
-    async def retire(self, history: str, is_retired: bool) -> int:
-        """Refuse clients, also after a restart, or accept them again. Return the position once no request is open."""
+    async def retire(self, history: str, is_retired: bool, drains: bool = False) -> int:
+        """Refuse clients, also after a restart, or accept them again. Return the position.
+
+        With `drains`, wait until no request is open. A halted cell never gets there.
+        """
         async with self._lock:
             if history != self._note.history or self._note.state == "detached":
                 raise RequestRefused("no_effect", "this server does not have that standby")
             await self._store(replace(self._note, is_retired=is_retired))
-        if is_retired:
+        if drains:
             await self._host.pause.drain({})
         return self.position
 

@@ -168,11 +168,11 @@ class Follower:
             self._report(text)
 
 
-def retire(primary: Config, pair: Pair, limit_s: float) -> tuple[dict[int, int], list[int]]:
-    """Make the primary's servers refuse clients for good. Return their last positions, and those that may not."""
+def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False) -> tuple[dict[int, int], list[int]]:
+    """Make the primary's servers refuse clients for good. Return their positions, and those that may still serve."""
     everyone = Voters(tuple(one.id for one in primary.server), 1)
     with contextlib.closing(Connections(primary, limit_s)) as servers:
-        positions = servers.call_all(everyone, int, "follow_retire", limit_s, history=pair.history)
+        positions = servers.call_all(everyone, int, "follow_retire", limit_s, history=pair.history, drains=drains)
     codes = {server: one.code if isinstance(one, RequestRefused) else "" for server, one in servers.errors.items()}
     return positions, [server for server, code in codes.items() if code not in ("no_effect", "not_found")]
 

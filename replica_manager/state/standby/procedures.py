@@ -44,7 +44,6 @@ from replica_manager.system.scratch import disposable_directory
 
 STALL_S, SALVAGE_S = 120.0, 15.0
 """How long a command waits for the standby to advance: usually, and if the operator has accepted a loss."""
-DRAIN_S = 130.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,7 +272,7 @@ class Cells:
             self._catch_up(pair, change_pairing(self.primary, role=Role.ENDED).sequence, stall_s)
             return replace(pair, is_lossless=True)
         try:
-            positions, _ = retire(self.primary, pair, DRAIN_S if stall_s == STALL_S else stall_s)
+            positions, _ = retire(self.primary, pair, stall_s, drains=True)
             if missing := [str(one.id) for one in self.primary.server if one.id not in positions]:
                 raise StandbyError(f"server {', '.join(missing)} of cell {pair.primary} may still accept writes")
             self._catch_up(pair, max(positions.values()), stall_s)
