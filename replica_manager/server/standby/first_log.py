@@ -43,5 +43,5 @@ def write_first_log(config: Config, server: int, cut: Cut) -> None:
     for file in directory.glob(f"{LOG}*"):
         file.unlink()
     head = writes_to_begin_after(through, Identity(MemberId.server(server), 1), first_members(config))
-    with closing(SqliteStableStorage(directory / LOG, "sync")) as log:
+    with closing(SqliteStableStorage(directory / LOG, "sync", on_sync_failure=None)) as log:
         log.write([*head, put_checkpoint(through, cell_at(config, cut)), put_version(cut.version)])

@@ -30,6 +30,8 @@ from replica_manager.system.durable_files import replace_file
 from replica_manager.system.host_load import LoadTimer
 
 ASK_S, SEND_S, POLL_S = 5.0, 120.0, 0.1
+SILENCE_S = 60.0
+"""How long all servers may be silent between the end of their appliers and the start of their managers."""
 AGAIN = "see `spare status` of the standby, and then repeat the command"
 ResultT = TypeVar("ResultT")
 
@@ -192,10 +194,12 @@ class WarmTarget:
             raise self._failure(f"{needed} replicas must be at position {goal.through}, but only {sum(counts)} are")
 
     def _wait_until_serving(self, told: Collection[int]) -> None:
-        timer = LoadTimer(self._limit_s)
+        timer, silence = LoadTimer(self._limit_s), LoadTimer(SILENCE_S)
         while not _serves((view := look_at_servers(self._config)).answers, told):
+            if view.answers:
+                silence.restart()
             outages = [one["outage"] for one in view.answers.values() if one.get("outage")]
-            if not timer.left_s() or any(one["is_final"] for one in outages):
+            if not timer.left_s() or not silence.left_s() or any(one["is_final"] for one in outages):
                 reason, hint = (outages[0]["reason"], outages[0]["hint"]) if outages else (view.state, AGAIN)
                 raise ControlTimeout(f"cell {self._config.cell.name} is promoted, but does not serve: {reason}", hint)
             time.sleep(POLL_S)
