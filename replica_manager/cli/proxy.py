@@ -462,9 +462,14 @@ def _run_voting(config: "Config", options: _Options, client: str) -> None:
         if pair is None:
             event_loop.run(run_voting_proxy(voting, http, framed, tell))
         else:
+            from replica_manager.cli.proxy_standby import lasting_memory
             from replica_manager.proxy.paired_server import run_paired_proxy
 
-            event_loop.run(run_paired_proxy(voting, pair, http, framed, tell))
+            drops_root, usual = options.gateway is not None and os.geteuid() == 0, options.state_dir
+            with lasting_memory(usual) if drops_root else contextlib.nullcontext(usual) as memory:
+                event_loop.run(
+                    run_paired_proxy(dataclasses.replace(voting, state_dir=memory), pair, http, framed, tell)
+                )
 
 
 @contextlib.contextmanager

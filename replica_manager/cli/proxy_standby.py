@@ -17,6 +17,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.lab.network import namespaces
 from replica_manager.lab.network.errors import NetworkError
+from replica_manager.system.durable_files import replace_file
 
 
 def load_standby(path: Path) -> Config:
@@ -54,3 +55,28 @@ def sockets_of(config: Config, *, is_leaving: bool) -> Iterator[NewSocket | None
     with ThreadPoolExecutor(1) as thread:
         thread.submit(enter).exception()  # The cell may be down. Each attempt to connect reports that.
         yield lambda family: asyncio.wrap_future(thread.submit(create, family))
+
+
+@contextlib.contextmanager
+def lasting_memory(state_dir: Path) -> Iterator[Path]:
+    """Yield a directory in which this process can store a promotion even after it has given up root.
+
+    Anyone may write to it, but only root can pass through its parent. This process reaches it by a descriptor.
+    """
+    inner = state_dir / "gateway" / "handovers"
+    try:
+        inner.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        inner.parent.chmod(0o700)
+        if not inner.exists():
+            inner.mkdir()
+            for earlier in state_dir.glob("handovers-*"):
+                replace_file(inner / earlier.name, earlier.read_bytes())
+        descriptor = os.open(inner, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        os.fchmod(descriptor, 0o777)
+    except OSError as error:
+        message = f"{inner} cannot be used: {error.strerror}; name another directory"
+        raise click.BadParameter(message, param_hint="--state-dir") from error
+    try:
+        yield Path(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)

@@ -378,7 +378,7 @@ class VotingClient:
                 raise ValueError("a handover is not certified")
         except (OSError, ValueError, *_DECODE_ERRORS) as error:
             hint = "delete it; the client then begins at the epoch of its key directory"
-            raise signing_files.SigningFileError(f"{self._memory} cannot be used: {error}", hint) from error
+            raise signing_files.SigningFileError(f"{self._memory.resolve()} cannot be used: {error}", hint) from error
 
     def _save_handovers(self) -> None:
         membership = self.membership

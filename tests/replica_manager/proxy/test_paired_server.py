@@ -1,18 +1,21 @@
 """The proxy of a cell and its standby over real TLS links, against servers that answer without agreement."""
 
 import asyncio
+import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from agreement.pbft.membership import Copied, Pairing, Role, Source
+from agreement.pbft.messages import AnyHandover
 from replica_manager.byzantine.client_messages import Confirmed, Ordered, Reply, Submit
-from replica_manager.byzantine.link_proof import frame_of
+from replica_manager.byzantine.link_proof import LENGTH, frame_of
 from replica_manager.byzantine.signing import Ed25519Signer
-from replica_manager.cli.proxy_standby import sockets_of
+from replica_manager.cli.proxy_standby import lasting_memory, sockets_of
 from replica_manager.client.paired_client import Access, PairedClient
 from replica_manager.client.paired_core import STANDBY
 from replica_manager.client.voting_client import client_ports
@@ -139,6 +142,23 @@ def test_a_client_that_starts_after_the_promotion_needs_no_primary_and_remembers
     cells.standby.run(scenario)
     core = PairedClient(cells.accesses[1], cells.accesses[0], memory=tmp_path).core
     assert (core.serving, core.cut) == (STANDBY, 7)
+
+
+@pytest.mark.netns
+def test_a_gateway_remembers_the_promotion_although_it_has_given_up_root(cells: Cells, tmp_path: Path) -> None:
+    handover = msgspec.msgpack.decode(cells.promotion(7)[LENGTH.size :], type=AnyHandover)
+    with lasting_memory(tmp_path / "state") as memory:
+        pair = PairedClient(*cells.accesses, memory=memory)
+        pair.core.receive(STANDBY, 0, handover, 0)
+        if (child := os.fork()) == 0:
+            try:
+                os.setuid(65534)
+                pair.clients[STANDBY].perform([handover])
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+    with lasting_memory(tmp_path / "state") as memory:
+        assert PairedClient(*cells.accesses, memory=memory).core.cut == 7
 
 
 @pytest.mark.parametrize(
