@@ -1,36 +1,42 @@
-"""The shop takes orders through a gateway at each site, and its primary is cut off in the middle of a payment."""
+"""The shop takes orders through a gateway at each site, and its primary is cut off."""
 
 import copy
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from replica_manager.lab.cell import LocalCell, write_config
 from tests.failover.sites import FAR_USER, Sites, private_network
-from tests.outside.shop_cell import NAME, cell_text, shop_cell
+from tests.outside.shop_cell import NAME, ShopCell, cell_text, shop_cell
 from tests.outside.test_orders import Customers, require_consistent_books, require_receipts
-from tests.tiers import release
 from tests.vm.probe_cell import repeating
 
-pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.disk, pytest.mark.netns, pytest.mark.slow, pytest.mark.release]
 
 CLIENTS = ["near", "far"]
 DEADLINE_S = 15
 
 
-@pytest.mark.parametrize("mode", [release("pbft")])
-def test_no_payment_lacks_its_order(mode: str) -> None:
-    with private_network(), shop_cell(mode, DEADLINE_S, clients=CLIENTS) as near, ExitStack() as stack:
-        text = cell_text(near.site, mode, DEADLINE_S, "loopback", CLIENTS).replace(NAME, f"{NAME}-b")
+@contextmanager
+def two_shops(*options: str) -> Iterator[tuple[Sites, ShopCell, ShopCell]]:
+    """Yield the shop as seen through the gateways at the sites of the primary and of the standby."""
+    with private_network(), shop_cell("pbft", DEADLINE_S, clients=CLIENTS) as near, ExitStack() as stack:
+        text = cell_text(near.site, "pbft", DEADLINE_S, "loopback", CLIENTS).replace(NAME, f"{NAME}-b")
         sites = Sites(near, LocalCell(write_config(near.file.parent / "b" / "spare.toml", text)), stack)
-        here = Customers(near, 0.3)
-        here.order()
-        sites.create("--wait", deadline_s=DEADLINE_S)
+        assert near.send("POST /carts", item="in the backup")[0] == 200
+        sites.create(*options, deadline_s=DEADLINE_S)
         far = copy.copy(near)
         far.port = sites.start_far_proxy("far", "--listen", "--outside", str(near.site.directory), "--user", FAR_USER)
-        there = Customers(far, 0.3, first_item=10**6)
+        yield sites, near, far
+
+
+def test_with_waiting_no_payment_lacks_its_order() -> None:
+    with two_shops("--wait") as (sites, near, far):
+        here, there = Customers(near, 0.3), Customers(far, 0.3, first_item=10**6)
         with repeating(here.order, here.order, here.fill_cart, there.order, there.fill_cart):
-            here.wait_for(4)
+            here.wait_for(3)
             there.wait_for(3)
             with ExitStack() as cut:
                 with near.during_a_payment():
@@ -41,5 +47,19 @@ def test_no_payment_lacks_its_order(mode: str) -> None:
             here.wait_for(here.paid + 3)
         there.orders |= here.orders
         there.carts |= here.carts
+        print(Counter(reply for reply in there.orders.values() if reply[0] != 200))
         require_consistent_books(far, there)
         require_receipts(far)
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_an_order_just_after_the_cut_is_paid_only_without_waiting(waits: bool) -> None:
+    """The gateway has not noticed the cut yet, so the primary executes the order in both cases."""
+    with two_shops(*["--wait"] * waits) as (sites, near, far):
+        assert near.send("POST /orders", item="copied")[0] == 200
+        sites.await_copy()
+        with sites.cut():
+            assert near.send("POST /orders", item="erased")[0] == (504 if waits else 200)
+            sites.command("promote", *["--accept-loss"] * (not waits))
+            assert far.rows().keys() == {"in the backup", "copied"}
+        assert [charge["item"] for charge in near.payments.charges] == ["copied", *["erased"] * (not waits)]

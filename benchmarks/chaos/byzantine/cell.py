@@ -33,7 +33,8 @@ def cell_text(mode: str, directory: Path, *, has_disks: bool, servers: int = 4, 
     cell = {"name": f"chaos-{directory_mark(directory)}", "mode": mode, "network": "loopback", "state_dir": "cell"}
     document = {
         "fault_injection": True,
-        "cell": cell | {"f": f, "restart": "never", "state_disk_mib": DISK_MIB if has_disks else None},
+        "cell": cell
+        | {"f": f, "servers": servers, "restart": "never", "state_disk_mib": DISK_MIB if has_disks else None},
         "hypervisor": hypervisor_section("subprocess", directory),
         "service": {"listen": "framed", "command": python_command(*KEY_VALUE_PROGRAM, "--directory", "{disk}/data")},
     }

@@ -57,8 +57,12 @@ class LyingCore(ByzantineCore):
         self._order_slot = self._look_ms = 0
         self._counts: Counter[str] = Counter()
         self._offers: dict[int, StateOffer] = {}
-        if (archive := options.get("archive")) is not None:
+
+    def archive_to(self, archive: Any) -> None:
+        """Pass each update through `_archive_update`."""
+        if archive is not None:
             archive.add_update = partial(self._archive_update, archive.add_update)
+        super().archive_to(archive)
 
     def _archive_update(self, add: Callable[..., None], sequence: int, time_us: int, update: bytes) -> None:
         """With the order `wrong-archive`, keep forged updates for the archiver and for a standby."""
