@@ -100,7 +100,8 @@ class Follower(SimulatedClient):
         if not self.core.is_member:
             return
         self._world.after(POLL_US, self._tick)
-        if self._membership is not self._primary.order.memberships[-1]:
+        is_overtaken = self._cell.order.copied > self._collector.end.through < self.position().through
+        if is_overtaken or self._membership is not self._primary.order.memberships[-1]:
             self.restart()
         for server in () if self.is_cut_off else self._primary.servers.values():
             is_member = server.is_up and self._membership.server_keys.get(server.id) == server.key
