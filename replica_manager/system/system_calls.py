@@ -22,8 +22,20 @@ _SYS_PIDFD_SEND_SIGNAL: Final = 424
 _SYS_PIDFD_OPEN: Final = 434
 _SYS_PROCESS_MADVISE: Final = 440
 _MFD_CLOEXEC: Final = 1
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def release_large_blocks(size: int) -> None:
+    """Return freed blocks of at least `size` bytes to the kernel. Source: mallopt(3).
+
+    By default, glibc raises that limit to the largest block that it has seen, and each thread then keeps such blocks.
+    """
+    if hasattr(_libc, "mallopt"):
+        _libc.mallopt(_M_MMAP_THRESHOLD, size)
+        _libc.mallopt(_M_TRIM_THRESHOLD, 2 * size)
 
 
 def pidfd_open(pid: int) -> int:

@@ -12,8 +12,9 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.lab.cell import LocalCell, write_config
-from tests.operations.live_cell import REPOSITORY, UNSUPERVISED, LiveCell
-from tests.operations.test_point_in_time import append, digest_of
+from tests.operations import large_updates
+from tests.operations.live_cell import REPOSITORY, SERVICE, UNSUPERVISED, LiveCell
+from tests.operations.test_point_in_time import append, digest_of, service_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 MakeCell = Callable[..., LiveCell]
@@ -116,6 +117,18 @@ def test_replies_wait_until_the_standby_is_detached(make_cell: MakeCell, tmp_pat
         assert follower.wait(60) == 0
     assert a.send(encode_get(b"list"))[0].endswith(b"waited")
     assert "detached" in refusal(a, "standby", "promote", str(b.directory), "--yes")
+
+
+def test_a_backlog_of_the_largest_updates_keeps_the_follower_under_150_mib(make_cell: MakeCell) -> None:
+    a, b = two_cells(make_cell, "pbft", service_lines=service_lines("strict").replace(SERVICE, large_updates.__name__))
+    a.ok("standby", "create", str(b.directory))
+    a.send(*[large_updates.LARGE] * 5)
+    with following(a, b) as follower:
+        copied(a, "the backlog")
+        peak_kib = int(Path(f"/proc/{follower.pid}/status").read_text().partition("VmHWM:")[2].split()[0])
+    print(f"the follower has used {peak_kib // 1024} MiB")
+    assert peak_kib < 150 * 1024
+    assert digest_of(b) == digest_of(a)
 
 
 def test_a_gap_is_refused_and_reported(make_cell: MakeCell) -> None:

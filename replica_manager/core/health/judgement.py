@@ -160,7 +160,10 @@ def _stops(facts: Facts, network: _Network) -> Iterator[tuple[Kind, str]]:
     elif facts.is_stalled:
         yield Kind.REQUESTS_STALLED, f"requests are waiting at {own}, and none was answered within unanswered_ms"
     if facts.is_intake_paused:
-        yield Kind.INTAKE_PAUSED, f"{own} refuses requests until `spare service upgrade` is finished or canceled"
+        yield (
+            Kind.INTAKE_PAUSED,
+            f"{own} refuses requests because of `spare service upgrade` or `spare standby promote`",
+        )
     if facts.is_stopping:
         yield Kind.STOPPING, f"{own} refuses requests: it is stopping"
 

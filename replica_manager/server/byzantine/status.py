@@ -107,7 +107,9 @@ class StatusSource:
             absent = set(self._following(status)).intersection(status.selection.absent, *self._absent)
             yield from selection_warnings(absent, is_unsupported=status.selection.is_unsupported)
         if self._server.pause.is_paused:  # it still works as a member; `admin.cell_view` judges what clients see
-            yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, "requests wait for `spare service upgrade`")
+            is_retired = self._server.pause.is_retired
+            text = "the standby has taken over" if is_retired else "requests wait for `spare service upgrade`"
+            yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, text)
         yield from self._server.service_watch.outbox_warnings(_active_domains(status))
         if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"

@@ -18,7 +18,7 @@ from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
-from replica_manager.protocol.following import Progress, Question, Standing
+from replica_manager.protocol.following import OFFER_BYTES, Progress, Question, Standing
 from replica_manager.protocol.modes import mode_of
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import (
@@ -41,6 +41,7 @@ from replica_manager.state.standby.voting import NewSocket, VotingTarget, change
 from replica_manager.state.standby.warm import WarmTarget
 from replica_manager.system.durable_files import remove_mark
 from replica_manager.system.scratch import disposable_directory
+from replica_manager.system.system_calls import release_large_blocks
 
 STALL_S, SALVAGE_S = 120.0, 15.0
 """How long a command waits for the standby to advance: usually, and if the operator has accepted a loss."""
@@ -175,6 +176,7 @@ class Cells:
     def follow(self) -> None:
         """Copy updates until the standby is detached, or until it is promoted and the primary has stopped serving."""
         pair = self.recorded()
+        release_large_blocks(OFFER_BYTES)
         with contextlib.suppress(Promoted):
             if not pair.is_chosen or pair.phase == "promoting":
                 Follower(self.primary, self.standby, pair, self._target(pair), self.report).run()
