@@ -129,6 +129,7 @@ nav:
           - internals/design/saved-machines.md
           - internals/design/disk-checks.md
           - internals/design/growth.md
+          - internals/design/standby.md
       - Formats:
           - internals/formats/files.md
           - internals/formats/state-files.md
