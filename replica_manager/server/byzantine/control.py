@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
-from agreement.pbft.membership import OPERATOR, Number
+from agreement.pbft.membership import OPERATOR, Copied, Number
 from agreement.pbft.messages import Reconfigure, Request
 from replica_manager.byzantine import reports
 from replica_manager.byzantine.halting import Standing
@@ -72,7 +72,6 @@ async def open_endpoints(
         **image_handlers(config, server.id),
         **server.pause.handlers(),
         **scrubs.handlers(),
-        "copied": lambda _: server.core.status().copied,
         "status": lambda _: status(),
         "events": events_handler(server.events),
         "read_log": read_log_handler(CellPaths.of(config), own),
@@ -103,6 +102,7 @@ class Methods:
 
     NAMES = (
         "accept_clock",
+        "copied",
         "explain",
         "handover",
         "judge_states",
@@ -167,6 +167,10 @@ class Methods:
             request = replace(request, command=Reconfigure(replace(new, retired=retired)))
         self._require(self._core.submit(request, monotonic_ms()))
         return {"submitted": True}
+
+    def copied(self, _parameters: Parameters) -> Copied | None:
+        """Say how far this server of a standby has copied its primary."""
+        return self._core.status().copied
 
     def standing(self, _parameters: Parameters) -> Standing:
         """Say where this server is, for the backup of a halted cell."""
