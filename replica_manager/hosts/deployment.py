@@ -25,8 +25,9 @@ from replica_manager.hosts.layout import host_config, require_deployable
 from replica_manager.hosts.playbook import Options, Report, run_role
 from replica_manager.hosts.workstation import catalog_directory
 from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.standby_pair import require_may_start
+from replica_manager.records.standby_pair import as_standby, primary_record, require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.system.durable_files import remove_mark
 
 __all__ = ["Options", "deploy", "replace_member", "start_member", "stop_cell"]
 
@@ -60,6 +61,9 @@ def deploy(
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
     state |= {"standby": imported.standby} if imported else {}
     require_may_start(config, fresh=discard_state or imported is not None)
+    if (pair := as_standby(config)) and pair.phase == "creating" and imported is None:
+        hint = f"run `spare standby create` again in the directory of {pair.primary}, or `spare standby detach`"
+        raise DeployError(f"the creation of the standby {pair.standby} has not finished", hint)
     check_deployment(config, options, report)
     request = request_of(config, options, dry_run=dry_run)
     followers = followers_of(config, request, options, report)
@@ -75,6 +79,8 @@ def deploy(
             _run(config, options, report, pause_id=pause_id)
     for follower in followers:
         has_steps |= follower.converge()
+    if pair and pair.phase == "detached" and (discard_state or imported) and not dry_run:
+        remove_mark(primary_record(config))  # it is an ordinary cell now
     has_steps |= Gateways(config, request, options, report).deploy()
     return deploy_archivers(config, request, options, report) or has_steps
 

@@ -9,6 +9,8 @@ import tarfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import msgspec
+
 from agreement.pbft.membership import FOLLOWER
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.fault_model import fault_model
@@ -26,7 +28,7 @@ from replica_manager.hosts.facts import Package, Request
 from replica_manager.hosts.front.gateways import server_hosts, unit_tasks
 from replica_manager.hosts.front.installation import Unit
 from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
-from replica_manager.records.standby_pair import as_primary, as_standby, primary_record
+from replica_manager.records.standby_pair import as_primary, as_standby
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 HOST_FILE = "follower-host"
@@ -48,7 +50,10 @@ def follower_host(primary: Config, standby: Config) -> Host:
 
 def follower_files(primary: Config, standby: Config) -> dict[str, bytes]:
     """Return the follower's copies of the two cells' directories, by path. Raises `OSError`."""
-    files = {"standby/spare.primary.json": primary_record(standby).read_bytes()}
+    pair = as_standby(standby)
+    assert pair is not None
+    # Only a promotion reads this flag. It is set after the follower's start, and is no reason for a restart.
+    files = {"standby/spare.primary.json": msgspec.json.encode(msgspec.structs.replace(pair, is_lossless=False))}
     for role, config in (("primary", primary), ("standby", standby)):
         keys = key_directory(config)
         own = {str(one.relative_to(keys)): one.read_bytes() for one in _key_files(config, may_sign=config is standby)}
@@ -157,7 +162,7 @@ def revoke(config: Config, standby: str, report: Report) -> None:
 
 def _may_serve(former: Config) -> bool:
     """Return whether a server of a former primary may not know of the promotion."""
-    if not (pair := as_primary(former)) or pair.phase != "promoted":
+    if not (pair := as_primary(former)) or pair.phase != "promoted" or pair.is_fenced:
         return False
     answers = look_at_servers(former).answers.values()
     return sum(bool((one.get("standby") or {}).get("is_retired")) for one in answers) < len(former.server)

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -37,11 +37,19 @@ class Site:
     """A cell's directory on this machine, and its hosts."""
 
     def __init__(
-        self, bed: Bed, directory: Path, mode: str = "spare", *, images: Path | None = None, driver: str = "subprocess"
+        self,
+        bed: Bed,
+        directory: Path,
+        mode: str = "spare",
+        *,
+        images: Path | None = None,
+        driver: str = "subprocess",
+        name: str = "shop",
+        hosts: Sequence[Guest] = (),
     ) -> None:
         need("ansible-playbook")
-        self.bed, self.directory, self.file = bed, directory / "shop", directory / "shop" / "spare.toml"
-        self.hosts = bed.start(
+        self.bed, self.directory, self.file = bed, directory / name, directory / name / "spare.toml"
+        self.hosts = list(hosts) or bed.start(
             "alpha", "beta", "gamma", *["delta"] * (mode != "spare"), with_containers=driver == "lxc"
         )
         self.images = images or directory / "images"
@@ -71,7 +79,8 @@ class Site:
         self.file.write_text(tomlkit.dumps(document))
 
     def start(self, *words: str) -> "subprocess.Popen[str]":
-        options = self.options if words[0] == "deploy" or words[1:2] == ("replace",) else []
+        options = self.options if words[0] in ("deploy", "standby") or words[1:2] == ("replace",) else []
+        options = options[:2] if words[1:2] in (("promote",), ("detach",)) else options
         command = [*self.bed.enter, *SPARE, *words, *options]
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         return subprocess.Popen(command, cwd=self.directory, env=ENVIRONMENT, text=True, process_group=0, **pipes)
@@ -131,16 +140,16 @@ def add_framed_addresses(document: Any) -> None:
         server["framed_address"] = f"{server['host']}:7701"
 
 
-def token_site(bed: Bed, directory: Path, mode: str = "spare") -> Site:
+def token_site(bed: Bed, directory: Path, mode: str = "spare", slot: int = 0, **place: Any) -> Site:
     """Return a site that runs `token_site.py` as child processes. It is not deployed yet."""
-    site = Site(bed, directory, mode)
-    site.init("key-value")
+    site = Site(bed, directory, mode, **place)
+    site.init("key-value", "--slot", str(slot))
     with site.editing() as document:
         document["service"] = {"image": "tokens", "command": [*WRAPPER, "{disk}"], "listen": "http"}
         document["alarm"] = {"command": ["./alarm"]}
         add_framed_addresses(document)
     site.file.write_text("# {{ not a template }}\n" + site.file.read_text())
-    (directory / "program").mkdir()
+    (directory / "program").mkdir(exist_ok=True)
     shutil.copy(SITE, directory / "program")
     shutil.copy("/bin/true", site.directory / "alarm")
     add_program(site.images, "tokens", directory / "program")
