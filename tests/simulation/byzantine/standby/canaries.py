@@ -4,6 +4,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.following import Following
 from agreement.pbft.state import Ledger
+from replica_manager.byzantine.archiving import Archiving
 from replica_manager.byzantine.core import ByzantineCore
 from replica_manager.byzantine.standby import Confirming
 from replica_manager.client.paired_core import PairedCore
@@ -23,6 +24,7 @@ _CUT = _CALM | {"has_site_cut": True}
 _LIARS = {"adversary": "mutator", "attacks": ()}
 _READS = {"read_think_ms": 25}
 _MISTAKES = _CALM | {"mistakes": 8, "ending": ""}
+_SHORT_LOG = {"history_slots": 1, "checkpoint_slots": 2, "faults": ("views",), "latency_ms": 30}
 _OTHER_ORDER = "has delivered another order|the state is the fold"
 
 _TABLE: dict[str, tuple[Removal, Canary]] = {
@@ -33,6 +35,10 @@ _TABLE: dict[str, tuple[Removal, Canary]] = {
     "Y1_offer_before_log": (
         edit(Follower._poll, "server.context.outbox.when_durable(", "(lambda offer: offer())("),
         Canary("Y1: an offered update", _CALM | {"sync_ms": 30}),
+    ),
+    "Y1_time_is_cut_with_the_log": (
+        edit(Archiving.on_slot, "entry.sequence < entry.delivery.sequence", "False"),
+        Canary("an update is lost only", _CALM | {"is_best_effort": True, "ending": "", "primary": _SHORT_LOG}),
     ),
     "Y2_repetition_applied": (
         edit(Following.accept, "follow.after != copied", "follow.after > copied"),
