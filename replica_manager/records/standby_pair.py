@@ -52,6 +52,8 @@ class Pair(msgspec.Struct, frozen=True):
     """Whether the standby has every acknowledged write, because replies wait or a planned switch has copied all."""
     is_fenced: bool = False
     """Whether all servers of the primary are known to refuse clients after the promotion."""
+    last_position: Position = 0
+    """In the default mode, how far a planned switch has copied. Only one server of the standby may have got there."""
 
     @property
     def is_chosen(self) -> bool:

@@ -11,10 +11,12 @@ from contextlib import closing, suppress
 import msgspec
 import pytest
 
+from benchmarks.chaos.disk_faults import cut_off
 from exec_wrapper.examples.key_value import KeyValueAdapter
 from exec_wrapper.examples.key_value_commands import decode_reply, encode_append, encode_scan, encode_stamp
 from exec_wrapper.service_adapter import RequestContext
 from replica_manager.lab.cell import ignore, kill_and_wait
+from replica_manager.lab.state_disks import detach_state_disks, find_state_disks
 from replica_manager.lab.up import bring_up
 from replica_manager.protocol.applying import Cut, Place
 from replica_manager.records.archive.segment import Kind, Record, Segment
@@ -35,8 +37,8 @@ SEEDS = [int(one) for one in os.environ.get("SPARE_STANDBY_SEEDS", "1").split()]
 class Standby:
     """Every write is an append, so the values show any update that is lost, repeated or out of order."""
 
-    def __init__(self, make_cell: MakeCell, seed: int = 0, rest: str = "") -> None:
-        self.cell, self.random = make_cell(cell=UNSUPERVISED, rest=rest), random.Random(seed)
+    def __init__(self, make_cell: MakeCell, seed: int = 0, cell: str = "", **options: object) -> None:
+        self.cell, self.random = make_cell(cell=f"{UNSUPERVISED}\n{cell}", **options), random.Random(seed)
         self._service, self._sequence = KeyValueAdapter(), 5000
         self._time_us = time.time_ns() // 1000 + 600_000_000  # the primary's clock is ahead
         self.record: dict[bytes, bytes] = {}
@@ -141,6 +143,25 @@ def test_after_any_kills_the_promoted_cell_has_exactly_the_copied_writes(make_ce
     standby.promote()
 
 
+@pytest.mark.disk
+def test_power_cuts_take_back_neither_a_position_nor_a_promotion(make_cell: MakeCell) -> None:
+    standby = Standby(make_cell, cell="state_disk_mib = 64", witnesses=0, fault_injection=True)
+    cell = standby.cell
+    for step in (standby.copy, standby.promote):
+        standby.copy(60)
+        step()
+        for disk in find_state_disks(cell.paths):
+            cut_off(disk)
+        while victims := cell.processes():
+            kill_and_wait(victims)
+        detach_state_disks(cell.paths, ignore)
+        for image in list(cell.paths.state_dir.glob("*.ext4")):  # Another mount namespace may still hold the dead one.
+            shutil.copy(image, image.with_suffix(".new")).replace(image)
+        cell.up()
+    standby.promote()
+    standby.require_equal_replicas()
+
+
 def test_a_server_that_was_down_at_the_promotion_joins_later(make_cell: MakeCell) -> None:
     standby = Standby(make_cell)
     standby.kill(0)
@@ -159,9 +180,12 @@ def test_an_interrupted_promotion_keeps_its_cut(make_cell: MakeCell) -> None:
     standby.copy()
     sealed = cell.call(0, "applier_seal")
     cut = Cut(msgspec.convert(sealed["place"], Place), sealed["version"])
-    cell.file.with_suffix(".cut.json").write_bytes(msgspec.json.encode(cut))
     standby.kill(0)
     standby.start(1)
+    planned = msgspec.structs.replace(standby.pair, last_position=cut.place.through)
+    with pytest.raises(StandbyError, match="only on a server that does not answer"):
+        WarmTarget(cell.config, planned, ignore, print).promote()
+    cell.file.with_suffix(".cut.json").write_bytes(msgspec.json.encode(cut))
     with pytest.raises(StandbyError, match=f"2 replicas must be at position {cut.place.through}, but only 0"):
         standby.target.promote()
     standby.start(0)

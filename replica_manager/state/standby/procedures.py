@@ -233,8 +233,8 @@ class Cells:
             if pair.phase != "promoted":
                 pair = self._prepare_promotion(pair, accepts_loss)
         pair = self._record(choose(pair, "promoting"))
-        cut = self._target(pair).promote()
-        pair = self._record(pair, phase="promoted")
+        cut = self._target(replace(pair, last_position=0) if accepts_loss else pair).promote()
+        pair = self._record(pair, phase="promoted", is_lossless=pair.is_lossless and cut >= pair.last_position)
         if not (is_fenced := self._fence(pair)):
             self.report(
                 f"warning: servers of cell {pair.primary} cannot be reached, and may serve when they return; keep "
@@ -282,7 +282,7 @@ class Cells:
             if not pair.is_chosen and not isinstance(error, Promoted):
                 _tell_all(self.primary, pair, "follow_resume", self.report)
             raise
-        return replace(pair, is_lossless=True)
+        return replace(pair, is_lossless=True, last_position=max(positions.values()))
 
 
 def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter) -> None:

@@ -182,6 +182,9 @@ class WarmTarget:
             if only_sealed:
                 self._appliers = {server: one for server, one in self._appliers.items() if one.is_sealed}
             goal = self._furthest() if cut is None else cut.place
+            if cut is None and goal.through < self._pair.last_position:
+                message = f"the writes after sequence {goal.through} are only on a server that does not answer"
+                raise StandbyError(message, "start that server of the standby, or add --accept-loss")
             if self._level(goal, is_final=True):
                 timer.restart()
             elif all(one.is_settled for one in self._appliers.values()) or not timer.left_s():
