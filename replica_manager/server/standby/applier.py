@@ -21,6 +21,8 @@ ResultT = TypeVar("ResultT")
 class Applier:
     """Takes segments into the journal. Every method may raise `RequestRefused`."""
 
+    NAMES = ("applier", "applier_upload", "applier_append", "applier_read", "applier_seal", "applier_promote")
+
     def __init__(
         self,
         config: Config,
@@ -39,14 +41,8 @@ class Applier:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the control methods."""
-        return {
-            "applier": lambda _: self.progress(),
-            "applier_upload": self._take_piece,
-            "applier_append": self._append,
-            "applier_read": self._read,
-            "applier_seal": self._seal,
-            "applier_promote": self._promote,
-        }
+        methods = (lambda _: self.progress(), self._take_piece, self._append, self._read, self._seal, self._promote)
+        return dict(zip(self.NAMES, methods, strict=True))
 
     def progress(self) -> Progress:
         """Return how far this server has come."""

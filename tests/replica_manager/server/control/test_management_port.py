@@ -28,6 +28,7 @@ from replica_manager.protocol.control_roles import RULES
 from replica_manager.records.audit.chain import read_chain
 from replica_manager.server.byzantine.control import Methods
 from replica_manager.server.control.management_port import CONNECTIONS_MAX, HANDSHAKES_MAX
+from replica_manager.server.standby.applier import Applier
 from tests.replica_manager.hosts_cell import S0, S1, TIMEOUT_S, W0, HostsCell, running_hosts_cell, wait_until
 
 pytestmark = pytest.mark.slow
@@ -156,7 +157,7 @@ def test_a_viewer_only_reads_and_a_member_only_renews_and_backs_up(hosts: HostsC
 
 
 def test_every_method_has_a_rule_and_every_rule_a_method(hosts: HostsCell) -> None:
-    assert methods_of(hosts, S0) | methods_of(hosts, W0) | set(Methods.NAMES) == set(RULES)
+    assert methods_of(hosts, S0) | methods_of(hosts, W0) | {*Methods.NAMES, *Applier.NAMES} == set(RULES)
 
 
 def test_the_mistakes_of_a_viewer_do_not_fill_the_event_log(hosts: HostsCell) -> None:
