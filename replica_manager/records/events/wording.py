@@ -163,6 +163,8 @@ SENTENCES: Mapping[str, str] = {
     "export_retried": "the export is retried: {reason}",
     "state_exported": "the state was exported[ to {file}]",
     "export_failed": "the export to {file} failed: {reason}",
+    "standby_degraded": "{reason}",
+    "applier_promoted": "this server of the standby is promoted, and starts its manager",
     "state_imported": "{domain} has loaded the state from {file}",
     # Execution with pbft and rebft
     "view_began": "view {view} began; the leader is s{leader}",

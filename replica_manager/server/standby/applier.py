@@ -88,7 +88,7 @@ class Applier:
             is_new = asked.after.through >= journal.place.through and not journal.notes.is_sealed
             if is_new and not self._problem:
                 self._problem = f"a server does not follow the primary: {error}"
-                self._record("standby_degraded", text=self._problem)
+                self._record("standby_degraded", reason=self._problem)
             raise
         self._problem = ""
         return self.progress()

@@ -113,7 +113,7 @@ class Replicas:
                     pause_s = RETRY_S_MIN
             except (ControlError, HypervisorError, ImageError, OSError) as error:
                 replica.problem, is_running = f"{replica.domain} does not follow the primary: {error}", False
-                self._record("standby_degraded", text=replica.problem)
+                self._record("standby_degraded", reason=replica.problem)
             await asyncio.sleep(pause_s)
             pause_s = min(RETRY_S_MAX, 2 * pause_s)
 
