@@ -47,6 +47,13 @@ CALM = {
     "has_planned_stops": False,
     "has_small_buffers": False,
 }
+GAP = {
+    "primary": {"faults": ("power cut",) * 2, "weights": (1, 1, 1, 1), "f": 1, "think_ms": 50},
+    "is_best_effort": False,
+    "has_site_cut": True,
+    "ending": "",
+}
+"""Drawn options seldom leave a gap in the primary's updates, so some seeds aim at one."""
 SITUATIONS = (
     *filter(None, ENDINGS),
     *MISTAKES,
@@ -89,6 +96,8 @@ def draw_options(seed: int, **steered: Any) -> Plan:
         "bytes_per_ms": 0,
         "recovery_interval_ms": 0,
     }
+    if not steered and seed % 12 == 11:
+        steered = dict(GAP)
     own = {one.name: steered.pop(one.name) for one in fields(Plan) if one.name in steered}
     cells = []
     for index, name in enumerate(("primary", "standby")):
