@@ -60,7 +60,8 @@ def roll(
         raise click.UsageError("--halt applies to the whole roll-out and cannot be combined with --image or --server")
     from replica_manager.admin.operations import images_to_roll, roll_and_wait
     from replica_manager.admin.trusted import halt_and_wait
-    from replica_manager.records.standby_pair import as_primary
+    from replica_manager.protocol.image_sets import images_in
+    from replica_manager.state.standby.images import require_on_standby
 
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:
@@ -79,9 +80,7 @@ def roll(
             )
     images = images_to_roll(config, wanted, servers)
     _require_equal_votes(config, images)
-    if (pair := as_primary(config)) and not pair.is_chosen:
-        how = "roll this one out there too" if config.cell.is_byzantine else "detach it, and create it with this one"
-        click.echo(f"warning: the standby {pair.standby} keeps its image; {how}", err=True)
+    require_on_standby(config, [image for one in images.values() for image in images_in(one)])
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK

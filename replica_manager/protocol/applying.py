@@ -43,6 +43,7 @@ class Progress(Struct, frozen=True):
     is_sealed: bool
     version: int
     """The newest protocol version that it may use."""
+    images: tuple[str, ...] = ()
 
 
 class Piece(Struct, frozen=True, forbid_unknown_fields=True):

@@ -15,6 +15,9 @@ TEXT_LENGTH_MAX = 300
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=1e18)]
 Refusal = Literal["", "gap", "history", "service"]
+IMAGES_MAX = 64
+Images = Annotated[tuple[Text, ...], Meta(max_length=IMAGES_MAX)]
+"""Ids of images. For a domain without an image, the name and the version of its service take that place."""
 
 
 class StandbyStatus(Struct, frozen=True):
@@ -85,6 +88,9 @@ class Standing(Struct, frozen=True):
     lacks_next: bool = False
     """Whether it has passed the sequence number after the link, and has no record of what that did."""
     status: StandbyStatus | None = None
+    images: Images = ()
+    foreign_image: Text = ""
+    """One of its images that the standby has never run. The server offers no updates meanwhile."""
 
 
 class Progress(Struct, frozen=True):
@@ -101,3 +107,5 @@ class Progress(Struct, frozen=True):
     refusal: Refusal = ""
     problem: Text = ""
     has_ended: bool = False
+    images: Images = ()
+    """What the standby runs."""

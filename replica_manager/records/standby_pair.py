@@ -54,6 +54,8 @@ class Pair(msgspec.Struct, frozen=True):
     """Whether all servers of the primary are known to refuse clients after the promotion."""
     last_position: Position = 0
     """In the default mode, how far a planned switch has copied. Only one server of the standby may have got there."""
+    images: tuple[str, ...] = ()
+    """What the standby ran when it was created."""
 
     @property
     def is_chosen(self) -> bool:

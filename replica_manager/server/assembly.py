@@ -305,7 +305,13 @@ class ServerAssembly:
         def feed(archive: UpdateArchive | None) -> None:
             self._archive_feed = None if archive is None else ArchiveFeed(archive, core)
 
-        host = Host(self.server.pause, feed, lambda: self.domains.service(), lambda: core.stable)
+        host = Host(
+            self.server.pause,
+            feed,
+            lambda: self.domains.service(),
+            lambda: core.stable,
+            images=lambda: self.domains.images(),
+        )
         start = {"is_born": self._log.member_state is MemberState.SERVING, "has_loss": self._log.has_loss}
         source = StandbySource(self._config, self._id, host, self.events.report, self._stack, **start)
         self.lifecycle.repeat(FLUSH_S, source.tick)

@@ -154,7 +154,13 @@ class _Assembly:
             state_import=state_import,
             maintenance=self.maintenance,
         )
-        host = Host(server.pause, core.archive_to, lambda: server.service, until_logged=self._until_logged)
+        host = Host(
+            server.pause,
+            core.archive_to,
+            lambda: server.service,
+            until_logged=self._until_logged,
+            images=server.domains.images,
+        )
         self._standby = StandbySource(
             config, self._id, host, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss
         )

@@ -25,7 +25,9 @@ def follow_handlers(source: StandbySource, is_serving: Callable[[], bool]) -> di
     return {
         "follow_attach": lambda given: source.attach(order(given).history, order(given).name),
         "follow_detach": lambda given: source.detach(order(given).history),
-        "follow_retire": lambda given: source.retire(order(given).history, is_retired=True, drains=order(given).drains),
+        "follow_retire": lambda given: source.retire(
+            order(given).history, is_retired=True, drains=order(given).drains, name=order(given).name
+        ),
         "follow_resume": lambda given: source.retire(order(given).history, is_retired=False),
         "follow_check": lambda given: source.check(checked_parameters(given, Question, "follow_check"), is_serving()),
         "follow_poll": lambda given: source.poll(checked_parameters(given, Question, "follow_poll")),

@@ -97,7 +97,8 @@ class _Domain:
     """The task that waits for the wrapper's handshake while the domain boots."""
     link: DomainLink | None = None
     service: str = ""
-    """The service name that the wrapper reported."""
+    version: str = ""
+    """The service's name and version, as the wrapper reported them."""
     is_hurried: bool = False
     """Whether the boot took so long that the domain was given a full CPU share."""
     weight: float = 1.0
@@ -206,7 +207,7 @@ class LocalDomains:
         if answer is None:
             return False
         record.link, hello = answer
-        record.service = hello.service
+        record.service, record.version = hello.service, hello.version
         if record.is_hurried and not is_filled:
             with contextlib.suppress(UnknownDomain):
                 await self._set_weight(record, self._background_weight())
@@ -451,6 +452,11 @@ class LocalDomains:
         """Return the service name that the local domains report; empty if they disagree, since one may be faulty."""
         names = {record.service for record in self._domains.values() if record.link is not None}
         return names.pop() if len(names) == 1 else ""
+
+    def images(self) -> tuple[str, ...]:
+        """Return the images of the connected domains, or the service and its version where there is no image."""
+        linked = [one for one in self._domains.values() if one.link is not None and one.service]
+        return tuple(sorted({one.spec.image or f"{one.service[:100]} version {one.version[:100]}" for one in linked}))
 
     def suspension(self, domain: DomainId) -> Suspension:
         """Return the means to wake and ping a domain. Raises `UnknownDomain` unless it is connected."""

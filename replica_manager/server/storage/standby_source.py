@@ -21,6 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
 from replica_manager.protocol.following import (
+    IMAGES_MAX,
     LEASE_S,
     POLL_S,
     TEXT_LENGTH_MAX,
@@ -53,6 +54,7 @@ class Host(NamedTuple):
     """See `UpdateArchive`."""
     until_logged: Callable[[], Awaitable[object]] | None = None
     """Waits until no crash can take back what the archive has now. None if it only gets such updates."""
+    images: Callable[[], tuple[str, ...]] = tuple
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -62,6 +64,10 @@ class _Note(msgspec.Struct, frozen=True):
     copied: Position = 0
     chain: Digest = ""
     is_retired: bool = False
+    images: tuple[str, ...] = ()
+    """What the standby runs or has run. An image that was rolled out understands the updates of its predecessors."""
+    foreign_image: str = ""
+    """Counts while no domain is connected, as after a restart."""
 
 
 class StandbySource:
@@ -128,8 +134,18 @@ class StandbySource:
         """The last sequence number that has reached the archive or the standby."""
         return max(self._note.copied, self._archive.catch_up() if self._archive else 0)
 
+    @property
+    def _foreign_image(self) -> str:
+        if not (self._note.images and (own := self._host.images())):
+            return self._note.foreign_image
+        return next((one for one in own if one not in self._note.images), "")
+
     async def tick(self) -> None:
         """Call this every `FLUSH_S`."""
+        if self._foreign_image != self._note.foreign_image:
+            async with self._lock:
+                with contextlib.suppress(RequestRefused):  # The next tick tries again.
+                    await self._store(replace(self._note, foreign_image=self._foreign_image))
         if self.is_followed and self.position > (self._samples[-1][0] if self._samples else self._note.copied):
             if len(self._samples) >= SAMPLES_MAX:
                 del self._samples[1::2]
@@ -163,12 +179,15 @@ class StandbySource:
         async with self._lock:
             await self._store(_Note(history))
 
-    async def retire(self, history: str, is_retired: bool, drains: bool = False) -> int:
+    async def retire(self, history: str, is_retired: bool, drains: bool = False, name: str = "") -> int:
         """Refuse clients, also after a restart, or accept them again. Return the position.
 
-        With `drains`, wait until no request is open. A halted cell never gets there.
+        With `drains`, wait until no request is open. A halted cell never gets there. With the standby's `name`, a server
+        that has not heard of it retires too.
         """
         async with self._lock:
+            if name and history > self._note.history:
+                await self._store(_Note(history, name, "followed", is_retired=is_retired))
             if history != self._note.history or self._note.state == "detached":
                 raise RequestRefused("no_effect", "this server does not have that standby")
             await self._store(replace(self._note, is_retired=is_retired))
@@ -210,7 +229,8 @@ class StandbySource:
                 note = replace(note, state="ended")
             elif progress.chain and progress.copied >= note.copied:
                 note = replace(note, state="followed", copied=progress.copied, chain=progress.chain)
-            await self._store(note)
+            former = (one for one in note.images if one not in progress.images)
+            await self._store(replace(note, images=(*progress.images, *former)[:IMAGES_MAX]))
             self._progress, self._reported_s = progress, time.monotonic()
 
     def _is_over(self, history: str) -> bool:
@@ -229,7 +249,8 @@ class StandbySource:
         relation, archive, host = await self._relation(question), self._archive, self._host
         lacks_next = archive is not None and await archive.lacks(question.after + 1)
         service = host.service()[:TEXT_LENGTH_MAX]
-        return Standing(relation, self._run, is_serving, service, self.position, lacks_next, self.status())
+        images = host.images(), self._foreign_image
+        return Standing(relation, self._run, is_serving, service, self.position, lacks_next, self.status(), *images)
 
     async def poll(self, question: Question) -> Offer:
         """Return what follows a link as soon as there is something, or an empty offer after `POLL_S`."""
@@ -240,6 +261,8 @@ class StandbySource:
             raise RequestRefused("not_ready", "this server cannot confirm the standby's history")
         if (segment := await archive.following(after)) is None:
             raise RequestRefused("not_ready", f"this server lacks the update of sequence {after + 1}")
+        if self._foreign_image:
+            raise RequestRefused("not_ready", f"the standby may misread the updates of {self._foreign_image}")
         offer = offer_of(segment, question.offset)
         if self._host.until_logged is not None:
             await self._host.until_logged()

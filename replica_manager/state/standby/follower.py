@@ -16,6 +16,7 @@ from types import NoneType
 from msgspec.structs import asdict
 
 from replica_manager.admin.byzantine.verdict import reached
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import start_thread
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
@@ -24,6 +25,7 @@ from replica_manager.records.archive.chain import Link
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import Pair, as_standby
 from replica_manager.state.backups.collecting import voters_of
+from replica_manager.state.standby.images import Running, running_on
 from replica_manager.state.standby.judgement import Judgement, judge, rival_of
 from replica_manager.state.standby.primary import Connections, Updates, Voters
 from replica_manager.state.standby.target import Promoted, Refused, Target
@@ -47,6 +49,8 @@ class Follower:
         self._trouble = self._judged = Judgement()
         """What the standby, and what the primary's servers, have against copying."""
         self._has_turn, self._said, self._voters_problem = threading.Event(), "", "the primary has not answered yet"
+        self._running = None if standby.cell.is_byzantine else Running(images=pair.images)
+        """What the standby runs. In the default mode, that must not change, and the target checks it."""
         self.stop = threading.Event()
         self.copied = -1
         """The position that the servers have been told, by this follower or another one."""
@@ -55,6 +59,8 @@ class Follower:
     def run(self) -> None:
         """Follow until `stop` is set, or the standby is detached. Raises `Promoted`."""
         threads = [start_thread(self._watch), start_thread(self._learn_voters)]
+        if self._running is None:
+            threads.append(start_thread(self._learn_images))
         for thread in threads:
             thread.add_done_callback(lambda _: self.stop.set())
         try:
@@ -64,8 +70,9 @@ class Follower:
         finally:
             self.stop.set()
             threads[0].result()
-            if threads[1].done():
-                threads[1].result()
+            for thread in threads[1:]:
+                if thread.done():
+                    thread.result()
 
     def _try_copying(self) -> None:
         try:
@@ -119,6 +126,12 @@ class Follower:
                 self._voters_problem = str(error)
             self.stop.wait(MEMBERSHIP_S if self._voters else self._round_s)
 
+    def _learn_images(self) -> None:
+        with contextlib.closing(Connections(self._standby)) as servers:
+            while not self.stop.is_set():
+                self._running = running_on(self._standby, servers)
+                self.stop.wait(self._round_s)
+
     def _watch(self) -> None:
         with contextlib.closing(self._connections), self._standby.path.open() as file:
             # Followers with one name lock the same file, so a restarted one need not wait for its own lease.
@@ -134,11 +147,13 @@ class Follower:
             self.obstacle = Judgement(problem=self._voters_problem)
             self._say(f"waiting: {self._voters_problem}")
             return
+        if (running := self._running) is None:
+            return
         asked = link or Link(0, "")
         standings = self._connections.call_all(
             voters, Standing, "follow_check", **asdict(Question(pair.history, *asked))
         )
-        judged = judge(standings, len(voters.servers), voters.needed, asked.through, pair.service)
+        judged = judge(standings, len(voters.servers), voters.needed, asked.through, running.service or pair.service)
         told = [one.status for one in standings.values() if one.status and one.status.history == pair.history]
         self.copied = reached((one.copied + 1 for one in told if one.follower), voters.needed) - 1
         if judged.is_detached:
@@ -157,7 +172,15 @@ class Follower:
                 place = (asked.through, asked.digest if judged.is_confirmed else "")
                 runs, words = tuple(one.run for one in standings.values()), obstacle.problem[:TEXT_LENGTH_MAX]
                 progress = Progress(
-                    pair.history, pair.standby, name, *place, runs, obstacle.refusal, words, judged.has_ended
+                    pair.history,
+                    pair.standby,
+                    name,
+                    *place,
+                    runs,
+                    obstacle.refusal,
+                    words,
+                    judged.has_ended,
+                    running.images,
                 )
                 self._connections.call_all(voters, NoneType, "follow_report", **asdict(progress))
                 self._say(_state_text(pair, obstacle) if name else self._said)
@@ -173,8 +196,15 @@ def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False)
     everyone = Voters(tuple(one.id for one in primary.server), 1)
     with contextlib.closing(Connections(primary, limit_s)) as servers:
         positions = servers.call_all(everyone, int, "follow_retire", limit_s, history=pair.history, drains=drains)
-    codes = {server: one.code if isinstance(one, RequestRefused) else "" for server, one in servers.errors.items()}
-    return positions, [server for server, code in codes.items() if code not in ("no_effect", "not_found")]
+        codes = {server: one.code if isinstance(one, RequestRefused) else "" for server, one in servers.errors.items()}
+        if len(positions) < fault_model(primary.cell).confirmations:  # A new cell may have taken these addresses.
+            return positions, [server for server, code in codes.items() if code not in ("no_effect", "not_found")]
+        # A server that has lost its disk knows of no standby, but serves the same history as the others.
+        blank = Voters(tuple(server for server, code in codes.items() if code == "no_effect"), 1)
+        positions |= servers.call_all(
+            blank, int, "follow_retire", limit_s, history=pair.history, drains=drains, name=pair.standby
+        )
+    return positions, [server for server in codes if server not in positions]
 
 
 def _state_text(pair: Pair, obstacle: Judgement) -> str:

@@ -5,7 +5,7 @@ or are silent therefore cause none while `needed` correct ones can continue.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from replica_manager.protocol.following import LEASE_S, Refusal, Standing
@@ -32,6 +32,8 @@ def judge(standings: Mapping[int, Standing], server_count: int, needed: int, pos
     for name, count in Counter(one.service for one in standings.values()).items():
         if service and name not in ("", service) and count >= needed:
             return Judgement(False, "service", f"the primary runs the service {name}, but the standby runs {service}")
+    if image := blocking_image([one.foreign_image for one in standings.values()], needed):
+        return Judgement(False, "service", f"the primary runs {image}, but the standby does not")
     if counts["confirms"] >= needed:
         if server_count - sum(one.lacks_next for one in standings.values()) < needed:
             return Judgement(True, "gap", f"too few servers still have the update of sequence {position + 1}")
@@ -43,6 +45,12 @@ def judge(standings: Mapping[int, Standing], server_count: int, needed: int, pos
         return Judgement(False, "gap", f"the primary has lost the updates around sequence {position}, as in a crash")
     cause = "it was restored or upgraded, or its files were put back from a copy"
     return Judgement(False, "history", f"the primary does not continue from position {position}: {cause}")
+
+
+def blocking_image(foreign: Sequence[str], needed: int) -> str:
+    """Given each server's image that the standby lacks, if any, return one if too few servers have none."""
+    counts = Counter(filter(None, foreign))
+    return counts.most_common(1)[0][0] if counts.total() >= needed > foreign.count("") else ""
 
 
 def rival_of(name: str, standings: Mapping[int, Standing], needed: int) -> str:

@@ -58,6 +58,10 @@ class WarmTarget:
         self._survey()
         if self._has_manager or any(one.is_sealed for one in self._appliers.values()):
             raise Promoted(f"cell {self._config.cell.name} has been promoted")
+        others = {image for one in self._appliers.values() for image in one.images} - set(self._pair.images)
+        if others and self._pair.images:
+            message = f"the standby runs {min(others)}, but was created with {', '.join(self._pair.images)}"
+            raise Refused("service", message, f"undo that in {self._config.path}, and restart the standby")
         place = self._furthest()
         self._level(place, is_final=False)
         return Link(place.through, place.chain)

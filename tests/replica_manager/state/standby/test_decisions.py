@@ -62,6 +62,7 @@ GOOD = Standing("confirms", "", is_serving=True, service="shop")
         (replace(GOOD, relation="unknown"), 3, "gap"),
         (replace(GOOD, lacks_next=True), 3, "gap"),
         (replace(GOOD, service="blog"), 2, "service"),
+        (replace(GOOD, foreign_image="shop-2"), 3, "service"),
     ],
 )
 def test_a_refusal_needs_more_servers_than_may_lie(bad: Standing, count: int, refusal: str) -> None:

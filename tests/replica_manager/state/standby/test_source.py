@@ -26,6 +26,7 @@ class Server:
     """The part of a server that deals with the follower."""
 
     archive: UpdateArchive
+    images = standby_images = ("shop-1",)
 
     def __init__(self, directory: Path, repository: str = "") -> None:
         cell = LiveCell(directory)
@@ -38,6 +39,7 @@ class Server:
         self.pause, self.is_logged = IntakePause(int, str, self.state / "paused"), asyncio.Event()
         self.is_logged.set()
         host = Host(self.pause, lambda one: setattr(self, "archive", one), str, until_logged=self.is_logged.wait)
+        host = host._replace(images=lambda: self.images)
         async with contextlib.AsyncExitStack() as stack:
             self.source = StandbySource(self.config, 0, host, print, stack, is_born=is_born, has_loss=has_loss)
             if is_born:
@@ -53,7 +55,9 @@ class Server:
         return await self.source.check(Question(HISTORY, *link), is_serving=True)
 
     async def report(self, link: Link, run: str = "") -> None:
-        await self.source.report(Progress(HISTORY, "b", "one", *link, (run or (await self.check(link)).run,)))
+        await self.source.report(
+            Progress(HISTORY, "b", "one", *link, (run or (await self.check(link)).run,), images=self.standby_images)
+        )
 
     @property
     def has_segments(self) -> bool:
@@ -81,6 +85,24 @@ def test_y1_a_poll_is_answered_once_the_update_is_logged_without_a_timer_or_the_
             server.is_logged.set()
             await turns()
             assert ([one.data for one in poll.result().pieces], server.has_segments) == ([b"update"], False)
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_updates_are_offered_only_from_an_image_that_the_standby_has_run(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            server.images = ("shop-1", "shop-2")
+            server.write(BASE)
+            with pytest.raises(RequestRefused, match="shop-2"):
+                await source.poll(Question(HISTORY, *BASE))
+            await source.tick()
+        server.images = ()
+        async with server.running() as source:
+            assert (await server.check(BASE)).foreign_image == "shop-2"
+            server.images, server.standby_images = ("shop-1", "shop-2"), ("shop-2",)
+            await server.report(BASE)
+            assert (await source.poll(Question(HISTORY, *BASE))).through == 1
 
     asyncio.run(run(Server(directory)))
 

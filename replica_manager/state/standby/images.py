@@ -1,0 +1,69 @@
+"""Compares the images of a primary and its standby. Another image may misread an update, and no vote would show it."""
+
+import contextlib
+from collections.abc import Collection
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from replica_manager.admin.byzantine.verdict import confirmed
+from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
+from replica_manager.protocol.following import IMAGES_MAX, Images, Question, Text
+from replica_manager.records.standby_pair import Pair, StandbyError, as_primary
+from replica_manager.state.standby.judgement import blocking_image
+from replica_manager.state.standby.primary import ANSWER_S, ASK_S, Connections, Voters
+
+
+class Running(Struct, frozen=True):
+    """What a server or a cell runs."""
+
+    service: Text = ""
+    images: Images = ()
+
+
+def _ask(config: Config, servers: Connections, method: str, limit_s: float) -> list[Running]:
+    everyone = Voters(tuple(one.id for one in config.server), 1)
+    return list(servers.call_all(everyone, Running, method, limit_s, **asdict(Question("", 0, ""))).values())
+
+
+def running_on(standby: Config, servers: Connections, limit_s: float = ASK_S) -> Running:
+    """Ask a standby. Each server may have images of its own, so one's word counts, but it cannot crowd others out."""
+    found = _ask(standby, servers, "follow_check" if standby.cell.is_byzantine else "applier", limit_s)
+    service = confirmed((one.service for one in found if one.service), fault_model(standby.cell).confirmations)
+    images = {image for one in found for image in one.images[: IMAGES_MAX // len(found)]}
+    return Running(service or "", tuple(sorted(images)))
+
+
+def first_images(primary: Config, standby: Config, needed: int) -> tuple[str, ...]:
+    """Return the images of a new standby. Raises `StandbyError` unless the primary can supply it with updates."""
+    with contextlib.closing(Connections(primary)) as own, contextlib.closing(Connections(standby)) as other:
+        found, images = _ask(primary, own, "follow_check", ANSWER_S), running_on(standby, other, ANSWER_S).images
+    if not images:
+        raise StandbyError(f"cell {standby.cell.name} has no running domain", "see its `spare status`")
+    if image := blocking_image([min(set(one.images) - set(images), default="") for one in found], needed):
+        raise StandbyError(
+            f"cell {primary.cell.name} runs {image}, but {standby.cell.name} runs {', '.join(images)}",
+            f"name the same image in {standby.path} and repeat the command with --fresh, or run `spare standby detach`",
+        )
+    return images
+
+
+def require_on_standby(primary: Config, wanted: Collection[str]) -> None:
+    """Raise `StandbyError` if a roll-out of these images would stop the copying. Raises `ConfigError` too."""
+    pair = as_primary(primary)
+    if pair and pair.phase == "following" and (missing := _missing(primary, pair, set(wanted))):
+        hint = "run `spare standby detach`, roll the image out, and create the standby again"
+        raise StandbyError(
+            f"the standby {pair.standby} does not run {min(missing)}, and would get no more updates",
+            f"roll it out in cell {pair.standby} first" if primary.cell.is_byzantine else hint,
+        )
+
+
+def _missing(primary: Config, pair: Pair, wanted: set[str]) -> set[str]:
+    if (missing := wanted - set(pair.images)) and primary.cell.is_byzantine:
+        standby = load(primary.path.resolve().parent / pair.standby_file)
+        with contextlib.closing(Connections(standby)) as servers:
+            return missing - set(running_on(standby, servers).images)
+    return missing
