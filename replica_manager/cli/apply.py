@@ -61,9 +61,11 @@ def _started_config(config: "Config") -> "Config":
     from replica_manager.lab.directories import require_own, require_unmoved
     from replica_manager.lab.up import has_running_member, stored_config
     from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
+    from replica_manager.records.standby_pair import require_may_start
 
     require_own(config)
     require_unmoved(config)
+    require_may_start(config, fresh=False)
     started = stored_config(Path(config.cell.runtime_dir))
     if started is None or not has_running_member(config):
         raise ControlUnavailable(f"cell {config.cell.name} is not running", "start it: spare cell up")

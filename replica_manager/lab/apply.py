@@ -20,6 +20,7 @@ from replica_manager.lab.network.cell_network import network_of
 from replica_manager.lab.proxy_process import proxy_command, restart_proxy
 from replica_manager.lab.readiness import require_alive
 from replica_manager.lab.supervisor.process import ensure_supervisor, stop_supervisor
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
@@ -57,7 +58,7 @@ def plan_members(config: Config, *, restarts_all: bool) -> list[Step]:
         if isinstance(status, ControlError):
             message = f"{member_name(member)} does not answer: {status}"
             raise ControlUnavailable(message, "wait until `spare status` shows `serving`")
-        if restarts_all or status.get("release") != release() or "maintenance" not in status:
+        if restarts_all or status.get("release") != release() or not ("maintenance" in status or "applier" in status):
             step = Step(member, True, REQUESTED if restarts_all else NEW_RELEASE)
         else:
             found = _reload(config, member, dry_run=True)
@@ -120,7 +121,8 @@ def _restart(config: Config, member: MemberId, report: Reporter, limit_s: float)
     records.hold(kind, member.number)
     try:
         report(f"{name} is stopping")
-        if member.is_server and not config.cell.witnesses and not fault_model(config.cell).liars_max:
+        is_fenced = member.is_server and not config.cell.witnesses and not fault_model(config.cell).liars_max
+        if is_fenced and not paths.standby_notes(member.number).exists():
             send_command(config, member.number, "leave")  # the others would fence a former release that merely stops
         else:
             send(record.identity, signal.SIGTERM)
@@ -142,7 +144,7 @@ def _await_whole(config: Config, started: ProcessRecord | None, limit_s: float) 
             require_alive(started)
         view = look(config)
         gaps[:] = [*view.redundancy_gaps(), *(f"witness {one} does not answer" for one in view.witness_errors)]
-        return not gaps
+        return not gaps or view.state == view.shown_state == STANDBY
 
     if not wait_for(is_whole, limit_s, POLL_S):
         message = f"redundancy is not whole after {limit_s:g} s: {'; '.join(gaps)}"

@@ -178,6 +178,8 @@ def serving_server(config: Config) -> int:
         return min(serving, key=lambda server: (not is_local(config, MemberId.server(server)), server))
     if view.state == UNKNOWN and not view.answers:
         raise no_server_responds(config, view.silent)
+    if view.is_standby:
+        raise ControlUnavailable(f"cell {config.cell.name} is a standby", "take the state from its primary")
     reachable = "reachable " if view.elsewhere else ""
     remedy = "; if its quorum is lost, run `spare backup DIR --halted`" if fault_model(config.cell).liars_max else ""
     raise ControlUnavailable(

@@ -131,7 +131,8 @@ class Export:
         if is_own and point.attempt == self._attempt:
             self._vote, self._deadline = StateVote(point), TransferDeadline(self._looked_ms, self._settings.timeout_ms)
             self._cancelled.clear()
-            self.service_time_us = self._cell.last_timestamp_us
+            # Before its first request, a promoted standby has the primary's time only in `clock_start_us`.
+            self.service_time_us = self._cell.last_timestamp_us or max(0, self._cell.clock_start_us - 1)
 
     def on_state_digests(self, report: StateDigests, output: CoreOutput) -> None:
         """Record the part digests of a local or remote donor, and count the votes again."""

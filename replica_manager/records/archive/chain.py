@@ -26,7 +26,9 @@ class Link(NamedTuple):
         digest = bytes.fromhex(self.digest)
         for kind, sequence, time_us, _, data in records:
             if self.through < sequence <= through:
-                digest = sha256(digest + _FIELDS.pack(kind, sequence, time_us) + data).digest()
+                hasher = sha256(digest + _FIELDS.pack(kind, sequence, time_us))
+                hasher.update(data)
+                digest = hasher.digest()
         return Link(through, digest.hex())
 
     def contradicts(self, other: "Link") -> bool:

@@ -6,6 +6,7 @@ update, so the follower's memory does not grow with the number of servers that s
 """
 
 from collections import Counter
+from io import BytesIO
 
 from replica_manager.protocol.following import OFFER_BYTES, Offer, Piece
 from replica_manager.records.archive.chain import Link
@@ -37,12 +38,13 @@ class Collector:
         self._needed, self._size = needed, 0
         self._offers: dict[int, Offer] = {}
         self._records: list[Record] = []
-        self._parts: list[Piece] = []
+        self._kind, self._data = 0, BytesIO()
+        """Of the next record. Unlike a list of parts, this buffer becomes `bytes` without a second copy."""
 
     @property
     def offset(self) -> int:
         """How many bytes of the next record have been collected."""
-        return len(self._parts) * OFFER_BYTES
+        return self._data.tell()
 
     @property
     def is_full(self) -> bool:
@@ -77,8 +79,8 @@ class Collector:
 
     def _offset_in(self, piece: Piece) -> int:
         # After a cell restart in the default mode, one server may have an update, and another one its request.
-        if self._needed == 1 and self._parts and self._parts[0].kind != piece.kind:
-            self._parts = []
+        if self._needed == 1 and self._kind != piece.kind:
+            self._data = BytesIO()
         return self.offset
 
     def _agreed(self) -> Offer | None:
@@ -93,10 +95,11 @@ class Collector:
     def _accept(self, offer: Offer) -> None:
         records = []
         for piece in offer.pieces:
-            self._parts.append(piece)
+            self._kind = piece.kind
+            self._data.write(piece.data)
             if self.offset < piece.size:
                 return
-            data, self._parts = b"".join(one.data for one in self._parts), []
+            data, self._data = self._data.getvalue(), BytesIO()
             records.append(Record(Kind(piece.kind), piece.sequence, piece.time_us, "", data))
             self._size += len(data) + RECORD_BYTES
         self._records += records

@@ -51,8 +51,8 @@ def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest
 
 
 def for_standby(config: Config) -> Config:
-    """Return what a standby's first state must fit. With `pbft` and `rebft`, its clock continues the primary's."""
-    return replace(config, service=replace(config.service, clock_start_us=0)) if config.cell.is_byzantine else config
+    """Return what a standby's first state must fit. Its clock continues the primary's."""
+    return replace(config, service=replace(config.service, clock_start_us=0))
 
 
 def clock_warning(head: StateHead, config: Config, now_us: int) -> str:

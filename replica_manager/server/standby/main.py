@@ -15,11 +15,13 @@ from replica_manager.config.paths import CellPaths, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.protocol.applying import STANDBY, Place
+from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.control_roles import RULES
 from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.records.audit.chain import BORN
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
-from replica_manager.records.state_files.fitting import ImportedState, require_fit
+from replica_manager.records.state_files.fitting import ImportedState, for_standby, require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.server.control.event_stream import events_handler, read_log_handler
 from replica_manager.server.control.health_http import serve_health
@@ -107,7 +109,7 @@ class StandbyServer:
         self._state_file = stack.enter_context(contextlib.ExitStack())
         config, file = self._config, self._state_file.enter_context(OpenStateFile(imported.path))
         state = await asyncio.to_thread(file.verify)
-        require_fit(state, file.name, config, wall_us(), imported.digest)
+        require_fit(state, file.name, for_standby(config), wall_us(), imported.digest)
         self._marks.begin_import()
         remove_mark(self._paths.pause_mark(self._id))  # from the switch in which this cell ceased to be the primary
         connect, timeout_s = wrapper_connector(config, MemoryBuffer), config.timeouts.state_ms / 1000
@@ -139,6 +141,7 @@ class StandbyServer:
             await self._replicas.create()
             self._unloaded.clear()
             self._state_file.close()  # or its space would stay in use after its deletion
+            await self._replicas.require_lasting_state()
             self._marks.end_import()
         self._replicas.begin()
 
@@ -157,6 +160,7 @@ class StandbyServer:
         start_task(tend_audit(), tasks)
         start_task(watch_certificates(member_files(self._paths.keys, own), report), tasks)
         handlers = {
+            **dict.fromkeys(RULES, self._refuse),
             **self._applier.handlers(),
             **image_handlers(config, self._id),
             "status": lambda _: self._status(),
@@ -178,6 +182,10 @@ class StandbyServer:
         if address := next(one for one in config.server if one.id == self._id).admin_address:
             await serve_health(listening_address(config, own, parse_address(address)).text, self._status, report, stack)
         self._is_listening = True
+
+    def _refuse(self, _parameters: dict[str, Any]) -> None:
+        message = f"cell {self._config.cell.name} is a standby, which does not take this command"
+        raise RequestRefused("not_found", message, "run it for the primary, or after the promotion")
 
     def _status(self) -> dict[str, Any]:
         domains = [

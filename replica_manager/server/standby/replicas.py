@@ -91,6 +91,15 @@ class Replicas:
             await self._boot(replica, index, reuse_disk=False)
             await self._apply(replica, Segment(0, self._journal.place.through, []))
 
+    async def require_lasting_state(self) -> None:
+        """Boot one domain again, as a promotion does. Raises `ReplicaFailed` if it comes back without its state."""
+        replica = next(iter(self.all.values()))
+        through, replica.synced = replica.synced, -1
+        if await self._boot(replica, 0, reuse_disk=True) != through:
+            message = "the service loses its state when it restarts, so a promotion would lose it too"
+            raise ReplicaFailed(message, "make the adapter's `sync` write the state and the cursor to its disk")
+        replica.synced = through
+
     def begin(self) -> None:
         """Keep the domains current until `domains` is closed."""
         for replica in self.all.values():

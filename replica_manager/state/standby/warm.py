@@ -2,7 +2,7 @@
 
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,7 +21,7 @@ from replica_manager.protocol.health import SERVES
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.modes import mode_of
 from replica_manager.records.archive.chain import Link
-from replica_manager.records.archive.segment import Segment, encode_segment
+from replica_manager.records.archive.segment import Segment, encode_head, encode_records
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import Pair, StandbyError
 from replica_manager.records.state_files.fitting import ImportedState
@@ -76,7 +76,8 @@ class WarmTarget:
         # A server that cannot catch up gets them too. It refuses them, and raises the alarm.
         place = self._furthest()
         takers = [server for server, one in self._appliers.items() if one.place == place or server in self._errors]
-        taken = self._ask(takers, partial(self._send, encode_segment(segment), place, False), SEND_S)
+        parts = [encode_head(segment.after), *encode_records(segment.records, segment.through)]
+        taken = self._ask(takers, partial(self._send, parts, place, False), SEND_S)
         if not taken:
             raise self._failure("no server of the standby takes the updates")
 
@@ -138,10 +139,12 @@ class WarmTarget:
         reasons = (f"; server {server}: {error}" for server, error in sorted(self._errors.items()))
         return StandbyError(what + "".join(reasons), AGAIN)
 
-    def _send(self, data: bytes, after: Place, is_final: bool, server: int, client: ControlClient) -> Progress:
+    def _send(
+        self, parts: Iterable[bytes], after: Place, is_final: bool, server: int, client: ControlClient
+    ) -> Progress:
         upload, positions = secrets.token_hex(8), [one.place.through for one in self._appliers.values()]
-        for offset in range(0, len(data), PIECE_BYTES):
-            client.call("applier_upload", upload=upload, offset=offset, data=data[offset : offset + PIECE_BYTES])
+        for index, piece in enumerate(_pieces(parts)):
+            client.call("applier_upload", upload=upload, offset=index * PIECE_BYTES, data=piece)
         everywhere = min(positions) if len(positions) == len(self._servers) else 0
         answer = client.call("applier_append", upload=upload, after=after, everywhere=everywhere, is_final=is_final)
         return checked(answer, Progress, server)
@@ -156,9 +159,8 @@ class WarmTarget:
             after = self._appliers[server].place
             with connect(self._config, MemberId.server(source), SEND_S) as donor:
                 donor.stream_timeout_s = SEND_S
-                pieces = donor.stream("applier_read", after=after.through)
-                data = b"".join(checked(piece, bytes, source) for piece in pieces)
-            return self._send(data, after, is_final, server, client)
+                parts = (checked(one, bytes, source) for one in donor.stream("applier_read", after=after.through))
+                return self._send(parts, after, is_final, server, client)
 
         able = {server: one for server, one in self._appliers.items() if one.current_count or not one.is_settled}
         behind = [server for server, one in able.items() if one.place.through < goal.through]
@@ -214,6 +216,18 @@ class WarmTarget:
 
 class _Joining(ControlError):
     """The server has no state, and gets one as soon as the cell serves."""
+
+
+def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Cut a stream into pieces of `PIECE_BYTES` and a shorter rest, without a second copy of a large update."""
+    rest = bytearray()
+    for part in parts:
+        for offset in range(0, len(part), PIECE_BYTES):
+            rest += part[offset : offset + PIECE_BYTES]
+            if len(rest) >= PIECE_BYTES:
+                yield bytes(rest[:PIECE_BYTES])
+                del rest[:PIECE_BYTES]
+    yield bytes(rest)
 
 
 def _progress(server: int, client: ControlClient) -> Progress:
