@@ -110,7 +110,7 @@ def _guarantee_of_pair(view: CellView) -> Guarantee | None:
     if standby.waits and standby.state != "following" and view.state in SERVES:
         detail = "Clients get no replies until the standby follows again, or is detached."
         return Guarantee(level="critical", headline="Waiting for the standby", detail=detail)
-    detail = "The cell applies the updates of its primary, and serves no clients until it is promoted."
+    detail = "The cell serves no clients until it is promoted. Only its primary knows whether it keeps up."
     if view.is_standby and view.shown_state == "degraded":
         return Guarantee(level="warning", headline="Standby, but degraded", detail=detail)
     return Guarantee(level="ok", headline="Standby", detail=detail) if view.shown_state == "standby" else None

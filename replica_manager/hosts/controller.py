@@ -21,7 +21,7 @@ from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import host_config, layout_of, require_deployable
 from replica_manager.hosts.planner import Plan, make_plan
 from replica_manager.hosts.safety import check, leaving_out, unreachable_error, without_faulty_hosts
-from replica_manager.records.standby_pair import require_may_start
+from replica_manager.records.standby_pair import as_standby, require_may_start
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
@@ -56,7 +56,10 @@ def answer(step: str, question: bytes) -> Any:
     hosts_may_lie = fault_model(local.cell).liars_max > 0
     if step == "layout":
         if request.action != "stop":
-            require_may_start(local, fresh=request.discard_state or bool(request.state_file))
+            # With `pbft` and `rebft`, a standby's creation runs the role again after the bootstrap, without the file.
+            pair = as_standby(local) if hosts_may_lie and request.action == "deploy" else None
+            is_created = pair is not None and pair.phase == "creating"
+            require_may_start(local, fresh=request.discard_state or bool(request.state_file) or is_created)
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
         timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000

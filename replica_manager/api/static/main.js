@@ -164,6 +164,7 @@ async function choose(sequence) {
 
 function actions(isLive) {
   if (data.session.role !== "admin") return h("span.note", {}, data.session.limit);
+  if (data.cell.standby?.role === "standby" && !isByzantine(data.cell)) return null; // it has no active replicas
   // `disabled` would drop the focus when the connection is lost.
   const button = (label, name) => h("button", { type: "button", "aria-disabled": !isLive, onclick: () => isLive && ask(name) }, label);
   return [!isByzantine(data.cell) && button("Run a drill…", "drill"), button("Start a recovery…", "recovery")];
