@@ -53,7 +53,7 @@ class Pair(msgspec.Struct, frozen=True):
     is_fenced: bool = False
     """Whether all servers of the primary are known to refuse clients after the promotion."""
     last_position: Position = 0
-    """In the default mode, how far a planned switch has copied. Only one server of the standby may have got there."""
+    """How far the standby is known to have copied. A promotion with an earlier cut loses writes."""
     images: tuple[str, ...] = ()
     """What the standby ran when it was created."""
 

@@ -311,6 +311,7 @@ class ServerAssembly:
             lambda: self.domains.service(),
             lambda: core.stable,
             images=lambda: self.domains.images(),
+            delivered=lambda: core.cell.sequence,
         )
         start = {"is_born": self._log.member_state is MemberState.SERVING, "has_loss": self._log.has_loss}
         source = StandbySource(self._config, self._id, host, self.events.report, self._stack, **start)

@@ -181,12 +181,14 @@ def _vote(one: Explanation, result: tuple[str, str] | None) -> str:
 
 def quota(config: Config, quota_bytes: int) -> Mapping[str, Any]:
     """Sign the request with the operator's key."""
-    return quota_result(*give_request(config, encode_quota_request(quota_bytes), REQUEST_LIMIT_S))
+    payload = encode_quota_request(quota_bytes)
+    return quota_result(*give_request(config, payload, REQUEST_LIMIT_S, is_read=not quota_bytes))
 
 
 def outbox(config: Config, action: str, ids: Sequence[str]) -> Mapping[str, Any]:
     """Sign the request with the operator's key. No server can submit one."""
-    return outbox_result(*give_request(config, OperatorRequest(OUTBOX, action, ids).encode(), REQUEST_LIMIT_S))
+    payload = OperatorRequest(OUTBOX, action, ids).encode()
+    return outbox_result(*give_request(config, payload, REQUEST_LIMIT_S, is_read=action == "list"))
 
 
 def checkpoint(config: Config, timeout_s: float) -> Checkpoint:

@@ -129,8 +129,10 @@ def give_unordered(config: Config, membership: Membership, command: Command, slo
     return request.number, sorted(donors)
 
 
-def give_request(config: Config, payload: bytes, limit_s: float) -> tuple[Outcome, bytes]:
+def give_request(config: Config, payload: bytes, limit_s: float, *, is_read: bool = False) -> tuple[Outcome, bytes]:
     """Have the service execute a request of the operator. Return the outcome and reply that `f + 1` servers confirm.
+
+    If replies wait for a standby, so does this one (Y4), unless `is_read`.
 
     Raises:
         ControlError: as for `give_command`, or no result is confirmed after `limit_s`.
@@ -138,12 +140,24 @@ def give_request(config: Config, payload: bytes, limit_s: float) -> tuple[Outcom
     membership = current_membership(config)
     digest = base64.b64encode(_submit(config, membership, (payload,), None).digest).decode()
     results: dict[int, tuple[Outcome, bytes]] = {}
+    held: dict[int, tuple[Outcome, bytes]] = {}
+    goals: dict[int, int] = {}
 
     def ask(server: int, client: ControlClient) -> tuple[Outcome, bytes] | None:
         kind: Any = tuple[Outcome, bytes] | None
-        return cast("tuple[Outcome, bytes] | None", checked(client.call("result", request=digest), kind, server))
+        if server not in held and (found := checked(client.call("result", request=digest), kind, server)):
+            held[server] = found
+        if server in held and not is_read and (report := checked_report(client.call("status"), server)).awaits_standby:
+            goal = goals.setdefault(server, report.delivered)
+            if report.standby is None or report.standby.copied < goal:
+                return None
+        return held.get(server)
 
-    for _ in polls(limit_s, lambda: "too few servers report the same result", "it may still be executed"):
+    def failure() -> str:
+        is_held = goals.keys() - results.keys()
+        return "the standby has not confirmed the request" if is_held else "too few servers report the same result"
+
+    for _ in polls(limit_s, failure, "it may still be executed"):
         if not (waiting := [one.id for one in config.server if one.id in membership.weights.keys() - results.keys()]):
             break
         with contextlib.suppress(ControlError):  # those that have answered are not asked again

@@ -55,6 +55,8 @@ class Host(NamedTuple):
     until_logged: Callable[[], Awaitable[object]] | None = None
     """Waits until no crash can take back what the archive has now. None if it only gets such updates."""
     images: Callable[[], tuple[str, ...]] = tuple
+    delivered: Callable[[], int] = int
+    """In the default mode, a reply may leave before the earlier requests are stable, so it can be beyond `position`."""
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -180,10 +182,10 @@ class StandbySource:
             await self._store(_Note(history))
 
     async def retire(self, history: str, is_retired: bool, drains: bool = False, name: str = "") -> int:
-        """Refuse clients, also after a restart, or accept them again. Return the position.
+        """Refuse clients, also after a restart, or accept them again. Return a position that covers all replies.
 
-        With `drains`, wait until no request is open. A halted cell never gets there. With the standby's `name`, a server
-        that has not heard of it retires too.
+        With `drains`, wait until no request is open. A halted cell never gets there. With the standby's `name`, a
+        server that has not heard of it retires too.
         """
         async with self._lock:
             if name and history > self._note.history:
@@ -193,7 +195,7 @@ class StandbySource:
             await self._store(replace(self._note, is_retired=is_retired))
         if drains:
             await self._host.pause.drain({})
-        return self.position
+        return max(self.position, self._host.delivered())
 
     async def _store(self, note: _Note) -> None:
         if note == self._note:

@@ -35,6 +35,7 @@ from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.state.backups.collecting import voters_of
 from replica_manager.state.backups.writing import RETRY_DELAYS_S, export_with_retries
 from replica_manager.state.standby.follower import ROUND_S, Follower, retire
+from replica_manager.state.standby.images import first_images
 from replica_manager.state.standby.primary import ANSWER_S, ASK_S, Connections, Voters
 from replica_manager.state.standby.target import Promoted, Refused, Target
 from replica_manager.state.standby.voting import NewSocket, VotingTarget, change_pairing
@@ -45,6 +46,7 @@ from replica_manager.system.system_calls import release_large_blocks
 
 STALL_S, SALVAGE_S = 120.0, 15.0
 """How long a command waits for the standby to advance: usually, and if the operator has accepted a loss."""
+OUTDATED = "use the current copies of both cells' directories"
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +143,7 @@ class Cells:
             for server, run in runs.items():
                 servers.call(server, NoneType, "follow_report", **asdict(replace(anchor, runs=(run,))))
             self._target(pair, start).create(ImportedState(path, state.content_digest.hex()))
+        pair = replace(pair, images=first_images(self.primary, self.standby, voters.needed))
         remove_mark(standby_record(self.standby))  # It may have been a primary, whose state is gone now.
         return self._record(pair, phase="following")
 
@@ -243,7 +246,14 @@ class Cells:
         return self._record(pair, is_fenced=is_fenced), cut
 
     def _prepare_promotion(self, pair: Pair, accepts_loss: bool) -> Pair:
-        position = self._standby_position(pair)  # Without a standby, the operator must still be able to detach.
+        if pair.is_chosen:
+            position = self._standby_position(pair)
+        else:  # After a refusal here, the primary still serves, and the operator can still detach.
+            pair = replace(pair, last_position=self._reported_position(pair))
+            position = self._target(pair).rehearse()
+            if position < pair.last_position and not accepts_loss:
+                message = f"cell {pair.standby} had copied sequence {pair.last_position}, but is now at {position}"
+                raise StandbyError(message, "start all its servers, create the standby again, or add --accept-loss")
         try:
             return self._switch_as_planned(pair, SALVAGE_S if accepts_loss or pair.is_lossless else STALL_S)
         except Promoted:
@@ -261,6 +271,22 @@ class Cells:
                 self.report(f"warning: {error}")
         return pair
 
+    def _reported_position(self, pair: Pair) -> int:
+        """Return how far the primary has been told that the standby is; 0 if it does not answer."""
+        standings, needed = _standings(self.primary, pair)
+        if sum(one.relation == "detached" for one in standings) >= needed:
+            raise StandbyError(f"cell {pair.primary} says that {pair.standby} has been detached", OUTDATED)
+        told = (one.status for one in standings if one.status and one.status.history == pair.history)
+        return reached((one.copied for one in told), needed)
+
+    def is_seen_promoted(self, pair: Pair) -> bool:
+        """Return whether the standby answers, and has been promoted."""
+        try:
+            self._standby_position(pair)
+        except ControlError as error:
+            return isinstance(error, Promoted)
+        return False
+
     def _standby_position(self, pair: Pair) -> int:
         with contextlib.closing(self._target(pair)) as target:
             return (target.stated_position() if isinstance(target, VotingTarget) else target.position()).through
@@ -271,8 +297,8 @@ class Cells:
         self.report(f"stopping the writes of cell {pair.primary}")
         if pair.primary_id:
             pair = self._record(choose(pair, "promoting"))
-            self._catch_up(pair, change_pairing(self.primary, role=Role.ENDED).sequence, stall_s)
-            return replace(pair, is_lossless=True)
+            self._catch_up(pair, last := change_pairing(self.primary, role=Role.ENDED).sequence, stall_s)
+            return replace(pair, is_lossless=True, last_position=last)
         try:
             positions, _ = retire(self.primary, pair, stall_s, drains=True)
             if missing := [str(one.id) for one in self.primary.server if one.id not in positions]:
@@ -292,6 +318,12 @@ def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter
         standby = None
     else:
         choose(other, "detaching")
+    standings, needed = _standings(primary, pair)
+    if sum(one.status.history > pair.history for one in standings if one.status) >= needed:
+        raise StandbyError(f"cell {pair.primary} has a newer standby than {standby_record(primary)} shows", OUTDATED)
+    if standby and pair.phase == "following" and Cells(primary, standby, report).is_seen_promoted(pair):
+        hint = f"{OUTDATED}; if another cell runs in the standby's place, stop that one first"
+        raise StandbyError(f"cell {pair.standby} has been promoted, so {pair.primary} must not go on alone", hint)
     pair = write_pair(choose(pair, "detaching"), primary, standby)
     if pair.waits:
         try:
@@ -301,6 +333,17 @@ def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter
             raise StandbyError(f"the detachment is recorded, but replies still wait: {error}", hint) from error
     _tell_all(primary, pair, "follow_detach", report)
     write_pair(replace(pair, phase="detached"), primary, standby)
+
+
+def _standings(primary: Config, pair: Pair) -> tuple[list[Standing], int]:
+    """Return what the reachable servers know of the pair, and how many must agree. The primary may be lost."""
+    try:
+        voters = Voters(*voters_of(primary))
+    except ControlError:
+        return [], 1
+    with contextlib.closing(Connections(primary)) as servers:
+        found = servers.call_all(voters, Standing, "follow_check", **asdict(Question(pair.history, 0, "")))
+    return list(found.values()), voters.needed
 
 
 def _tell_all(primary: Config, pair: Pair, method: str, report: Reporter) -> None:

@@ -43,6 +43,9 @@ class Target(Protocol):
         The standby is then at `start.extended(segment.records, segment.through)`.
         """
 
+    def rehearse(self) -> int:
+        """Check that the standby could be promoted, and return its position. Raises `Promoted`. A follower may run."""
+
     def promote(self) -> int:
         """Make the standby serve, and return its last copied position. It can be repeated, and a follower may run."""
 

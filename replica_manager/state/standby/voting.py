@@ -66,15 +66,21 @@ class VotingTarget:
 
     def stated_position(self) -> Link:
         """Like `position`, without using the follower's key, for which a server keeps only one link."""
-        membership, name = self._membership(), self._config.cell.name
-        if membership.pairing.role is not Role.STANDBY:
-            raise Promoted(f"cell {name} has been promoted")
-        members = [one.id for one in self._config.server if one.id in membership.weights]
-        stated = ask_servers(self._config, lambda one, client: checked(client.call("copied"), Copied, one), members)
+        membership, name = self._standby_membership(), self._config.cell.name
+        stated = self._statements(membership)
         counts = Counter(Link(one.position, one.chain.hex()) for one in stated.values())
         if not (links := [one for one, count in counts.items() if count >= needed_count(self._config, membership)]):
             raise ControlUnavailable(f"too few servers of {name} state the same position", "see its `spare status`")
         return max(links)
+
+    def _statements(self, membership: Membership) -> dict[int, Copied]:
+        members = [one.id for one in self._config.server if one.id in membership.weights]
+        return ask_servers(self._config, lambda one, client: checked(client.call("copied"), Copied, one), members)
+
+    def _standby_membership(self) -> Membership:
+        if (membership := self._membership()).pairing.role is not Role.STANDBY:
+            raise Promoted(f"cell {self._config.cell.name} has been promoted")
+        return membership
 
     def _membership(self) -> Membership:
         membership = current_membership(self._config)
@@ -92,6 +98,16 @@ class VotingTarget:
                 message = f"the standby does not take the updates after {self._link.through}: {refusal}"
                 raise Refused("history", message) if refusal == following.OTHER_HISTORY else StandbyError(message)
             self._link = end
+
+    def rehearse(self) -> int:
+        """See `Target`. A new epoch needs all that a promotion does: the operator's key, a quorum, and its domains."""
+        config, membership = self._config, self._standby_membership()
+        if not membership.is_quorum(stated := self._statements(membership)):
+            message = f"cell {config.cell.name} could not serve: only {len(stated)} of its servers answer"
+            raise StandbyError(message, "see its `spare status`, and then repeat the command")
+        copied = change_pairing(config, epoch_min=membership.epoch + 1).copied
+        assert copied is not None
+        return copied.position
 
     def promote(self) -> int:
         """See `Target`."""
@@ -133,16 +149,18 @@ def commands_for(
         start, first = end, last
 
 
-def change_pairing(config: Config, **changes: Any) -> AgreementState:
+def change_pairing(config: Config, *, epoch_min: int = 0, **changes: Any) -> AgreementState:
     """Change a cell's pairing, unless it is so already. Return the state with which its newest epoch has begun.
+
+    A cell below `epoch_min` begins a new epoch even without a change.
 
     Raises:
         ControlError: the operator's key is missing, or the cell does not order the change.
     """
     signed_epoch, directory = -1, key_directory(config)
-    for _ in polls(EPOCH_S, lambda: f"cell {config.cell.name} has not changed its role", "repeat the command"):
+    for _ in polls(EPOCH_S, lambda: f"cell {config.cell.name} has not begun a new epoch", "repeat the command"):
         now = current_membership(config)
-        if (wanted := replace(now.pairing, **changes)) == now.pairing:
+        if (wanted := replace(now.pairing, **changes)) == now.pairing and now.epoch >= epoch_min:
             break
         if objection := now.pairing.objection_to(wanted):
             raise StandbyError(f"cell {config.cell.name}: {objection}")

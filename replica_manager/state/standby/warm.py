@@ -81,6 +81,24 @@ class WarmTarget:
         if not taken:
             raise self._failure("no server of the standby takes the updates")
 
+    def rehearse(self) -> int:
+        """See `Target`. Updates keep arriving, so the servers need not be current at the same moment."""
+        goal, counts, timer = self.position().through, dict[int, int](), LoadTimer(self._limit_s)
+        while True:
+            for server, one in (before := self._appliers).items():
+                if one.place.through >= goal and one.current_count > counts.get(server, 0):
+                    counts[server] = one.current_count
+            if not (shortage := self._shortage(counts.values(), goal)):
+                return goal
+            time.sleep(POLL_S)
+            self.position()
+            may_improve = any(
+                not before.get(server, one).is_settled or (server not in counts and one != before.get(server))
+                for server, one in self._appliers.items()
+            )
+            if not (may_improve and timer.left_s()):
+                raise self._failure(shortage)
+
     def promote(self) -> int:
         """See `Target`. A server that has missed the promotion joins the cell when this is repeated."""
         cut = self._recorded_cut()
@@ -197,10 +215,14 @@ class WarmTarget:
                 break
             time.sleep(POLL_S)
         counts = [one.current_count for one in self._appliers.values() if one.place == goal and one.current_count]
+        if (shortage := self._shortage(counts, goal.through)) and not self._has_manager:
+            raise self._failure(shortage)
+
+    def _shortage(self, counts: Collection[int], goal: int) -> str:
+        """Given the current domains of each server that has any, say why they could not vote. Empty if they could."""
         f, absent = self._config.cell.f, len(self._servers) - len(counts)
         needed = mode_of("spare", f).threshold(max(0, f - absent), has_unfenced_departure=absent > 0)
-        if sum(counts) < needed and not self._has_manager:
-            raise self._failure(f"{needed} replicas must be at position {goal.through}, but only {sum(counts)} are")
+        return f"{needed} replicas must be at position {goal}, but only {sum(counts)} are" * (sum(counts) < needed)
 
     def _wait_until_serving(self, told: Collection[int]) -> None:
         timer, silence = LoadTimer(self._limit_s), LoadTimer(SILENCE_S)

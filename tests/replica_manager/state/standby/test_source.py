@@ -26,6 +26,7 @@ class Server:
     """The part of a server that deals with the follower."""
 
     archive: UpdateArchive
+    delivered = 0
     images = standby_images = ("shop-1",)
 
     def __init__(self, directory: Path, repository: str = "") -> None:
@@ -40,6 +41,7 @@ class Server:
         self.is_logged.set()
         host = Host(self.pause, lambda one: setattr(self, "archive", one), str, until_logged=self.is_logged.wait)
         host = host._replace(images=lambda: self.images)
+        host = host._replace(delivered=lambda: self.delivered)
         async with contextlib.AsyncExitStack() as stack:
             self.source = StandbySource(self.config, 0, host, print, stack, is_born=is_born, has_loss=has_loss)
             if is_born:
@@ -151,6 +153,16 @@ def test_a_server_offers_nothing_across_a_gap_and_takes_part_again_behind_it(dir
                 await source.poll(Question(HISTORY, *BASE))
             await server.report(link)
             assert (await source.poll(Question(HISTORY, *link))).through == 6
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_a_retired_server_covers_the_replies_beyond_its_stable_prefix(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            server.write(BASE)
+            server.delivered = 3
+            assert await source.retire(HISTORY, is_retired=True, drains=True) == 3
 
     asyncio.run(run(Server(directory)))
 

@@ -1,0 +1,99 @@
+"""What `spare standby` checks before it makes a choice that cannot be taken back."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_append, encode_get
+from replica_manager.admin.byzantine.orders import give_request
+from replica_manager.lab.cell import kill_and_wait
+from replica_manager.protocol.control_errors import ControlTimeout
+from replica_manager.records.standby_pair import primary_record, standby_record
+from tests.operations.live_cell import LiveCell
+from tests.operations.test_point_in_time import append
+from tests.operations.test_standby_commands import MakeCell, copied, following, refusal, two_cells
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+def pair(make_cell: MakeCell, mode: str, *options: str) -> tuple[LiveCell, LiveCell, tuple[str, ...]]:
+    a, b = two_cells(make_cell, mode)
+    a.ok("standby", "create", str(b.directory), *options)
+    return a, b, ("standby", "promote", str(b.directory), "--yes")
+
+
+@contextlib.contextmanager
+def on_another_workstation(a: LiveCell, b: LiveCell) -> Iterator[None]:
+    records = {file: file.read_bytes() for file in (standby_record(a.config), primary_record(b.config))}
+    yield
+    for file, content in records.items():
+        file.write_bytes(content)
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_the_primary_goes_on_if_the_standby_could_not_serve(make_cell: MakeCell, mode: str) -> None:
+    a, b, promote = pair(make_cell, mode)
+    b.kill("server 1")
+    if mode == "pbft":
+        b.kill("server 2")
+    else:
+        shutil.rmtree(b.disk_of("s0.g1"))
+        kill_and_wait([b.domain_process("s0.g1")])
+        b.wait("the loss of the disk", lambda: b.call(0, "applier")["current_count"] == 1)
+    assert "stopping the writes" not in refusal(a, *promote)
+    append(a, "it still serves")
+    a.ok("standby", "detach", "--yes")
+
+
+def test_y9_an_outdated_record_does_not_promote_a_detached_standby(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "pbft", "--wait")
+    with on_another_workstation(a, b):
+        a.ok("standby", "detach", "--yes")
+    append(a, "only on the primary")
+    assert "has been detached" in refusal(a, *promote)
+    assert b.status(0)["is_standby"]
+
+
+def test_y9_an_outdated_record_detaches_neither_a_newer_nor_a_promoted_standby(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "spare")
+    old = standby_record(a.config).read_bytes()
+    a.ok("standby", "detach", "--yes")
+    a.ok("standby", "create", str(b.directory), "--fresh", "--yes")
+    with on_another_workstation(a, b):
+        standby_record(a.config).write_bytes(old)
+        assert "newer standby" in refusal(a, "standby", "detach", "--yes")
+    with on_another_workstation(a, b):
+        a.ok(*promote)
+    assert "has been promoted" in refusal(a, "standby", "detach", "--yes")
+    assert all(one["standby"]["is_retired"] for one in a.statuses())
+
+
+def test_a_standby_that_was_put_back_from_a_copy_is_not_called_complete(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "pbft", "--wait")
+    b.ok("cell", "down")
+    shutil.copytree(b.paths.state_dir, copy := b.directory / "copy")
+    b.ok("cell", "up")
+    with following(a, b):
+        copied(a, "acknowledged")
+    b.ok("cell", "down")
+    shutil.rmtree(b.paths.state_dir)
+    copy.rename(b.paths.state_dir)
+    b.ok("cell", "up")
+    assert "--accept-loss" in refusal(a, *promote)
+    assert "any later write is lost" in a.ok(*promote, "--accept-loss")
+
+
+def test_y4_the_operator_waits_too_and_a_crash_of_the_primary_loses_nothing(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "pbft", "--wait")
+    with pytest.raises(ControlTimeout):
+        give_request(a.config, encode_append(b"list", b"1"), 2)
+    with following(a, b):
+        give_request(a.config, encode_append(b"list", b"2"), 60)
+        processes = a.processes()
+        append(a, large := "3" * 100_000)  # The domains write it at once, and do not execute it again.
+        kill_and_wait(processes)
+    a.ok("cell", "up")  # usually with a gap
+    assert "no acknowledged write is lost" in a.ok(*promote)
+    assert b.send(encode_get(b"list"))[0].endswith(b"12" + large.encode())
