@@ -160,7 +160,8 @@ class StandbyServer:
         start_task(tend_audit(), tasks)
         start_task(watch_certificates(member_files(self._paths.keys, own), report), tasks)
         handlers = {
-            **dict.fromkeys(RULES, self._refuse),
+            # From the missing `follow_*` methods, a follower learns that this cell is no primary any more.
+            **{name: self._refuse for name in RULES if not name.startswith("follow_")},
             **self._applier.handlers(),
             **image_handlers(config, self._id),
             "status": lambda _: self._status(),
@@ -185,7 +186,7 @@ class StandbyServer:
 
     def _refuse(self, _parameters: dict[str, Any]) -> None:
         message = f"cell {self._config.cell.name} is a standby, which does not take this command"
-        raise RequestRefused("not_found", message, "run it for the primary, or after the promotion")
+        raise RequestRefused("refused", message, "run it for the primary, or after the promotion")
 
     def _status(self) -> dict[str, Any]:
         domains = [
