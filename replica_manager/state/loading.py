@@ -136,7 +136,7 @@ def running_images(config: Config) -> list[str]:
     if fault_model(config.cell).liars_max:  # one server must not choose what this machine runs
         return [config.service.image]
     domains = [one for one in order(config, "status").get("domains", ()) if one["role"] != "retired"]
-    return sorted({domain["image"] for domain in domains if domain["image"]}) or [config.service.image]
+    return sorted({domain["image"] for domain in domains if domain.get("image")}) or [config.service.image]
 
 
 def image_ids(config: Config, names: Iterable[str]) -> set[str]:

@@ -6,6 +6,7 @@ import pytest
 
 from exec_wrapper.examples.key_value_commands import decode_reply, encode_get, encode_stamp
 from replica_manager.lab.cell import write_config
+from replica_manager.state.loading import running_images
 from tests.operations import large_updates
 from tests.operations.live_cell import SERVICE, LiveCell
 from tests.operations.test_point_in_time import append, digest_of, service_lines
@@ -39,6 +40,7 @@ def test_a_standby_takes_new_settings_and_says_why_it_refuses_commands(make_cell
     a.ok("standby", "create", str(b.directory))
     for words in (["checkpoint"], ["recover"], ["disks", "list"], ["backup", str(b.directory / "backups")]):
         assert "is a standby" in refusal(b, *words)
+    assert running_images(b.config) == [b.config.service.image], "`spare service dump` asks this first"
     write_config(b.file, b.file.read_text().replace("boot_ms = 6", "boot_ms = 7"))
     assert "server 1 is back" in b.ok("cell", "apply", "--yes")
     assert "no member had to change" in b.ok("cell", "apply", "--yes")
