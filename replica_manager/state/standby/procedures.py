@@ -313,7 +313,7 @@ class Cells:
 
 def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter) -> None:
     """Let the primary go on alone. `standby` is None if its cell file is lost. Raises `ControlError` and `OSError`."""
-    other = standby and as_standby(standby)
+    other = as_standby(standby) if standby else None
     if other is None or other.history != pair.history:
         standby = None
     else:

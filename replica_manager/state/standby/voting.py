@@ -54,7 +54,7 @@ class VotingTarget:
 
     def position(self) -> Link:
         """See `Target`."""
-        client = self._session and self._session.client
+        client = self._session.client if self._session else None
         if client is None or client.membership.is_serving or len(client.core.connected) < client.membership.weak_count:
             self._link = self.stated_position()
             self._session = self._session or _Session(self._new_client())
