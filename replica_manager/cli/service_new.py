@@ -10,8 +10,10 @@ import click
 from images.services.schema import template_names
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import driver_option
+from replica_manager.cli.placement import DEPLOY_STEPS, announce_front, placement_options, read_placement
 
 if TYPE_CHECKING:
+    from replica_manager.hosts.new_cell import Placement
     from replica_manager.services.new_site import NewSite
 
 
@@ -50,6 +52,7 @@ class _Source(click.Choice[str]):
 )
 @click.option("--port", type=click.IntRange(1, 65535), help="The port on which the container serves plain HTTP.")
 @click.option("--offline", is_flag=True, help="Do not fetch the container image to examine it.")
+@placement_options
 def new(
     directory: Path,
     template: tuple[str, ...],
@@ -60,6 +63,13 @@ def new(
     env_files: tuple[Path, ...],
     port: int | None,
     offline: bool,
+    hosts: tuple[str, ...] = (),
+    expose_metrics: bool = False,
+    mode: str = "spare",
+    slot: int = 0,
+    domains: tuple[str, ...] = (),
+    address: str = "",
+    front_hosts: tuple[str, ...] = (),
 ) -> int:
     """Create a service description, cell file and secrets.
 
@@ -69,6 +79,8 @@ def new(
 
     sources = template  # The parameter's name is part of the Python interface.
     if set(sources) <= set(template_names()):
+        if hosts or expose_metrics or mode != "spare" or slot or domains or address or front_hosts:
+            raise click.UsageError(f"for an example, pass these options to `spare init --service {sources[-1]}`")
         if application or without or profiles or env_files or port:
             raise click.UsageError(
                 f"the example {sources[-1]} takes only --driver; for a directory, write ./{sources[-1]}"
@@ -82,9 +94,11 @@ def new(
     if origin.image and (profiles or env_files):
         raise click.UsageError("--profile and --env-file need a compose file; set variables in service.toml instead")
     choices = Choices(application or "", without, port)
-    site, report = create_compose_site(directory, origin, choices, driver, None if offline else ProgressLine().show)
+    placement = read_placement(hosts, expose_metrics, mode, slot, domains, address, front_hosts)
+    progress = None if offline else ProgressLine().show
+    site, report = create_compose_site(directory, origin, choices, driver, progress, placement.apply, placement.url)
     click.echo(report, nl=False)
-    return _announce(directory, site, [])
+    return _announce(directory, site, [], placement)
 
 
 def _image(sources: tuple[str, ...]) -> str:
@@ -100,12 +114,18 @@ def _image(sources: tuple[str, ...]) -> str:
     return ""
 
 
-def _announce(directory: Path, site: "NewSite", connect: list[str]) -> int:
+def _announce(directory: Path, site: "NewSite", connect: list[str], placement: "Placement | None" = None) -> int:
     for path in site.files:
         click.echo(f"created {path}")
     for path in site.missing_secrets:
         click.echo(f"missing {path}: write the API key or password into this file")
-    steps = [f"cd {shlex.quote(str(directory))}", "spare image build .", "spare cell up"]
-    steps += connect or ([] if site.has_gateway else [site.proxy_command])
-    click.echo("\n  ".join(["\nNext, as root:", *steps]) + ("" if connect else f"\nThen open {site.url}/"))
+    steps = [f"cd {shlex.quote(str(directory))}", "spare image build ."]
+    if placement and placement.hosts:
+        announce_front(placement.front)
+        steps += [*DEPLOY_STEPS, "spare status"]
+        url = placement.url
+    else:
+        steps += ["spare cell up", *(connect or ([] if site.has_gateway else [site.proxy_command]))]
+        url = "" if connect else site.url
+    click.echo("\n  ".join(["\nNext, as root:", *steps]) + (f"\nThen open {url}/" if url else ""))
     return ExitCode.OK

@@ -60,6 +60,34 @@ class NewFront(NamedTuple):
     """If not empty, the front is one for NFS."""
 
 
+class Placement(NamedTuple):
+    """Where a new cell runs. `create_cell` describes the fields."""
+
+    hosts: Sequence[Host]
+    exposes_metrics: bool
+    mode: str
+    slot: int
+    front: NewFront | None
+
+    @property
+    def url(self) -> str:
+        """The site's URL if it has an HTTPS front, or else the empty string."""
+        return f"https://{self.front.domains[0]}" if self.front and not self.front.nfs_allow else ""
+
+    def apply(self, text: str, *, is_database: bool = False) -> str:
+        """Adapt the text of a new one-machine cell in the default mode."""
+        hosts, exposes_metrics, mode, slot, front = self
+        if mode != "spare":
+            text = text.replace("two servers and a witness", "four servers", 1)
+            text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
+            text = re.sub(r"# The largest upload: .*\nrequest_bytes_max = .*\n", _BYZANTINE_UPLOAD, text)
+            text = re.sub(
+                r"\[updates\]\n#.*\napplied_timeout_ms = .*\n\n|(#.*\n)?stall_max_ms = .*\n", "", text
+            )  # no effect
+        text = spread(text, hosts, exposes_metrics, slot) if hosts else text
+        return _with_front(text, front, is_database=is_database) if front else text
+
+
 def create_cell(
     directory: Path,
     service: str,
@@ -91,21 +119,15 @@ def create_cell(
         DeployError, ServiceError: the hosts are unsuitable, or a file exists. Nothing was written.
         OSError: the directory cannot be written.
     """
+    placement = Placement(hosts, exposes_metrics, mode, slot, front)
 
     def place(text: str) -> str:
         if concurrent_writers:
             text = text.replace("concurrent_writers = false", "concurrent_writers = true")
-        if mode != "spare":
-            text = text.replace("two servers and a witness", "four servers", 1)
-            text = text.replace("[cell]\n", f'[cell]\nmode = "{mode}"\n', 1)
-            text = re.sub(r"# The largest upload: .*\nrequest_bytes_max = .*\n", _BYZANTINE_UPLOAD, text)
-            text = re.sub(r"\[updates\]\n#.*\napplied_timeout_ms = .*\n\n|stall_max_ms = .*\n", "", text)  # no effect
-        text = spread(text, hosts, exposes_metrics, slot) if hosts else text
-        return _with_front(text, front, is_database=service == "postgresql") if front else text
+        return placement.apply(text, is_database=service == "postgresql")
 
     if service in template_names():
-        url = f"https://{front.domains[0]}" if front and not front.nfs_allow else ""
-        return create_site(directory, service, driver, place, url, locale).files
+        return create_site(directory, service, driver, place, placement.url, locale).files
     if locale is not None:
         raise DeployError(f"the sample {service} has no choice of locale; nothing was written", "omit --locale")
     text = _CELL.format(

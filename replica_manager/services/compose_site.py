@@ -5,7 +5,8 @@ import os
 import shlex
 import shutil
 import stat
-from collections.abc import Mapping, Sequence
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -75,11 +76,18 @@ class Origin:
 
 
 def create_compose_site(
-    directory: Path, origin: Origin, choices: Choices, driver: str, progress: Report | None
+    directory: Path,
+    origin: Origin,
+    choices: Choices,
+    driver: str,
+    progress: Report | None,
+    adapt: Callable[[str], str] = str,
+    url: str = "",
 ) -> tuple[NewSite, str]:
     """Write a description, a cell file and secrets into `directory`. Return them, and a report for the operator.
 
-    `progress` follows the download of the image. If it is None, the image is not fetched.
+    `progress` follows the download of the image. If it is None, the image is not fetched. `adapt` and `url` are as
+    for `create_site`.
 
     Raises:
         ServiceError: the project cannot be converted, or a file exists. The message has all causes.
@@ -91,17 +99,28 @@ def create_compose_site(
     draft = convert(project, name, str(directory.resolve()), choices, notes) if project.services else None
     _require_no_refusal(project, notes)
     assert draft is not None
+    cell = container_cell(name, driver, f"127.0.0.1:{urlsplit(draft.description['url']).port or 80}", adapt)
+    settings = tomllib.loads(cell)
+    if url:
+        _set_url(draft, url)
     with ExitStack() as undo:
-        _examine(draft, progress, undo)
+        _examine(draft, settings["hypervisor"].get("image_dir", HypervisorSection().image_dir), progress, undo)
         _require_no_refusal(project, notes)
-        files = _write_site(directory, draft, driver, undo)
+        files = _write_site(directory, draft, cell, undo)
         for finding in check_description(directory / DESCRIPTION_FILE):
             text = f"{finding.message}; {finding.suggestion or 'change the compose file'}"
             notes.add("refused" if finding.severity == "error" else "check", draft.application, finding.path, text)
         _require_no_refusal(project, notes)
         undo.pop_all()
     add_file_imports(draft)
-    return NewSite(files, draft.description["url"], has_gateway=True), _report(draft, origin)
+    report = _report(draft, origin, is_on_hosts="kind" in settings["cell"])
+    return NewSite(files, draft.description["url"], has_gateway="gateway" in settings), report
+
+
+def _set_url(draft: Draft, url: str) -> None:
+    draft.description["url"] = url
+    advice = f"if the application has a setting for its own URL or its allowed hosts, adapt that to {url}"
+    draft.notes.add("check", draft.application, "environment", advice)
 
 
 def _read(origin: Origin, name: str, notes: Notes) -> Project:
@@ -113,7 +132,7 @@ def _read(origin: Origin, name: str, notes: Notes) -> Project:
     return read_project(paths, HostFiles(), origin.shell, notes, env_files, origin.profiles)
 
 
-def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
+def _examine(draft: Draft, image_dir: str, progress: Report | None, undo: ExitStack) -> None:
     """Report now what the build would find in the image, if that can be fetched."""
     name, notes = draft.application, draft.notes
     later = "was not examined; if it declares volumes that the project does not mount, import their data too"
@@ -124,8 +143,9 @@ def _examine(draft: Draft, progress: Report | None, undo: ExitStack) -> None:
     service = msgspec.convert(values, ServiceDescription)
     assert service.container is not None
     site = Path(draft.site)
-    catalog = _catalog(site, undo)
+    _make_directory(site, 0o777, undo)
     try:
+        catalog = _catalog(site / image_dir, undo)
         image = open_container(service.container, site, catalog, progress)
         replaced = [file["path"] for file in draft.description.get("file", [])]
         if obstacle := container_programs.obstacle(image, service.container, service.environment, replaced):
@@ -151,9 +171,8 @@ def _require_no_refusal(project: Project, notes: Notes) -> None:
         raise ServiceError(message, "See docs/serve/compose.md#what-is-refused.")
 
 
-def _catalog(site: Path, undo: ExitStack) -> Catalog:
+def _catalog(directory: Path, undo: ExitStack) -> Catalog:
     """Return the catalog that the site's build will use, so that its image is fetched only once."""
-    directory = site / HypervisorSection().image_dir
     _make_directory(directory.parent, 0o777, undo)
     if not directory.exists():
         directory.mkdir()
@@ -168,9 +187,8 @@ def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
         undo.callback(directory.rmdir)
 
 
-def _write_site(directory: Path, draft: Draft, driver: str, undo: ExitStack) -> tuple[Path, ...]:
+def _write_site(directory: Path, draft: Draft, cell: str, undo: ExitStack) -> tuple[Path, ...]:
     description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
-    cell = container_cell(description["name"], driver, f"127.0.0.1:{urlsplit(description['url']).port or 80}")
     contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
     contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
     require_absent(contents)
@@ -192,24 +210,25 @@ def _printable(line: str) -> str:
     return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in line)
 
 
-def _report(draft: Draft, origin: Origin) -> str:
-    notes = draft.notes
+def _report(draft: Draft, origin: Origin, *, is_on_hosts: bool) -> str:
+    notes, start = draft.notes, "spare deploy" if is_on_hosts else "spare cell up"
     parts = {
         "Read:": [f"  {_printable(os.path.relpath(path))}" for path in draft.project.sources],
         "Converted:": _lines(notes.of("converted"), draft.passwords),
         "Dropped:": _lines(notes.of("dropped"), draft.passwords),
         "Check:": _lines(notes.of("check"), draft.passwords),
-        "Existing data is not copied. To move it in, run this instead of the first `spare cell up`:": [
-            f"  {_printable(step)}" for step in _import_steps(draft, origin)
+        f"Existing data is not copied. To move it in, run this instead of the first `{start}`:": [
+            f"  {_printable(step)}" for step in _import_steps(draft, origin, is_on_hosts=is_on_hosts)
         ],
     }
     return "".join("\n".join([title, *lines, "\n"]) for title, lines in parts.items() if lines)
 
 
-def _import_steps(draft: Draft, origin: Origin) -> list[str]:
+def _import_steps(draft: Draft, origin: Origin, *, is_on_hosts: bool) -> list[str]:
     if not draft.imports:
         return []
     load = shlex.join(["spare", "service", "import", *draft.imports])
+    load += " --to old-data/site.state && spare restore old-data/site.state" if is_on_hosts else ""
     if origin.image:
         return [f"{load}  # after you have copied the volumes there"]
     words = ["docker", "compose"]

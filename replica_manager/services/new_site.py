@@ -227,10 +227,12 @@ def require_absent(paths: Iterable[Path]) -> None:
         raise ServiceError(f"{', '.join(existing)} already {verb}; nothing was written.", "Name another directory.")
 
 
-def container_cell(name: str, driver: str, address: str) -> str:
-    """Return the file of a cell for the image `name`, which `spare cell up` alone serves at `address`."""
-    cell = _CELL.format(cell=name, image=name, driver=driver, isolation=_isolation(driver))
-    return locate_pages(cell + _RESTART_TIME + _GATEWAY.format(address=address) + "always = true\n")
+def container_cell(name: str, driver: str, address: str, adapt: Callable[[str], str] = str) -> str:
+    """Return the file of a cell for the image `name`. On one machine, `spare cell up` alone serves it at `address`."""
+    cell = adapt(_CELL.format(cell=name, image=name, driver=driver, isolation=_isolation(driver)) + _RESTART_TIME)
+    if "kind" not in tomllib.loads(cell)["cell"]:
+        cell += _GATEWAY.format(address=address) + "always = true\n"
+    return locate_pages(cell)
 
 
 def _isolation(driver: str) -> str:

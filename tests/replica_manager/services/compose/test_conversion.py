@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from images.services.secrets import read_secret
 from replica_manager.cli.service_new import new
 from replica_manager.config.loader import load
+from replica_manager.hosts.errors import DeployError
 from replica_manager.lab.proxy_process import has_plain_proxy
 from replica_manager.services.errors import ServiceError
 
@@ -327,3 +328,23 @@ def test_a_mount_that_no_copy_includes_is_reported() -> None:
     _, output = convert(web(volumes=["a:/a", "b:/a/b", "d:/t/d"], tmpfs="/t") | {"migrate": job})
     assert [line.split(": ")[2] for line in output.splitlines() if "may miss" in line] == ["/a/c", "/t/d"]
     assert "spare service import --files /a=old-data/a\n" in output
+
+
+@pytest.mark.parametrize("place", ["--hosts a,b,c", "--hosts a,b,c,d --mode rebft --front-hosts e,f"])
+def test_a_project_is_converted_for_hosts_with_a_front(place: str) -> None:
+    service, report = convert(SHOP, *f"{place} --slot 1 --domain shop.test --address 192.0.2.200".split())
+    cell = load(Path("sites/shop/spare.toml"))
+    assert (cell.cell.kind, cell.cell.slot, cell.server[1].host) == ("hosts", 1, "b")
+    assert (service["url"], cell.front.address, cell.gateway.always) == ("https://shop.test", "192.0.2.200", False)
+    assert "--to old-data/site.state && spare restore old-data/site.state\n" in report
+    assert "terms of service" in report
+    assert "cell up" not in report
+    assert report.endswith("  spare deploy\n  spare status\nThen open https://shop.test/\n")
+
+
+def test_unsuitable_hosts_leave_no_files() -> None:
+    with pytest.raises(DeployError, match="odd number of hosts"):
+        convert(SHOP, "--hosts", "a,b")
+    result = CliRunner().invoke(new, ["sites/shop", "--from", "wordpress", "--hosts", "a,b,c"])
+    assert "spare init --service wordpress" in result.output
+    assert not Path("sites").exists()
