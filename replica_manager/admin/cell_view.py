@@ -110,7 +110,13 @@ class CellView:
 
     @property
     def shown_state(self) -> str:
-        """Like `state`, but in every mode, a standby that works is `standby` if it is whole, and else `degraded`."""
+        """Like `state`, but in every mode, a standby that works is `standby` if it is whole, and else `degraded`.
+
+        A former primary is `not_serving`, even if its servers still agree.
+        """
+        retired = sum(bool((one.get("standby") or {}).get("is_retired")) for one in self.answers.values())
+        if self.verdict and retired >= self.verdict.needed:
+            return "not_serving"
         if not self.is_standby or self.state not in ("serving", STANDBY):
             return self.state
         members = {*(self.state_of(one.id) for one in self.config.server), *self.witnesses.values()}

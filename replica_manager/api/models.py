@@ -167,7 +167,7 @@ class Standby(Model):
     """The primary's last sequence number that the standby has."""
     name: str | None
     state: str | None
-    """`following`, `lagging`, `silent`, `refused` or `taken_over`."""
+    """`following`, `lagging`, `silent`, `creating`, `refused` or `taken_over`."""
     waits: bool | None
     behind: int | None
     """Ordered requests that the standby lacks."""

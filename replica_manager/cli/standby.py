@@ -1,5 +1,6 @@
 """`spare standby`."""
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -61,9 +62,10 @@ def create(
         plan += [f"make {own} answer only while {name} and the follower run"] * waits
         if not confirm_plan(plan, yes=yes or not is_replaced, dry_run=dry_run):
             return ExitCode.OK
-        if pair is None or is_new:
-            pair = cells.create(partial(_start, cells, options, fresh=fresh))
-        pair = cells.activate(pair, partial(_connect, cells, options), waits=waits)
+        with cells.creating() if is_new else nullcontext():
+            if pair is None or is_new:
+                pair = cells.create(partial(_start, cells, options, fresh=fresh))
+            pair = cells.activate(pair, partial(_connect, cells, options), waits=waits)
     click.echo(f"cell {name} is the standby of {own}")
     if not cells.primary.cell.kind == cells.standby.cell.kind == "hosts":
         click.echo(f"keep `spare standby follow {place}` running" + "; replies wait for it" * pair.waits)
@@ -126,22 +128,29 @@ def detach(settings: Settings, options: "Options", yes: bool, dry_run: bool) -> 
     Replies stop waiting, and the standby can no longer be promoted. It need not be reachable.
     """
     from replica_manager.config.findings import ConfigError
-    from replica_manager.config.loader import load
     from replica_manager.hosts.standby import finish_pair
-    from replica_manager.records.standby_pair import StandbyError, as_primary, choose, locked
+    from replica_manager.records.standby_pair import (
+        StandbyError,
+        as_primary,
+        choose,
+        locked,
+        other_cell,
+        standby_record,
+    )
     from replica_manager.state.standby import procedures
 
     config, report = settings.load(), progress()
     with locked(config):
         if (pair := as_primary(config)) is None:
-            raise StandbyError(f"cell {config.cell.name} has no standby", "run this command in the primary's directory")
+            hint = "run this command in the primary's directory; if it has lost its record, copy the standby's to it"
+            raise StandbyError(f"cell {config.cell.name} has no standby according to {standby_record(config)}", hint)
         choose(pair, "detaching")
         if not confirm_plan([f"give up the standby {pair.standby} for good"], yes=yes, dry_run=dry_run):
             return ExitCode.OK
         other = None
         try:
-            other = load(config.path.resolve().parent / pair.standby_file)
-        except ConfigError:
+            other = other_cell(config, pair)
+        except (ConfigError, StandbyError):
             report(f"warning: {pair.standby_file} cannot be read; never promote that cell from another workstation")
         procedures.detach(config, other, pair, report)
         finish_pair(config, other, options, report)

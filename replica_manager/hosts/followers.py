@@ -17,7 +17,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki.distribution import distribute
 from replica_manager.admin.pki.operators import ensure_follower, follower_file, revoke_follower
 from replica_manager.config.key_files import DEFAULT_OPERATOR, HANDOVERS, MEMBERSHIP, REVOKED
-from replica_manager.config.loader import load, read_text
+from replica_manager.config.loader import read_text
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.config.signing_files import party_directory
@@ -28,7 +28,7 @@ from replica_manager.hosts.facts import Package, Request
 from replica_manager.hosts.front.gateways import server_hosts, unit_tasks
 from replica_manager.hosts.front.installation import Unit
 from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
-from replica_manager.records.standby_pair import as_primary, as_standby
+from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 HOST_FILE = "follower-host"
@@ -78,12 +78,17 @@ def followers_of(config: Config, request: Request, options: Options, report: Rep
     Raises:
         ConfigError, DeployError, StandbyError: the other cell's file cannot be read, or the host is unsuitable.
     """
-    found, beside = [], config.path.resolve().parent
+    found = []
     if (pair := as_primary(config)) and pair.phase == "following":
-        found.append(Follower(config, load(beside / pair.standby_file), request, options, report))
+        found.append(Follower(config, other_cell(config, pair), request, options, report))
     if (pair := as_standby(config)) and (pair.phase == "following" or (key_directory(config) / HOST_FILE).exists()):
-        is_gone = pair.phase != "following" and not (beside / pair.primary_file).exists()
-        found.append(Follower(None if is_gone else load(beside / pair.primary_file), config, request, options, report))
+        try:
+            primary = other_cell(config, pair)
+        except StandbyError:
+            if pair.phase == "following":
+                raise
+            primary = None
+        found.append(Follower(primary, config, request, options, report))
     return found
 
 

@@ -44,6 +44,7 @@ class Progress(Struct, frozen=True):
     version: int
     """The newest protocol version that it may use."""
     images: tuple[str, ...] = ()
+    is_disk_full: bool = False
 
 
 class Piece(Struct, frozen=True, forbid_unknown_fields=True):

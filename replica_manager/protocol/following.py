@@ -40,6 +40,8 @@ class StandbyStatus(Struct, frozen=True):
     """Why the follower does not copy. Without a `refusal`, it may pass, as when the standby is unreachable."""
     is_retired: bool = False
     """Whether this server refuses clients, because the standby takes over."""
+    is_creating: bool = False
+    """Whether `spare standby create` is at work, so that a lag and a missing follower are no faults."""
 
 
 class Question(Struct, frozen=True):

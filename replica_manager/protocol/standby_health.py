@@ -3,7 +3,7 @@
 from replica_manager.protocol.following import StandbyStatus
 from replica_manager.protocol.health import span_text
 
-STATES = ("following", "lagging", "silent", "refused", "taken_over")
+STATES = ("following", "lagging", "silent", "creating", "refused", "taken_over")
 """If several apply, the last one counts."""
 
 
@@ -13,6 +13,8 @@ def state_of(standby: StandbyStatus, lag_alarm_s: float) -> str:
         return "taken_over"
     if standby.refusal:
         return "refused"
+    if standby.is_creating:
+        return "creating"
     if standby.report_age_s >= lag_alarm_s:
         return "silent"
     return "lagging" if standby.lag_s >= lag_alarm_s or standby.problem else "following"
@@ -26,6 +28,8 @@ def describe(standby: StandbyStatus, state: str) -> str:
             return f"{name} takes this cell's place, and this cell refuses clients"
         case "refused":
             return f"{name} gets no more updates ({standby.refusal}): {standby.problem}"
+        case "creating":
+            return f"{name} is being created, and does not protect this cell yet"
         case "silent":
             return f"{name} {lag}; its follower has not reported for {_span(standby.report_age_s)}"
         case _:

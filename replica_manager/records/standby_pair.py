@@ -12,6 +12,7 @@ from typing import Literal
 
 import msgspec
 
+from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position
 from replica_manager.protocol.control_errors import ControlError
@@ -125,6 +126,17 @@ def as_standby(config: Config) -> Pair | None:
     return pair if pair and pair.standby == config.cell.name else None
 
 
+def other_cell(config: Config, pair: Pair) -> Config:
+    """Load the other cell of a pair. Raises `StandbyError` if it is not at the recorded place, and `ConfigError`."""
+    is_primary = config.cell.name == pair.primary
+    name, relative = (pair.standby, pair.standby_file) if is_primary else (pair.primary, pair.primary_file)
+    file = config.path.resolve().parent / relative
+    if file.exists() and (other := load(file)).cell.name == name:
+        return other
+    hint = f"if a directory has moved, repeat `spare standby create` for {pair.primary} with the standby's current path"
+    raise StandbyError(f"cell {name} is no longer at {file}", hint)
+
+
 def write_pair(pair: Pair, primary: Config, standby: Config | None) -> Pair:
     """Store the record durably, and return it. Raises `OSError`."""
     for file in (standby_record(primary), *([primary_record(standby)] if standby else [])):
@@ -164,4 +176,6 @@ def _read(file: Path) -> Pair | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise StandbyError(f"{file} cannot be read: {error}", "the other cell's directory has a copy") from error
+        copy = "*.primary.json" if file.name.endswith(".standby.json") else "*.standby.json"
+        hint = f"replace it with a copy of {copy} from the other cell's directory"
+        raise StandbyError(f"{file} cannot be read: {error}", hint) from error

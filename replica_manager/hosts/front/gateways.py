@@ -21,7 +21,7 @@ from images.services.gateway import SETTINGS_FILE, GatewaySettings
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import remote_client
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
-from replica_manager.config.loader import load, read_text
+from replica_manager.config.loader import read_text
 from replica_manager.config.member_rules import ANY_ADDRESS
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
@@ -36,7 +36,7 @@ from replica_manager.hosts.layout import host_config
 from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.records.standby_pair import as_primary, as_standby
+from replica_manager.records.standby_pair import as_primary, as_standby, other_cell
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.system.durable_files import replace_file
 
@@ -238,14 +238,14 @@ class Gateways:
         if not fault_model(config.cell).has_proxy:
             return None
         if (pair := as_primary(config)) and pair.phase == "following":
-            standby = load(config.path.resolve().parent / pair.standby_file)
+            standby = other_cell(config, pair)
             if client not in trusted_membership(key_directory(standby)).client_keys:
                 hint = f'add "{client}" to `clients` in {standby.path}, and deploy that cell first'
                 raise DeployError(f"the proxy {client_name(number)} has no key in the standby {pair.standby}", hint)
             return standby
         if (pair := as_standby(config)) and pair.phase in ("creating", "following"):
             # After a switch, clients may still come through the proxies of the former primary.
-            primary = load(config.path.resolve().parent / pair.primary_file)
+            primary = other_cell(config, pair)
             return primary if client in trusted_membership(key_directory(primary)).client_keys else None
         return None
 

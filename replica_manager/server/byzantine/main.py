@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from agreement.pbft.certificates import Signatures
-from agreement.pbft.membership import Membership
+from agreement.pbft.membership import Membership, Role
 from agreement.pbft.messages import RANDOM_BYTES
 from replica_manager.byzantine.configured import differences, settings_of
 from replica_manager.byzantine.core import ByzantineCore
@@ -30,6 +30,7 @@ from replica_manager.server.byzantine.control import open_endpoints
 from replica_manager.server.byzantine.log import ServerKeys, ServerLog
 from replica_manager.server.byzantine.ports import Ports
 from replica_manager.server.byzantine.shell import ByzantineServer
+from replica_manager.server.byzantine.standby_service import StandbyService
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.domains.local_domains import ConnectLink, wrapper_connector
@@ -160,6 +161,7 @@ class _Assembly:
             lambda: server.service,
             until_logged=self._until_logged,
             images=server.domains.images,
+            has_handed_over=lambda: core.membership.pairing.role is Role.ENDED,
         )
         self._standby = StandbySource(
             config, self._id, host, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss
@@ -258,6 +260,9 @@ class _Assembly:
         sizes = {"frame_bytes_max": agreed.frame_bytes_max, "state_part_bytes_max": agreed.state_part_bytes_max}
         config = replace(self._config, limits=replace(self._config.limits, **sizes))
         connect = wrapper_connector(config, MemoryBuffer, watch)
+        if membership.pairing.role is Role.STANDBY:
+            directory = self._paths.state("server", self._id)
+            connect = StandbyService(directory, connect, is_new=imported is not None).connect
         if imported is None:
             return connect, None
         from replica_manager.server.byzantine.importing import open_import

@@ -14,6 +14,7 @@ class _Order(msgspec.Struct):
     history: Digest
     name: Text = ""
     drains: bool = False
+    is_creating: bool = False
 
 
 def follow_handlers(source: StandbySource, is_serving: Callable[[], bool]) -> dict[str, Handler]:
@@ -24,6 +25,7 @@ def follow_handlers(source: StandbySource, is_serving: Callable[[], bool]) -> di
 
     return {
         "follow_attach": lambda given: source.attach(order(given).history, order(given).name),
+        "follow_creating": lambda given: source.note_creating(order(given).is_creating),
         "follow_detach": lambda given: source.detach(order(given).history),
         "follow_retire": lambda given: source.retire(
             order(given).history, is_retired=True, drains=order(given).drains, name=order(given).name

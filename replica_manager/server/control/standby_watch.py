@@ -33,7 +33,7 @@ class StandbyWatch:
     def look(self) -> None:
         """Call this every `LOOK_S`."""
         standby, limit_s, former = self._status(), self._lag_alarm_s(), self._state
-        if standby is None or not standby.problem:
+        if standby is None or standby.is_creating or not standby.problem:
             self._worked_s = self._clock_s()
         if standby is None:
             self._state = ""

@@ -47,8 +47,8 @@ class Applier:
     def progress(self) -> Progress:
         """Return how far this server has come."""
         notes, replicas, version = self._journal.notes, self._replicas, self._config.cell.speak_at_most
-        images = replicas.domains.images()
-        return Progress(notes.place, len(replicas.current), replicas.is_settled, notes.is_sealed, version, images)
+        facts = version, replicas.domains.images(), self._journal.is_disk_full()
+        return Progress(notes.place, len(replicas.current), replicas.is_settled, notes.is_sealed, *facts)
 
     def health(self) -> Health:
         """Return the state `starting` until each domain has booted or failed."""

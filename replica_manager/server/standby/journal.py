@@ -14,6 +14,8 @@ from replica_manager.server.storage.archive_files import ArchiveFiles
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
 START_OVER = "replace the standby with `spare standby create`"
+PROMOTION_BYTES = 4 * 1024 * 1024
+"""The free space without which a server could not even begin its log."""
 
 
 class Notes(msgspec.Struct, frozen=True):
@@ -45,13 +47,18 @@ class Journal:
         try:
             self.notes = msgspec.json.decode(file.read_bytes(), type=Notes)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise ArchiveError(f"{file} is damaged: {error}", START_OVER) from error
+            hint = f"{START_OVER}; to promote it from its other servers, move {file.parent.parent} away"
+            raise ArchiveError(f"{file} is damaged: {error}", hint) from error
         self._note_unnoted()
 
     @property
     def place(self) -> Place:
         """The end of the journal."""
         return self.notes.place
+
+    def is_disk_full(self) -> bool:
+        """Return whether a promotion would fail for lack of space."""
+        return shutil.disk_usage(self._file.parent).free < PROMOTION_BYTES
 
     def append(self, after: Place, segment: Segment, *, is_final: bool = False) -> None:
         """Store a segment that follows `after`. Raises `ArchiveError` unless the journal ends exactly there."""

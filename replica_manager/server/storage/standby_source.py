@@ -41,6 +41,10 @@ from replica_manager.system.event_loop import Report
 
 NOTE_FILE = "follower.json"
 LINKS_MAX = SAMPLES_MAX = 1024
+NOTED_LAG_S = 5.0
+"""A longer lag is noted on disk, so that a restart does not hide it."""
+CREATING_S = 30.0
+"""The alarms wait for this long after the last sign of `spare standby create`."""
 
 
 class Host(NamedTuple):
@@ -57,6 +61,8 @@ class Host(NamedTuple):
     images: Callable[[], tuple[str, ...]] = tuple
     delivered: Callable[[], int] = int
     """In the default mode, a reply may leave before the earlier requests are stable, so it can be beyond `position`."""
+    has_handed_over: Callable[[], bool] = bool
+    """With `pbft` and `rebft`, a planned switch ends the service by a new membership, and retires no server."""
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -70,6 +76,8 @@ class _Note(msgspec.Struct, frozen=True):
     """What the standby runs or has run. An image that was rolled out understands the updates of its predecessors."""
     foreign_image: str = ""
     """Counts while no domain is connected, as after a restart."""
+    lacking: tuple[Position, float] = (0, 0.0)
+    """The oldest position that the standby lacked, and when this server was there by the wall clock."""
 
 
 class StandbySource:
@@ -99,6 +107,10 @@ class StandbySource:
         """Recent links to which this server's updates lead from the noted one."""
         self._samples: list[tuple[int, float]] = []
         """Positions that the standby lacks, and when this server was there."""
+        if self._note.lacking[0] > self._note.copied:
+            position, since_s = self._note.lacking
+            self._samples.append((position, time.monotonic() - max(0.0, time.time() - since_s)))
+        self._creating_until_s = 0.0
         self._progress: Progress | None = None
         self._reported_s, self._lock, self._stack = time.monotonic(), asyncio.Lock(), contextlib.AsyncExitStack()
         stack.push_async_callback(self._stack.aclose)
@@ -154,6 +166,16 @@ class StandbySource:
             self._samples.append((self.position, time.monotonic()))
         if self._archive is not None:
             await self._archive.flush()
+        await self._note_lag()
+
+    async def _note_lag(self) -> None:
+        async with self._lock:
+            if not self._samples or self._note.lacking[0] > self._note.copied:
+                return
+            position, since_s = self._samples[0]
+            if (lag_s := time.monotonic() - since_s) >= NOTED_LAG_S:
+                with contextlib.suppress(RequestRefused):  # The next tick tries again.
+                    await self._store(replace(self._note, lacking=(position, time.time() - lag_s)))
 
     def status(self) -> StandbyStatus | None:
         """Return None if the cell has no standby."""
@@ -164,7 +186,8 @@ class StandbySource:
         found = StandbyStatus(note.name, note.history, note.copied, self.position - note.copied, *ages_s)
         if last is not None:
             found = replace(found, follower=last.follower, refusal=last.refusal, problem=last.problem)
-        return replace(found, is_retired=note.is_retired)
+        is_retired = note.is_retired or self._host.has_handed_over()
+        return replace(found, is_retired=is_retired, is_creating=now_s < self._creating_until_s)
 
     # -- for the operator ------------------------------------------------------------------------------------------
 
@@ -175,6 +198,10 @@ class StandbySource:
                 raise RequestRefused("no_effect", f"this cell has been replaced by its standby {self._note.name}")
             await self._store(_Note(history, name, "followed"))
         return self._run
+
+    def note_creating(self, is_creating: bool) -> None:
+        """Take a sign of life from `spare standby create`, or note its end."""
+        self._creating_until_s = time.monotonic() + CREATING_S if is_creating else 0.0
 
     async def detach(self, history: str) -> None:
         """Keep no more updates. The note stays, so that a follower that still runs cannot undo this."""

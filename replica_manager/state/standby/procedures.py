@@ -3,8 +3,9 @@
 import contextlib
 import os
 import secrets
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import NoneType
 
@@ -78,7 +79,14 @@ class Cells:
         return pair
 
     def _record(self, pair: Pair, **changes: object) -> Pair:
-        return write_pair(replace(pair, **changes), self.primary, self.standby)
+        return write_pair(self._located(replace(pair, **changes)), self.primary, self.standby)
+
+    def _located(self, pair: Pair) -> Pair:
+        """A directory may have been moved since the last command."""
+        own, other = self.primary.path.resolve(), self.standby.path.resolve()
+        return replace(
+            pair, standby_file=os.path.relpath(other, own.parent), primary_file=os.path.relpath(own, other.parent)
+        )
 
     # -- create ------------------------------------------------------------------------------------------------
 
@@ -121,6 +129,25 @@ class Cells:
 
         return [name for name, value in settings(self.primary).items() if value != settings(self.standby)[name]]
 
+    @contextlib.contextmanager
+    def creating(self) -> Iterator[None]:
+        """Hold back the primary's alarms about a new standby. They return by themselves if this process dies."""
+        everyone, is_over = Voters(tuple(one.id for one in self.primary.server), 1), threading.Event()
+
+        def tell() -> None:
+            with contextlib.closing(Connections(self.primary)) as servers:
+                while not is_over.is_set():
+                    servers.call_all(everyone, NoneType, "follow_creating", history="", is_creating=True)
+                    is_over.wait(ASK_S)
+                servers.call_all(everyone, NoneType, "follow_creating", history="", is_creating=False)
+
+        thread = start_thread(tell)
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.result()
+
     def create(self, start: Callable[[ImportedState], object]) -> Pair:
         """Have the primary keep its updates, take a backup, and `start` the standby from it."""
         pair, voters = self._new_pair(), Voters(*voters_of(self.primary))
@@ -148,15 +175,10 @@ class Cells:
         return self._record(pair, phase="following")
 
     def _new_pair(self) -> Pair:
-        former, paths = as_primary(self.primary), (self.primary.path.resolve(), self.standby.path.resolve())
+        former = as_primary(self.primary)
         number = max(time.time_ns(), int(former.history[:16], 16) + 1 if former else 0)
-        pair = Pair(
-            f"{number:016x}{secrets.token_hex(24)}",
-            self.primary.cell.name,
-            self.standby.cell.name,
-            standby_file=os.path.relpath(paths[1], paths[0].parent),
-            primary_file=os.path.relpath(paths[0], paths[1].parent),
-        )
+        history = f"{number:016x}{secrets.token_hex(24)}"
+        pair = self._located(Pair(history, self.primary.cell.name, self.standby.cell.name, ""))
         if not self.primary.cell.is_byzantine:
             return pair
         membership = current_membership(self.primary)

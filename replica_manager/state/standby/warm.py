@@ -86,10 +86,13 @@ class WarmTarget:
         goal, counts, timer = self.position().through, dict[int, int](), LoadTimer(self._limit_s)
         while True:
             for server, one in (before := self._appliers).items():
-                if one.place.through >= goal and one.current_count > counts.get(server, 0):
+                if one.is_disk_full:
+                    self._errors[server] = StandbyError("its disk is full")
+                elif one.place.through >= goal and one.current_count > counts.get(server, 0):
                     counts[server] = one.current_count
             if not (shortage := self._shortage(counts.values(), goal)):
                 return goal
+            failure = self._failure(shortage)
             time.sleep(POLL_S)
             self.position()
             may_improve = any(
@@ -97,7 +100,7 @@ class WarmTarget:
                 for server, one in self._appliers.items()
             )
             if not (may_improve and timer.left_s()):
-                raise self._failure(shortage)
+                raise failure
 
     def promote(self) -> int:
         """See `Target`. A server that has missed the promotion joins the cell when this is repeated."""
@@ -108,7 +111,8 @@ class WarmTarget:
             raise StandbyError(message, "copy that file from the workstation that has promoted it")
         if cut is None:
             self._prepare(None)  # before the seal, so that following continues after a refusal
-        self._ask(self._appliers, lambda _, client: client.call("applier_seal"), SEND_S)
+        if not self._ask(self._appliers, lambda _, client: client.call("applier_seal"), SEND_S) and cut is None:
+            raise self._failure("no server of the standby can begin the promotion")
         self._prepare(cut, only_sealed=True)
         if cut is None:
             cut = Cut(self._furthest(), min(one.version for one in self._appliers.values()))

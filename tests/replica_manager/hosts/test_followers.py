@@ -22,7 +22,7 @@ from replica_manager.hosts.facts import Request
 from replica_manager.hosts.new_cell import create_cell
 from replica_manager.hosts.playbook import Options
 from replica_manager.protocol.control_roles import is_allowed
-from replica_manager.records.standby_pair import Pair, write_pair
+from replica_manager.records.standby_pair import Pair, StandbyError, write_pair
 
 
 class Desk:
@@ -120,3 +120,12 @@ def test_a_half_created_standby_is_not_deployed_without_its_state(
     monkeypatch.setattr(deployment, "run_role", lambda *_: pytest.fail("a host was contacted"))
     with pytest.raises(DeployError, match="has not finished"):
         deployment.deploy(desk.cell("b"), Options(), print)
+
+
+def test_a_renamed_directory_is_not_taken_for_the_other_cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    desk = Desk(tmp_path, monkeypatch)
+    (tmp_path / "a").rename(tmp_path / "old")
+    (tmp_path / "b").rename(tmp_path / "a")
+    for directory, missing in (("old", "b"), ("a", "a")):
+        with pytest.raises(StandbyError, match=f"cell {missing} is no longer at"):
+            desk.deploy(directory)

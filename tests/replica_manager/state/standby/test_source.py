@@ -5,15 +5,18 @@ import contextlib
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.following import Progress, Question, Standing
+from replica_manager.protocol.standby_health import state_of
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import Kind, Record
 from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.storage import standby_source
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from tests.operations.live_cell import LiveCell
@@ -177,5 +180,30 @@ def test_a_fence_outlasts_restarts_and_a_detachment_outlasts_reports(directory: 
             await source.detach(HISTORY)
             await server.report(BASE)
             assert (server.pause.is_paused, source.status(), server.archive) == (False, None, None)
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_a_lag_outlasts_a_restart_and_only_a_living_create_excuses_it(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(s=0, monotonic=lambda: clock.s, time=lambda: 10**9 + clock.s)
+    monkeypatch.setattr(standby_source, "time", clock)
+
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True) as source:
+            link = server.write(BASE)
+            await source.tick()
+            clock.s = 3000
+            await source.tick()
+            source.note_creating(is_creating=True)
+            assert state_of(source.status(), 60) == "creating"
+            clock.s = 3600
+            assert state_of(source.status(), 60) == "silent"
+        async with server.running() as source:
+            assert source.status().lag_s == 3600
+            await server.report(link)
+        async with server.running() as source:
+            assert source.status().lag_s == 0
 
     asyncio.run(run(Server(directory)))

@@ -1,0 +1,60 @@
+"""Standbys with full disks, moved directories and wrong cell files, and the alarms that must stay away."""
+
+import os
+import shutil
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_get
+from replica_manager.lab.cell import LocalCell, write_config
+from replica_manager.records.standby_pair import as_primary, other_cell, standby_record
+from tests.operations import renamed_service
+from tests.operations.live_cell import SERVICE, UNSUPERVISED
+from tests.operations.test_point_in_time import append
+from tests.operations.test_standby_commands import MakeCell, copied, following, refusal, two_cells
+from tests.operations.test_standby_images import edit, restart
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+@pytest.mark.disk
+def test_the_primary_goes_on_if_the_disks_of_a_current_standby_are_full(make_cell: MakeCell) -> None:
+    a = make_cell(cell=UNSUPERVISED)
+    b = make_cell(cell=f"{UNSUPERVISED}\nstate_disk_mib = 64", witnesses=0, fault_injection=True)
+    LocalCell.__init__(b, write_config(b.file, b.file.read_text().replace('name = "ops-', 'name = "b-')))
+    a.up()
+    a.ok("standby", "create", str(b.directory))
+    for path in (fillers := [b.paths.state("server", one) / "filler" for one in (0, 1)]):
+        with path.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, min(64 << 20, shutil.disk_usage(path).free) - (1 << 20))
+    assert "server 0: its disk is full" in refusal(a, "standby", "promote", str(b.directory), "--yes")
+    append(a, "it still serves")
+    for path in fillers:
+        path.unlink()
+    a.ok("standby", "promote", str(b.directory), "--yes")
+    assert b.send(encode_get(b"list"))[0].endswith(b"it still serves")
+
+
+def test_a_voting_standby_admits_no_other_service_and_its_former_primary_says_what_it_is(make_cell: MakeCell) -> None:
+    a, b = two_cells(make_cell, "rebft")
+    a.ok("standby", "create", str(b.directory))
+    assert not a.status(0)["standby"]["is_creating"]
+    record = standby_record(a.config)
+    record.write_text(record.read_text().replace(as_primary(a.config).standby_file, "../former/spare.toml"))
+    a.ok("standby", "create", str(b.directory))
+    assert other_cell(a.config, as_primary(a.config)).cell.name == b.config.cell.name
+    with following(a, b):
+        copied(a, "1")
+        b.ok("cell", "down")
+        edit(b, SERVICE, renamed_service.__name__)
+        append(a, "2")
+        for server in range(4):
+            b.start_member("server", server)
+        logs = [b.paths.event_file(server) for server in range(4)]
+        b.wait("the refusals", lambda: all("this standby follows key-value" in one.read_text() for one in logs), 60)
+        restart(b, renamed_service.__name__, SERVICE)
+        a.ok("standby", "promote", str(b.directory), "--yes")
+    assert b.send(encode_get(b"list"))[0].endswith(b"before the backup12")
+    a.wait("the end of the alarms", lambda: all(one["standby_state"] == "taken_over" for one in a.statuses()))
+    code, shown, _ = a.spare("status")
+    assert (code, "role former primary" in shown) == (4, True)
