@@ -142,6 +142,8 @@ class ReadExecution:
             raise FeedMisuse(UNREQUESTED.format(kind="ReadDetached"))
         if self._cell.version < DETACHED_READS_SINCE:
             return  # An older server would hold the next write back, and its domain would be suspected for that.
+        if not self._cell.mode.has_passive_replicas:
+            return  # After a crash beside the read, a baseline has no further domain that could show the cause.
         reads, index = feed.detached[token] = feed.reading.pop(token)
         feed.reading_bytes -= len(reads.payloads[index])
         if reads.origin == self._server:

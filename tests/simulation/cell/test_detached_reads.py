@@ -53,3 +53,11 @@ def test_the_cell_survives_a_deadly_write_beside_detached_reads(is_best_effort):
     run.go()
     blamed = [bool(data["executing"]) for _, kind, data in run.history.core_events if kind == "domain_gone"]
     assert blamed[:3] == [False, False, True]
+
+
+def test_a_baseline_names_a_deadly_write_among_slow_reads():
+    reads = ReadOptions(detached_share=1)
+    run = Run(1, busy(is_poisoned=True, clients=8, new_version=NEWEST_VERSION, reads=reads, mode_name="crash"))
+    run.go()
+    assert run.history.events["read detached"]
+    assert run.history.held
