@@ -73,7 +73,7 @@ from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
-from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints
+from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints, put_compacted_change
 from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, DirectorySpool, UpdateSpool
@@ -269,7 +269,9 @@ class ServerAssembly:
             has_own_disk=lambda domain: self._provisioner.has_own_disk(domain),
         )
         settings, log = core_settings(self._config, self._id), self._log
-        return ManagerCore(settings, hooks, monotonic_ms(), log.member_state, log.start.cell, self._clock.wall_us())
+        core = ManagerCore(settings, hooks, monotonic_ms(), log.member_state, log.start.cell, self._clock.wall_us())
+        core.parts.restart.compacted_change = log.start.compacted_change
+        return core
 
     def _server_hooks(self) -> ServerHooks:
         return ServerHooks(
@@ -377,7 +379,7 @@ class ServerAssembly:
             ),
         )
         if self._log.member_state is MemberState.LEARNING:
-            self.driver.write_application((delete_all_checkpoints(),), lambda: None)
+            self.driver.write_application((delete_all_checkpoints(), put_compacted_change(0)), lambda: None)
         self._stack.callback(self.driver.close)
         self.lifecycle.on_halt.append(self.driver.close)
 

@@ -2,13 +2,14 @@
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
 
 import pytest
 
-from replica_manager.server.storage.clean_stop import CLEAN
+from replica_manager.server.storage.clean_stop import CLEAN, LOG
 from replica_manager.server.storage.member_log import MODE_FILE
 from tests.operations.live_cell import LiveCell, write
 
@@ -135,3 +136,37 @@ def test_a_server_that_waits_for_the_others_orders_no_checkpoint(make_cell: Call
     finally:
         again.terminate()
         again.wait(60)
+
+
+@pytest.mark.long
+def test_disks_that_have_lost_compacted_writes_are_not_served(make_cell: Callable[..., LiveCell]) -> None:
+    """An adapter that keeps its state only in memory comes back like this too."""
+    cell = make_cell(cell='restart = "never"', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000)
+    cell.up()
+    writers = write(cell, 150)
+
+    def is_compacted(server: int) -> bool:
+        write(cell, 100)
+        files = cell.paths.state("server", server).glob(f"{LOG}*")
+        return any(b"m/compacted-change" in file.read_bytes() for file in files)
+
+    cell.wait("a compaction", lambda: all(map(is_compacted, cell.servers)))
+    domains = list(cell.rows())
+    disks = list(map(cell.disk_of, domains))
+    cell.down()
+    for disk in disks:
+        disk.rename(cell.directory / disk.name)
+        disk.mkdir()
+    for kind, member in (("witness", 0), ("server", 0), ("server", 1)):
+        cell.start_member(kind, member)
+    cell.wait("the servers", lambda: all(map(cell.ask, cell.servers)))
+    cell.wait("the refusals", lambda: all(name in str(cell.events("domain_gone")) for name in domains))
+    assert cell.states() == ["restarting"] * 2
+    assert "its disk is older than the oldest entry" in " ".join(cell.ok("events").split())
+
+    cell.down()
+    for disk in disks[1:]:
+        shutil.rmtree(disk)
+        (cell.directory / disk.name).rename(disk)
+    cell.up()
+    assert asyncio.run(writers.missing()) == []

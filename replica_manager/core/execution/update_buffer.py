@@ -85,6 +85,8 @@ class UpdateBuffer:
         """No update up to `prefix` will be needed. `spool` moves segments to `store`; without one, it moves none."""
         self.prefix = prefix
         """Every sequence number up to and including this one is stable here, and its update was added."""
+        self.last_change = 0
+        """The sequence number of the last non-empty update that `take_in` has added."""
         self.dropped_through = prefix
         """Every update after this sequence number is still here."""
         self._memory_after = prefix
@@ -149,6 +151,7 @@ class UpdateBuffer:
         self.prefix = sequence
         if update:
             size = len(update)
+            self.last_change = sequence
             self.memory_count += 1
             self.memory_bytes += size
             self._added_bytes += size

@@ -43,6 +43,9 @@ class DomainHandler:
         except FeedMisuse as misuse:
             self.on_misuse(domain, str(misuse), now_ms)
             return
+        if core.membership.member_state is MemberState.RESTARTING and hello.cursor <= core.restart.compacted_change:
+            self.on_gone(domain, DISK_BEHIND_LOG, now_ms, is_final=True)
+            return
         feed.state_format = hello.state_format
         if 0 < hello.state_format < core.cell.roll_outs.state_format:
             # This is not misbehaviour: the domain began to boot while its image was still the right one.

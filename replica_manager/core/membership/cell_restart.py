@@ -110,6 +110,8 @@ class CellRestart:
         """Lost domains that must not be booted again once they are retired."""
         self._begun_at = 0
         """The position of the first `RestartBegun` since the last completed restart."""
+        self.compacted_change = 0
+        """A request that has changed the state, and is no longer in the log. Every usable disk has it."""
 
     def note_peer(self, server: int, standing: MemberState, delivered: int = 0) -> None:
         """Record a peer's member state. If the peer has restarted again, its answers are lost and the restart

@@ -21,6 +21,7 @@ from replica_manager.server.storage.clean_stop import EMPTY
 
 _KEY = b"m/cell-state/"
 _KEY_END = b"m/cell-state0"
+_CHANGE_KEY = b"m/compacted-change"
 _POSITION = struct.Struct(">Q")
 
 
@@ -39,6 +40,15 @@ def delete_all_checkpoints() -> Write:
     next one.
     """
     return DeleteRange(_KEY, _KEY_END)
+
+
+def put_compacted_change(sequence: int) -> Write:
+    """Return the write that notes a change of the service's state which only the domains' disks still have."""
+    return Put(_CHANGE_KEY, _POSITION.pack(sequence))
+
+
+def _read_compacted_change(storage: StableStorage) -> int:
+    return max((int.from_bytes(value) for _, value in storage.scan(_CHANGE_KEY, _CHANGE_KEY + b"0")), default=0)
 
 
 def read_checkpoint(storage: StableStorage) -> CellState | None:
@@ -69,6 +79,8 @@ class StartState(NamedTuple):
     """The checkpoint from which the log is replayed; None for the state of a new cell."""
     objection: str = ""
     """Why a server that should have resumed from its log cannot; empty if it can."""
+    compacted_change: int = 0
+    """See `put_compacted_change`; 0 if none is known."""
 
 
 def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) -> StartState:
@@ -90,7 +102,7 @@ def recall(storage: StableStorage, standing: MemberState, *, is_complete: bool) 
     if identity is None:
         return StartState(MemberState.LEARNING, objection="the log does not name the member that wrote it")
     try:
-        return StartState(standing, identity, read_checkpoint(storage))
+        return StartState(standing, identity, read_checkpoint(storage), "", _read_compacted_change(storage))
     except LookupError as error:
         return StartState(MemberState.LEARNING, objection=str(error))
 
@@ -141,6 +153,7 @@ class LogCompactor:
         self._written = 0
         self._written_bytes = 0
         """The value of `log_bytes` at the newest checkpoint."""
+        self._written_change = 0
         self._compacted = 0
         self._compacted_bytes = 0
         self.awaits_gap = False
@@ -181,6 +194,14 @@ class LogCompactor:
         self._is_writing, self.awaits_gap = True, False
         self._written_bytes = log_bytes
         return LogStep(put_checkpoint(cell.sequence, cell), position=cell.sequence)
+
+    def writes_of(self, step: LogStep, last_change: int) -> tuple[Write, ...]:
+        """Return all that a step must store. `last_change` is the last stable request with a non-empty update."""
+        if step.position:
+            self._written_change = last_change
+        elif 0 < self._written_change <= step.compact_through:
+            return step.write, put_compacted_change(self._written_change)
+        return (step.write,)
 
     def on_written(self, position: int) -> None:
         """Note that the checkpoint at `position` is durable."""

@@ -38,6 +38,7 @@ from replica_manager.server.storage.stored_state import (
     LogStep,
     StartState,
     delete_all_checkpoints,
+    put_compacted_change,
     recall,
 )
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, UpdateSpool
@@ -139,6 +140,7 @@ class SimulatedServer(SimulatedMember):
             has_own_disk=self.hosted.disks.__contains__,
         )
         self.core = ManagerCore(settings, hooks, self.world.now_ms, memory.member_state, memory.cell, self.life + 1)
+        self.core.parts.restart.compacted_change = memory.compacted_change
         for witness in witnesses:  # a simulated witness never holds the version back
             self.core.on_member_version(witness, self.newest_version)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
@@ -159,7 +161,7 @@ class SimulatedServer(SimulatedMember):
         self.core.expect_replay(node.delivered_sequence)
         self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:
-            self.write((delete_all_checkpoints(),), lambda: None)
+            self.write((delete_all_checkpoints(), put_compacted_change(0)), lambda: None)
         self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
         if memory.member_state is MemberState.SERVING:
             images = first_images(list(self.core.feeds), self.options)
@@ -342,7 +344,7 @@ class SimulatedServer(SimulatedMember):
             if step.position:
                 self.log.on_written(step.position)
 
-        self.write((step.write,), written)
+        self.write(self.log.writes_of(step, self.core.parts.buffer.last_change), written)
 
     # -- clients -----------------------------------------------------------------------------------------------
 
