@@ -49,12 +49,14 @@ def create(
     """
     from replica_manager.hosts.standby import check_pair
     from replica_manager.records.standby_pair import locked
+    from replica_manager.state.standby.front_keys import require_front_key
 
     cells = _cells(settings, place)
     own, name = cells.primary.cell.name, cells.standby.cell.name
     with locked(cells.primary):
         pair = cells.check(waits=waits)
         is_new = pair is None or pair.phase == "creating"
+        require_front_key(cells.primary.path, cells.standby.path)
         check_pair(cells.primary, cells.standby, options)
         is_replaced = is_new and _replaces_state(cells.standby, fresh=fresh)
         plan = [f"stop cell {name} and discard its state, with any writes that {own} lacks"] * is_replaced
