@@ -41,8 +41,9 @@ from replica_manager.server.domains.wrapper_session import WrapperLimits, Wrappe
 from replica_manager.server.peers.errors import LinkRefused
 from replica_manager.server.peers.hello import DEFAULT_HELLO, GREETING_BYTES_MAX, read_greeting
 from replica_manager.server.peers.link import PeerLink, split_frames
-from tests.fuzz import corpus, nfs_front, postgres, record_store
+from tests.fuzz import corpus, nfs_front, postgres, record_store, standby
 from tests.fuzz.corpus import EPOCH, FRAME_BYTES_MAX
+from tests.fuzz.field_mutations import FieldMutator
 from tests.fuzz.mutations import Mutator
 from tests.replica_manager.records.state_files.memory_file import Bytes
 from tests.replica_manager.server.peers.peers import S0, S1, make_keys, tls_of
@@ -301,6 +302,8 @@ def make_parsers(stack: ExitStack) -> list[Parser]:
         Parser("nfs-name-search", [encode_name_search(130, 64, 3)], name_search.decode_search, ()),
         Parser("nfs-name-entry", [b"entry 64 3 report"], name_search.decode_entry, ()),
         Parser("nfs-payloads", nfs_front.PAYLOADS, nfs_front.parse_payload, ()),
+        Parser("follower", standby.corpus(standby.ANSWERS), standby.parse_answers, standby.REFUSALS, FieldMutator),
+        Parser("applier", standby.corpus(standby.REQUESTS), standby.parse_requests, standby.REFUSALS, FieldMutator),
     ]
 
 

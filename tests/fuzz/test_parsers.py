@@ -20,7 +20,6 @@ from replica_manager.core.cell.entries import CellEntry, decode_entry
 from replica_manager.protocol.peer_messages import PeerMessage
 from tests.fuzz import corpus
 from tests.fuzz.in_process import CPU_SECONDS_MAX, FINDINGS_MAX, MEMORY_GROWTH_BYTES_MAX, Outcome, fuzz
-from tests.fuzz.mutations import Mutator
 from tests.fuzz.parsers import Parser, make_parsers
 
 NAMES = [
@@ -50,6 +49,8 @@ NAMES = [
     "nfs-name-search",
     "nfs-name-entry",
     "nfs-payloads",
+    "follower",
+    "applier",
 ]
 
 
@@ -70,7 +71,7 @@ def test_no_parser_is_forgotten(parsers: dict[str, Parser]) -> None:
 @given(seed=st.integers(0, 2**32))
 def test_mutants_of_recorded_traffic_are_accepted_or_refused(parsers: dict[str, Parser], name: str, seed: int) -> None:
     """A parser raises what it documents; where its stream was cut changes nothing."""
-    parser, mutator = parsers[name], Mutator(parsers[name].corpus, seed)
+    parser, mutator = parsers[name], parsers[name].mutator(parsers[name].corpus, seed)
     for _ in range(5):
         take(parser, mutator.mutant())
 

@@ -1,0 +1,73 @@
+"""The follower and `spare standby` on real `pbft` cells, of which one server lies or is silent."""
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from replica_manager.admin.members import start_thread
+from replica_manager.records.standby_pair import as_primary
+from replica_manager.state.standby.follower import Follower
+from replica_manager.state.standby.images import Running
+from replica_manager.state.standby.primary import Connections
+from replica_manager.state.standby.voting import VotingTarget
+from tests.operations.live_cell import LiveCell
+from tests.operations.test_point_in_time import append
+from tests.operations.test_standby_commands import MakeCell, copied
+from tests.operations.test_standby_refusals import pair
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+@contextlib.contextmanager
+def following_here(a: LiveCell, b: LiveCell) -> Iterator[None]:
+    record = as_primary(a.config)
+    follower = Follower(a.config, b.config, record, VotingTarget(b.config, record, print), print, 0.2)
+    thread = start_thread(follower.run)
+    try:
+        yield
+    finally:
+        follower.stop.set()
+        thread.result()
+
+
+def test_one_server_of_a_standby_vouches_for_no_image(make_cell: MakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
+    (a, b, _), call = pair(make_cell, "pbft"), Connections.call
+
+    def lie(self: Connections, server: int, kind: type, method: str, **parameters: Any) -> Any:
+        answer = call(self, server, kind, method, **parameters)
+        return replace(answer, images=("invented",)) if (server, kind) == (3, Running) else answer
+
+    monkeypatch.setattr(Connections, "call", lie)
+    with following_here(a, b):
+        copied(a, "first")
+    assert "invented" not in (a.paths.state("server", 0) / "follower.json").read_text()
+
+
+def test_an_outdated_position_is_not_refused_for_good(make_cell: MakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A liar and a server that lags can state one while the others are slow."""
+    (a, b, _), stated = pair(make_cell, "pbft"), VotingTarget.stated_position
+    with following_here(a, b):
+        copied(a, "first")
+    a.ok("cell", "down")
+    a.ok("cell", "up")
+    outdated = [as_primary(a.config).base]
+    monkeypatch.setattr(VotingTarget, "stated_position", lambda self: outdated.pop() if outdated else stated(self))
+    with following_here(a, b):
+        copied(a, "second")
+
+
+def test_a_silent_server_in_each_cell_costs_a_promotion_no_write(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "pbft")
+    append(a, "not copied yet")
+    with contextlib.ExitStack() as stack:
+        for cell in (a, b):
+            os.kill(pid := cell.manager_pid(3), signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
+        code, out, err = a.spare(*promote, "--accept-loss")
+    print(err)
+    assert (code, "no acknowledged write is lost" in out) == (0, True), out
