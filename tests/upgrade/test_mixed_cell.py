@@ -203,3 +203,22 @@ def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
     cell.wait("unordered reads", lambda: asyncio.run(unordered_count(b"last")) > 0)
     assert cell.events("link_shut_out") == []
     assert "misbehaved" not in cell.record("proxy 0").log_path.read_text()
+
+
+def test_pbft_without_a_standby_signs_the_same_handovers_as_release_0_3(
+    make_cell: Callable[..., LiveCell], programs: dict[int, Path]
+) -> None:
+    """Every quorum has servers of both programs, and the proxy is the older one."""
+    cell = make_cell(cell=CELL, mode="pbft")
+    cell.program = programs[4]
+    cell.ok("cell", "up")
+    for server in (3, 2):
+        stop(cell, "server", server)
+        start(cell, "server", server, REPOSITORY)
+        cell.wait("a whole cell", cell.is_whole)
+    for epoch, cell.program in enumerate((REPOSITORY, programs[4]), 1):
+        cell.ok("keys", "refresh", "s1", "--yes")
+        assert cell.put_and_get(b"key", value := b"%d" % epoch).endswith(value)
+        assert cell.json("status")["state"] == "serving"
+    assert cell.events("link_shut_out") == []
+    assert [*cell.paths.state_dir.glob("s*/archive"), *cell.paths.state_dir.glob("s*/follower.json")] == []

@@ -11,6 +11,7 @@ import os
 import socket
 import threading
 import time
+from pathlib import Path
 from types import NoneType
 
 from msgspec.structs import asdict
@@ -97,6 +98,8 @@ class Follower:
             if self.stop.wait(self._round_s / 10) or not self._has_turn.is_set():
                 return
             if self._judged.problem and not self.stop.wait(self._round_s):
+                if self._judged.refusal:  # Ask the servers again: a liar and one that lags can state an old position.
+                    self._target.close()
                 self._link, self._trouble = self._target.position(), Judgement()
         pair, voters, due_s = self._pair, self._voters, time.monotonic()
         assert voters is not None
@@ -134,8 +137,7 @@ class Follower:
 
     def _watch(self) -> None:
         with contextlib.closing(self._connections), self._standby.path.open() as file:
-            # Followers with one name lock the same file, so a restarted one need not wait for its own lease.
-            name = f"{socket.gethostname()}/{os.fstat(file.fileno()).st_ino}"
+            name = follower_name(self._standby.path)
             while not self.stop.wait(self._round_s if self._said else self._round_s / 10):
                 self._round(name, has_lock=_try_lock(file.fileno()))
             if self._has_turn.is_set() and not self.obstacle.problem:
@@ -205,6 +207,16 @@ def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False)
             blank, int, "follow_retire", limit_s, history=pair.history, drains=drains, name=pair.standby
         )
     return positions, [server for server in codes if server not in positions]
+
+
+def follower_name(cell_file: Path) -> str:
+    """Return a name that outlasts a restart, so that a follower need not wait for its own lease.
+
+    Followers with one name lock the same file, or are one unit, whose directory systemd makes anew for each start.
+    """
+    unit = os.environ.get("RUNTIME_DIRECTORY", "")
+    is_unit = unit and cell_file.resolve().is_relative_to(unit)
+    return f"{socket.gethostname()}/{Path(unit).name if is_unit else cell_file.stat().st_ino}"
 
 
 def _state_text(pair: Pair, obstacle: Judgement) -> str:

@@ -1,6 +1,7 @@
 """Compares the images of a primary and its standby. Another image may misread an update, and no vote would show it."""
 
 import contextlib
+from collections import Counter
 from collections.abc import Collection
 
 from msgspec import Struct
@@ -29,10 +30,19 @@ def _ask(config: Config, servers: Connections, method: str, limit_s: float) -> l
 
 
 def running_on(standby: Config, servers: Connections, limit_s: float = ASK_S) -> Running:
-    """Ask a standby. Each server may have images of its own, so one's word counts, but it cannot crowd others out."""
+    """Ask a standby."""
     found = _ask(standby, servers, "follow_check" if standby.cell.is_byzantine else "applier", limit_s)
-    service = confirmed((one.service for one in found if one.service), fault_model(standby.cell).confirmations)
-    images = {image for one in found for image in one.images[: IMAGES_MAX // len(found)]}
+    return believed(found, fault_model(standby.cell).confirmations)
+
+
+def believed(found: Collection[Running], needed: int) -> Running:
+    """Merge the servers' answers. One's word for an image counts only if a correct server has its own image too."""
+    service = confirmed((one.service for one in found if one.service), needed)
+    named = [set(one.images[: IMAGES_MAX // len(found)]) for one in found]
+    counts = Counter(image for one in named for image in one)
+    images = {image for image, count in counts.items() if count >= needed}
+    if sum(not one <= images for one in named) >= needed:
+        images = set(counts)
     return Running(service or "", tuple(sorted(images)))
 
 
@@ -65,5 +75,6 @@ def _missing(primary: Config, pair: Pair, wanted: set[str]) -> set[str]:
     if (missing := wanted - set(pair.images)) and primary.cell.is_byzantine:
         standby = load(primary.path.resolve().parent / pair.standby_file)
         with contextlib.closing(Connections(standby)) as servers:
-            return missing - set(running_on(standby, servers).images)
+            # A roll-out may be for one server. If a liar gets it past this check, the updates are still withheld.
+            return missing.difference(*(one.images for one in _ask(standby, servers, "follow_check", ASK_S)))
     return missing

@@ -39,6 +39,8 @@ def judge(standings: Mapping[int, Standing], server_count: int, needed: int, pos
             return Judgement(True, "gap", f"too few servers still have the update of sequence {position + 1}")
         return Judgement(True)
     denials = Counter(one.relation for one in standings.values() if one.is_serving and one.relation != "confirms")
+    if denials.total() < server_count:  # The link may be from liars and one correct server that is ahead of the rest.
+        del denials["behind"]
     if server_count - denials.total() >= needed:
         return Judgement(problem=f"too few servers of the primary confirm position {position}")
     if denials["unknown"] >= needed > denials["contradicts"]:

@@ -1,7 +1,9 @@
 """What the follower copies and refuses, and what the workstation's record allows."""
 
 import random
+from pathlib import Path
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -10,6 +12,8 @@ from replica_manager.records.archive.chain import first_link
 from replica_manager.records.archive.offers import Collector, offer_of
 from replica_manager.records.archive.segment import Kind, Record, Segment
 from replica_manager.records.standby_pair import Pair, StandbyError, choose
+from replica_manager.state.standby.follower import follower_name
+from replica_manager.state.standby.images import Running, believed
 from replica_manager.state.standby.judgement import judge, rival_of
 
 START = first_link(1, 0)
@@ -57,7 +61,7 @@ GOOD = Standing("confirms", "", is_serving=True, service="shop")
     ("bad", "count", "refusal"),
     [
         (replace(GOOD, relation="contradicts"), 3, "history"),
-        (replace(GOOD, relation="behind"), 3, "history"),
+        (replace(GOOD, relation="behind"), 4, "history"),
         (replace(GOOD, relation="ended"), 2, "history"),
         (replace(GOOD, relation="unknown"), 3, "gap"),
         (replace(GOOD, lacks_next=True), 3, "gap"),
@@ -88,3 +92,23 @@ def test_y9_the_record_allows_only_one_of_promotion_and_detachment() -> None:
         assert (chosen.phase, choose(chosen, first)) == (first, chosen)
         with pytest.raises(StandbyError):
             choose(chosen, second)
+
+
+@pytest.mark.parametrize(("stated", "images"), [("aaax", "a"), ("x", ""), ("aabb", "ab"), ("abcd", "abcd")])
+def test_one_server_vouches_for_an_image_only_in_a_diverse_cell(stated: str, images: str) -> None:
+    assert believed([Running(images=(one,)) for one in stated], 2).images == tuple(images)
+
+
+def test_an_offer_has_few_more_pieces_than_a_correct_server_sends() -> None:
+    full = offer([Record(Kind.UPDATE, sequence, 0, "", b"") for sequence in range(1, 9000)], 0, 9000)
+    assert msgspec.convert(msgspec.to_builtins(full), Offer) == full
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(msgspec.to_builtins(replace(full, pieces=2 * full.pieces)), Offer)
+
+
+def test_a_unit_keeps_its_name_although_its_files_are_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for file in (files := [tmp_path / "old", tmp_path / "new"]):
+        file.touch()
+    assert len(set(map(follower_name, files))) == 2
+    monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
+    assert len(set(map(follower_name, files))) == 1
