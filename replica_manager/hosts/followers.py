@@ -4,6 +4,7 @@ The follower belongs to the standby, and runs with that cell's release. It decid
 `pbft` and `rebft` its host must run no server of either cell. It gets no key of an operator or an authority.
 """
 
+import gzip
 import io
 import tarfile
 from collections.abc import Iterator, Mapping
@@ -31,6 +32,8 @@ from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
 from replica_manager.system.durable_files import remove_mark, replace_file
 
+CREDENTIAL_BYTES_MAX = 1_000_000
+"""With more, systemd does not start a unit."""
 HOST_FILE = "follower-host"
 """In the standby's key directory: the SSH destination of the host that may have the follower's keys."""
 
@@ -181,4 +184,9 @@ def _archive(files: Mapping[str, bytes]) -> bytes:
             entry = tarfile.TarInfo(name)
             entry.size, entry.mode = len(files[name]), 0o600
             archive.addfile(entry, io.BytesIO(files[name]))
-    return content.getvalue()
+    # Each handover repeats all retired keys. `tar` recognizes the compression.
+    if len(packed := gzip.compress(content.getvalue(), mtime=0)) > CREDENTIAL_BYTES_MAX:
+        largest = max(files, key=lambda name: len(files[name]))
+        message = f"the follower's files exceed systemd's limit of 1 MB; the largest is {largest}"
+        raise DeployError(message, "detach the standby, and restore that cell from a backup to shorten its handovers")
+    return packed

@@ -7,6 +7,8 @@ from msgspec import Meta, Struct
 from replica_manager.protocol.archiving import Digest, Position
 
 OFFER_BYTES = 512 * 1024
+PIECES_MAX = 4096
+"""More than an offer has room for. The follower goes through a liar's pieces again for each update."""
 POLL_S = 2.0
 """How long a server keeps a poll open."""
 LEASE_S = 10.0
@@ -71,7 +73,7 @@ class Offer(Struct, frozen=True):
     """The answer to `follow_poll`: all records after the question's link, up to `through`. A part comes alone."""
 
     through: Position
-    pieces: tuple[Piece, ...] = ()
+    pieces: Annotated[tuple[Piece, ...], Meta(max_length=PIECES_MAX)] = ()
 
 
 Relation = Literal["confirms", "behind", "unknown", "contradicts", "ended", "detached"]

@@ -258,8 +258,9 @@ class StandbySource:
                 note = replace(note, state="ended")
             elif progress.chain and progress.copied >= note.copied:
                 note = replace(note, state="followed", copied=progress.copied, chain=progress.chain)
-            former = (one for one in note.images if one not in progress.images)
-            await self._store(replace(note, images=(*progress.images, *former)[:IMAGES_MAX]))
+            in_use = (one for one in note.images if one in self._host.images())  # No liar may crowd these out.
+            images = tuple(dict.fromkeys((*in_use, *progress.images, *note.images)))
+            await self._store(replace(note, images=images[:IMAGES_MAX]))
             self._progress, self._reported_s = progress, time.monotonic()
 
     def _is_over(self, history: str) -> bool:

@@ -235,13 +235,15 @@ class Cells:
         self.report(f"copying the updates up to sequence {goal}")
         follower = Follower(self.primary, self.standby, pair, self._target(pair), lambda _: None, ROUND_S / 5)
         thread, copied, since_s = start_thread(follower.run), -1, time.monotonic()
+        worked_s = since_s  # Silent servers slow each step down, so `stall_s` applies only to a known problem.
         try:
             while (obstacle := follower.obstacle).refusal or follower.copied < goal:
                 if follower.copied > copied:
                     copied, since_s = follower.copied, time.monotonic()
                 if obstacle.refusal:
                     raise Refused(obstacle.refusal, obstacle.problem)
-                if follower.stop.wait(POLL_S) or time.monotonic() - since_s > stall_s:
+                worked_s = max(worked_s, since_s) if obstacle.problem else time.monotonic()
+                if follower.stop.wait(POLL_S) or time.monotonic() > min(worked_s + stall_s, since_s + STALL_S):
                     message = f"the standby does not reach sequence {goal}: {obstacle.problem or 'it gets no updates'}"
                     raise StandbyError(message, "see `spare status` of both cells, and repeat the command")
         finally:

@@ -2,6 +2,7 @@
 
 import base64
 import io
+import random
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -129,3 +130,11 @@ def test_a_renamed_directory_is_not_taken_for_the_other_cell(tmp_path: Path, mon
     for directory, missing in (("old", "b"), ("a", "a")):
         with pytest.raises(StandbyError, match=f"cell {missing} is no longer at"):
             desk.deploy(directory)
+
+
+def test_its_files_fit_into_a_credential_or_are_refused() -> None:
+    keys = random.Random(0).randbytes(1_000_000)
+    handovers = b"".join(keys[: 4 * 32 * epoch] for epoch in range(150))
+    assert len(followers._archive({"handovers": handovers})) < 1_000_000 < len(handovers)
+    with pytest.raises(DeployError, match="the largest is handovers"):
+        followers._archive({"handovers": keys})

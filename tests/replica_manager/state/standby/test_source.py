@@ -107,6 +107,8 @@ def test_updates_are_offered_only_from_an_image_that_the_standby_has_run(directo
             assert (await server.check(BASE)).foreign_image == "shop-2"
             server.images, server.standby_images = ("shop-1", "shop-2"), ("shop-2",)
             await server.report(BASE)
+            server.standby_images = tuple(f"invented-{number}" for number in range(64))
+            await server.report(BASE)
             assert (await source.poll(Question(HISTORY, *BASE))).through == 1
 
     asyncio.run(run(Server(directory)))
