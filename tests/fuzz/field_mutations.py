@@ -51,7 +51,7 @@ class FieldMutator(Mutator):
             return not value
         if choice <= 2 and type(value) in self._seen:
             return decode(self._pick(self._seen[type(value)]))
-        if isinstance(value, int):
+        if isinstance(value, int | float):
             return self._pick(NUMBERS) if choice == 3 else value + self._pick((-4, -1, 1, 1, 2, 4, 8))
         if isinstance(value, bytes) and choice <= 5 and (nested := _nested(value)):
             self._change_a_field(nested)

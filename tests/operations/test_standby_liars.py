@@ -1,8 +1,6 @@
-"""The follower and `spare standby` on real `pbft` cells, of which one server lies or is silent."""
+"""The follower and `spare standby` on real `pbft` cells, of which one server lies."""
 
 import contextlib
-import os
-import signal
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,7 +14,6 @@ from replica_manager.state.standby.images import Running
 from replica_manager.state.standby.primary import Connections
 from replica_manager.state.standby.voting import VotingTarget
 from tests.operations.live_cell import LiveCell
-from tests.operations.test_point_in_time import append
 from tests.operations.test_standby_commands import MakeCell, copied
 from tests.operations.test_standby_refusals import pair
 
@@ -59,15 +56,3 @@ def test_an_outdated_position_is_not_refused_for_good(make_cell: MakeCell, monke
     monkeypatch.setattr(VotingTarget, "stated_position", lambda self: outdated.pop() if outdated else stated(self))
     with following_here(a, b):
         copied(a, "second")
-
-
-def test_a_silent_server_in_each_cell_costs_a_promotion_no_write(make_cell: MakeCell) -> None:
-    a, b, promote = pair(make_cell, "pbft")
-    append(a, "not copied yet")
-    with contextlib.ExitStack() as stack:
-        for cell in (a, b):
-            os.kill(pid := cell.manager_pid(3), signal.SIGSTOP)
-            stack.callback(os.kill, pid, signal.SIGCONT)
-        code, out, err = a.spare(*promote, "--accept-loss")
-    print(err)
-    assert (code, "no acknowledged write is lost" in out) == (0, True), out

@@ -2,6 +2,7 @@
 
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -12,9 +13,10 @@ from replica_manager.records.archive.chain import first_link
 from replica_manager.records.archive.offers import Collector, offer_of
 from replica_manager.records.archive.segment import Kind, Record, Segment
 from replica_manager.records.standby_pair import Pair, StandbyError, choose
+from replica_manager.state.standby import procedures
 from replica_manager.state.standby.follower import follower_name
 from replica_manager.state.standby.images import Running, believed
-from replica_manager.state.standby.judgement import judge, rival_of
+from replica_manager.state.standby.judgement import Judgement, judge, rival_of
 
 START = first_link(1, 0)
 
@@ -112,3 +114,19 @@ def test_a_unit_keeps_its_name_although_its_files_are_new(tmp_path: Path, monkey
     assert len(set(map(follower_name, files))) == 2
     monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
     assert len(set(map(follower_name, files))) == 1
+
+
+@pytest.mark.parametrize(("problem", "limit_s"), [("", procedures.STALL_S), ("cut off", procedures.SALVAGE_S)])
+def test_a_promotion_gives_writes_up_early_only_for_a_known_problem(
+    monkeypatch: pytest.MonkeyPatch, problem: str, limit_s: float
+) -> None:
+    """A silent server in each cell delays the first copy by more than `SALVAGE_S`. Here, each wait takes a second."""
+    waits: list[float] = []
+    stop = SimpleNamespace(wait=waits.append, set=int)
+    follower = SimpleNamespace(run=int, copied=-1, obstacle=Judgement(problem=problem), stop=stop)
+    monkeypatch.setattr(procedures, "Follower", lambda *_: follower)
+    monkeypatch.setattr(procedures, "time", SimpleNamespace(monotonic=lambda: len(waits)))
+    monkeypatch.setattr(procedures.Cells, "_target", lambda *_: None)
+    with pytest.raises(StandbyError, match="does not reach"):
+        procedures.Cells(None, None, print)._catch_up(Pair("", "a", "b", ""), 1, procedures.SALVAGE_S)
+    assert len(waits) == limit_s + 1
