@@ -45,7 +45,8 @@ def test_a_build_from_scratch_gives_the_same_image(
     rebuilt = build("key-value", fresh_catalog, reports.append, is_refresh=True, project_root=sources)
 
     earlier = key_value_image
-    if earlier.manifest.packages != rebuilt.manifest.packages:  # Debian has published newer ones in the meantime
+    before, now = ((one.manifest.packages, one.manifest.kernel_package) for one in (earlier, rebuilt))
+    if before != now:  # Debian has published newer ones in the meantime
         earlier = build("key-value", fresh_catalog, lambda progress: None, is_refresh=True, project_root=sources)
     assert rebuilt.digest == earlier.digest
     assert _visible(fresh_catalog) == [rebuilt.directory.name]
