@@ -10,6 +10,7 @@ hosts are therefore still able to restart as they were.
 All hosts get their supplies before any member stops, so a slow copy adds no downtime, and a failed one causes none.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
@@ -224,7 +225,18 @@ def _needs_package(survey: Survey, supplies: Supplies, name: str) -> bool:
     if not package.can_share_hosts and (survey.config.cell.slot or host.claims.keys() - {survey.config.cell.name}):
         message = f"release {package.version} in {package.path} cannot share {name} with other cells"
         raise DeployError(message, "pass a newer package with --package")
+    # `build` begins with the release of this cell; `version` is the newest one of all cells on the host.
+    is_newer = (_release(one.build) > _release(package.version) for one in survey.reachable.values())
+    if not survey.request.package and survey.is_confirmed(is_newer):
+        message = f"{package.path} has release {package.version}, but the cell has a newer one"
+        raise DeployError(message, "replace that file with the cell's present package; a downgrade needs --package")
     return True
+
+
+def _release(version: str) -> list[int]:
+    """Return the leading numbers of a version. Pre-releases are left to dpkg, which compares them on the host."""
+    found = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})+", version)
+    return [int(part) for part in found[0].split(".")] if found else []
 
 
 def _plan_server_files(survey: Survey, supplies: Supplies, plan: Plan, server: MemberId) -> None:

@@ -207,6 +207,7 @@ class _Progress:
     def __init__(self, names: Mapping[str, str], report: Report, is_dry_run: bool) -> None:
         self._names, self._report, self._is_dry_run = names, report, is_dry_run
         self._shown: dict[str, str] = {}
+        self._notes: list[str] = []
         self._failures: list[dict[str, Any]] = []
         self.has_steps = False
         self.answer: object = None
@@ -250,7 +251,9 @@ class _Progress:
         if steps and not self.has_steps:
             self._report("\n".join(["plan:", *(f"- {step}" for step in steps)]))
         for note in event["notes"]:
-            self._report(f"note: {note}")
+            if note not in self._notes:  # a run plans again after it has stopped the cell
+                self._report(f"note: {note}")
+        self._notes = event["notes"]
         self.has_steps = self.has_steps or bool(steps)
 
     def error(self, log: Path) -> DeployError:

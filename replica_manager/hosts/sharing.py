@@ -14,7 +14,7 @@ import msgspec
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.member_rules import ANY_ADDRESS
 from replica_manager.config.schema import Config, ResourcesSection
-from replica_manager.hosts.cell_file import Host, sections
+from replica_manager.hosts.cell_file import PRIVATE_PORT, Host, sections
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.names import CELL_VARIABLE, HostNames
 from replica_manager.protocol.addresses import Address, parse_address
@@ -101,6 +101,12 @@ def require_no_conflict(cell: str, own: Claims, host: str, present: Mapping[str,
             if _is_same_port(mine, theirs):
                 port = parse_address(mine).port
                 hint = f"give {own.addresses[mine]} another port, or each of the two cells an IP address of its own"
+                if own.addresses[mine] == other.addresses[theirs] == "management_address":  # usually a copied file
+                    wanted = HostNames(cell, own.slot).port(PRIVATE_PORT)
+                    hint += (
+                        "; by default it follows private_address. If you copied the cell file, change all of the "
+                        f"members' ports to those of slot {own.slot}, such as {wanted} for private_address"
+                    )
                 raise DeployError(f"port {port} on {host} is the {other.addresses[theirs]} of the cell {name}", hint)
         for mine, theirs in itertools.product(own.directories, other.directories):
             if PurePath(mine).is_relative_to(theirs) or PurePath(theirs).is_relative_to(mine):
@@ -112,7 +118,10 @@ def free_slot_hint(present: Mapping[str, Claims]) -> str:
     """Return the next step for a cell whose slot is taken."""
     taken = {one.slot for one in present.values()}
     slot = next(one for one in itertools.count(1) if one not in taken)
-    return f"write a new cell file with `spare init --slot {slot}`, or remove the other cell with `spare undeploy`"
+    return (
+        f"write a new cell file with `spare init --slot {slot}` or `spare service new --slot {slot}`, "
+        "or adapt a copied one; see docs/operate/deploy.md#share-hosts"
+    )
 
 
 def _is_same_port(one: str, other: str) -> bool:

@@ -2,11 +2,13 @@
 
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.schema import Config
+from replica_manager.hosts.cell_file import sections
 from replica_manager.hosts.deployment import check_deployment, request_of
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.followers import Follower, follower_host, revoke
 from replica_manager.hosts.front.gateways import Gateways
 from replica_manager.hosts.playbook import Options, Report
+from replica_manager.hosts.sharing import claims_of, require_no_conflict
 from replica_manager.records.standby_pair import as_primary, as_standby
 
 
@@ -20,6 +22,10 @@ def check_pair(primary: Config, standby: Config, options: Options) -> None:
         raise DeployError(message, f"change `address` in [front] of {standby.path}")
     if primary.cell.kind == "hosts":
         follower_host(primary, standby)
+        own, other = ({one.host for one in sections(cell).values()} for cell in (primary, standby))
+        for host in sorted(own & other):
+            present = {primary.cell.name: claims_of(primary, host)}
+            require_no_conflict(standby.cell.name, claims_of(standby, host), host, present)
 
 
 def deploy_pair(primary: Config, standby: Config, options: Options, report: Report) -> None:

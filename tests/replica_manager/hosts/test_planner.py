@@ -22,6 +22,16 @@ def deployed(text: str = TEXT) -> FakeHosts:
     return cell
 
 
+def test_an_older_package_is_planned_only_if_the_operator_names_it() -> None:
+    cell = deployed()
+    cell.change("a", version="1.1", build="0.9-7ed3b0c7")  # Another cell on this host has the newer release.
+    assert cell.plan().turns[0].package
+    cell.change("a", build="1.1~~dev0-7ed3b0c7")
+    with pytest.raises(DeployError, match=r"spare\.deb has release 1\.0, but the cell has a newer one"):
+        cell.plan()
+    assert cell.plan(package="spare.deb").turns[0].package
+
+
 def test_a_second_deployment_does_nothing() -> None:
     plan = deployed().plan()
     assert (plan.steps, plan.goal) == ([], "")

@@ -12,12 +12,16 @@ from click.testing import CliRunner
 
 from agreement.identifiers import MemberId
 from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
+from replica_manager.config.schema import Config
 from replica_manager.hosts import installed
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import HostFacts, Package, Request
 from replica_manager.hosts.layout import layout_of, require_deployable
 from replica_manager.hosts.names import HostNames
+from replica_manager.hosts.playbook import Options
 from replica_manager.hosts.sharing import claims_of, host_files
+from replica_manager.hosts.standby import check_pair
 from replica_manager.protocol.addresses import Address
 from replica_manager.server import own_name
 from tests.replica_manager.hosts.fake_hosts import TEXT, FakeHosts, config_of
@@ -71,6 +75,18 @@ def test_what_another_cell_has_is_refused(text: str, cause: str, step: str) -> N
     with pytest.raises(DeployError, match=cause) as refusal:
         beside(text).plan()
     assert step in refusal.value.hint
+
+
+def test_a_standby_on_the_primarys_hosts_is_checked_before_anything_starts(tmp_path: Path) -> None:
+    def cell(name: str, text: str) -> Config:
+        (tmp_path / name).write_text(text)
+        return load(tmp_path / name)
+
+    primary = cell("shop.toml", TEXT)
+    check_pair(primary, cell("wiki.toml", WIKI), Options())
+    with pytest.raises(DeployError, match="port 7900 on a") as refusal:
+        check_pair(primary, cell("wiki.toml", WIKI.replace(":8", ":7")), Options())
+    assert "8800 for private_address" in refusal.value.hint
 
 
 def test_different_addresses_of_a_host_can_have_the_same_port() -> None:
