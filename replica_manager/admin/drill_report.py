@@ -129,7 +129,8 @@ def _client_rows(clients: ClientReport) -> Iterator[tuple[str, str]]:
     if clients.slowest_ms is None and not (clients.answered or clients.failed or clients.refused):
         yield "clients", "sent no request"
         return
-    probes = f" ({clients.probes} were probes of the drill)" if clients.probes else ""
+    kind = "was a probe" if clients.probes == 1 else "were probes"
+    probes = f" ({clients.probes} {kind} of the drill)" if clients.probes else ""
     yield "requests", f"{clients.answered} answered{probes}, {clients.failed} failed, {clients.refused} refused"
     if clients.slowest_ms is not None:
         normal = "" if clients.normal_ms is None else f"; the mean before the drill was {_duration(clients.normal_ms)}"

@@ -24,9 +24,9 @@ from replica_manager.system.host_load import LoadTimer
 
 POLL_S = 0.3
 PARTS_REPORT_S = 10.0
-"""Progress that differs only in the number of parts is reported at this interval."""
+"""Progress that differs only in the number of parts or votes is reported at this interval."""
 _STAGES = {"booting": "booting new domains", "filling": "transferring the state", "switching": "switching over"}
-_PART_COUNTS = re.compile(r"\d+ of \d+ parts")
+_PART_COUNTS = re.compile(r"\d+ of \d+ (parts|votes)")
 
 
 # -- requests and domains --------------------------------------------------------------------------------------
@@ -259,21 +259,24 @@ def wait_for_end(
         ControlTimeout: the roll-out did not finish in time. It continues in the cell.
     """
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
-    shown = ""
+    latest, shown, shown_s = "", "", 0.0
     while timer.left_s():
         view = look_at_servers(config)
         for answer in view.answers.values():
             ended = next((row for row in answer.get("roll_outs", ()) if int(row["number"]) == number), None)
             if ended is not None:
                 return dict(ended)
-        text = roll_out_text(view)
-        if text and text != shown:
-            report(text)
-            shown = text
+        if (text := roll_out_text(view)) and text != latest:
+            latest = text
             timer.restart()
+        is_same_step = _PART_COUNTS.sub("", latest) == _PART_COUNTS.sub("", shown)
+        if latest != shown and (not is_same_step or time.monotonic() - shown_s >= PARTS_REPORT_S):
+            report(latest)
+            shown, shown_s = latest, time.monotonic()
         time.sleep(POLL_S)
     raise ControlTimeout(
-        f"roll-out {number} has not finished after {limit_s:g} s: {shown}", "the roll-out continues; see `spare status`"
+        f"roll-out {number} has not finished after {limit_s:g} s: {latest}",
+        "the roll-out continues; see `spare status`",
     )
 
 

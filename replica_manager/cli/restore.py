@@ -14,7 +14,7 @@ from replica_manager.cli.cell import Terminal, exit_code
 from replica_manager.cli.deploy import host_options, wrapped_progress
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import config_option, plan_options
-from replica_manager.cli.output import inert, progress, time_text
+from replica_manager.cli.output import inert, time_text
 from replica_manager.cli.questions import confirm_plan
 
 if TYPE_CHECKING:
@@ -135,9 +135,10 @@ class _Restore:
         config, imported = self.config, self.imported
         if self.fresh and not self.dry_run:
             self._prepare_stop([f"stop cell {config.cell.name}, and set all its data aside"])
-        deploy(config, options, wrapped_progress(), imported=imported, discard_state=self.fresh, dry_run=self.dry_run)
+        report = wrapped_progress()
+        deploy(config, options, report, imported=imported, discard_state=self.fresh, dry_run=self.dry_run)
         if not self.dry_run:
-            confirm_import(config, imported, progress())
+            confirm_import(config, imported, report)
         return ExitCode.OK
 
     def _prepare_stop(self, steps: list[str]) -> bool:

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
-from replica_manager.config.schema import Config
+from replica_manager.config.schema import RENAMED_KEYS, Config
 
 RELOADED = frozenset(
     (
@@ -54,7 +54,8 @@ def _values(config: Config, member: MemberId) -> Mapping[str, Any]:
     shared = msgspec.to_builtins(replace(config, server=[], witness=[]), enc_hook=str)
     values: dict[str, Any] = {}
     for section, content in shared.items():
-        values |= {f"{section}.{key}": content[key] for key in content} if isinstance(content, dict) else {}
+        if isinstance(content, dict):
+            values |= {f"{section}.{RENAMED_KEYS.get(key, key)}": content[key] for key in content}
         values |= {section: content} if isinstance(content, bool) else {}
     for own in config.server if member.is_server else config.witness:
         values |= msgspec.structs.asdict(own) if own.id == member.number else {}

@@ -52,5 +52,5 @@ def finish_pair(primary: Config, standby: Config | None, options: Options, repor
     except DeployError as error:
         report(f"warning: {error}\nthe follower is still installed; run the command again")
     if pair.phase == "promoted" and standby.front.is_enabled:
-        then = ", and then run `spare certificate renew` for it" * bool(standby.front.acme_directory)
+        then = "; `spare certificate status` there shows its certificates" * bool(standby.front.acme_directory)
         report(f"send the site's clients to the front of cell {standby.cell.name}{then}")

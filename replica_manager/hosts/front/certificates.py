@@ -1,7 +1,8 @@
 """Deploys what gets each front host its HTTPS certificate. `site_certificate` is the part that runs there.
 
 Each host has its own key and certificate. With ACME, all hosts share one account. The answer to an HTTP-01 challenge
-depends only on its token and that account, so the host with the site's address also answers for the standby.
+depends only on its token and that account, so the host with the site's address also answers for the others,
+including those of a standby cell.
 """
 
 import base64
@@ -58,6 +59,20 @@ def haproxy_lines(config: Config, *, is_dry_run: bool = False, root: Path = Path
         challenge = [f'http-request return status 200 content-type text/plain lf-string "{answer}" if {condition}']
     socket = f"stats socket {runtime / SOCKET_FILE} mode 600 level admin"
     return HaproxyLines([socket], f"ssl crt {state / SERVED_FILE}", challenge)
+
+
+def share_account(primary: Config, standby: Config) -> None:
+    """Give a new standby the primary's ACME account, so that it gets certificates before the site's name leads to it.
+
+    Raises:
+        DeployError, OSError: the key cannot be read or written.
+    """
+    # The first deployment creates the standby's other keys in this directory.
+    source, target = key_directory(primary) / ACCOUNT_KEY, standby.path.parent / "keys" / ACCOUNT_KEY
+    is_useful = standby.front.acme_directory and set(primary.front.domains) & set(standby.front.domains)
+    if is_useful and source.exists() and not target.exists():
+        target.parent.mkdir(mode=0o700, exist_ok=True)
+        replace_file(target, _read(str(source)))
 
 
 def status_file(config: Config) -> Path:

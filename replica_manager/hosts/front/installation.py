@@ -85,6 +85,10 @@ class Front:
         self.places: dict[Host, Place] = {}
         """What each front host that could be reached has reported last."""
 
+    @property
+    def _is_standby(self) -> bool:
+        return (pair := as_standby(self._config)) is not None and pair.phase != "promoted"
+
     def check(self) -> None:
         """Refuse a front that does not suit the service, or lacks its secret.
 
@@ -104,9 +108,8 @@ class Front:
     def layout(self, units: Sequence[Unit] = ()) -> dict[str, Any]:
         """Return what a host needs to know to report its `Place`, and to check that these units work."""
         front, ports = self._config.front, Ports.of(self._config)
-        is_standby = (pair := as_standby(self._config)) and pair.phase != "promoted"
         # The proxy of a standby need only answer. It becomes ready with the promotion.
-        checks = {"gateway": (ports.health, '"state"' if is_standby else '"serving"')}
+        checks = {"gateway": (ports.health, '"state"' if self._is_standby else '"serving"')}
         for unit in (one for one in units if one.template == "haproxy"):
             checks["haproxy"] = ports.vote, front_files.stamp_of(unit.reloaded_files["haproxy.cfg"].decode())
         return {
@@ -192,6 +195,8 @@ class Front:
         """Return the line that tells the operator where the site is."""
         address, url = self._config.front.address, site_url(self._config)
         holders = [host.name for host, place in self.places.items() if place.holds_address]
+        if self._is_standby and len(holders) <= 1:
+            return f"after a promotion, this front serves {url} at {address or ', '.join(one.name for one in hosts)}"
         if not address:
             return f"the site is at {url}; send its clients to {', '.join(host.name for host in hosts)}"
         if len(holders) > 1:

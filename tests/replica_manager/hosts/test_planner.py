@@ -32,6 +32,12 @@ def test_an_older_package_is_planned_only_if_the_operator_names_it() -> None:
     assert cell.plan(package="spare.deb").turns[0].package
 
 
+def test_the_plan_names_a_renamed_key_as_the_manual_does() -> None:
+    cell = deployed(TEXT.replace("[cell]", "[cell]\nmax_protocol_version = 4"))
+    cell.text = TEXT
+    assert "(cell.max_protocol_version)" in cell.plan().steps[0]
+
+
 def test_a_second_deployment_does_nothing() -> None:
     plan = deployed().plan()
     assert (plan.steps, plan.goal) == ([], "")
