@@ -58,6 +58,10 @@ def create(
         is_new = pair is None or pair.phase == "creating"
         require_front_key(cells.primary.path, cells.standby.path)
         check_pair(cells.primary, cells.standby, options)
+        if fresh and not is_new:  # not an error, because an interrupted command is repeated with the same options
+            cells.report(
+                f"warning: the standby {name} keeps its state; to replace it, first run `spare standby detach`"
+            )
         is_replaced = is_new and _replaces_state(cells.standby, fresh=fresh)
         plan = [f"stop cell {name} and discard its state, with any writes that {own} lacks"] * is_replaced
         plan += [f"start cell {name} from a backup of {own}"] * is_new + [f"copy the updates of {own} to {name}"]
@@ -120,11 +124,12 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: "Option
 
 
 @standby.command()
+@click.option("--force", is_flag=True, help="Detach even if this cell does not serve, as before a restore.")
 @login_options
 @config_option
 @plan_options
 @click.pass_obj
-def detach(settings: Settings, options: "Options", yes: bool, dry_run: bool) -> int:
+def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_run: bool) -> int:
     """Let this cell go on without its standby.
 
     Replies stop waiting, and the standby can no longer be promoted. It need not be reachable.
@@ -154,7 +159,7 @@ def detach(settings: Settings, options: "Options", yes: bool, dry_run: bool) -> 
             other = other_cell(config, pair)
         except (ConfigError, StandbyError):
             report(f"warning: {pair.standby_file} cannot be read; never promote that cell from another workstation")
-        procedures.detach(config, other, pair, report)
+        procedures.detach(config, other, pair, report, force=force)
         finish_pair(config, other, options, report)
     click.echo(f"cell {pair.primary} has no standby; you can remove cell {pair.standby}")
     return ExitCode.OK

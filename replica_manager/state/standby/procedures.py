@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 from agreement.pbft.membership import Role
 from replica_manager.admin.byzantine.orders import POLL_S, current_membership
 from replica_manager.admin.byzantine.verdict import reached, shortened
+from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.members import start_thread
 from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
@@ -67,6 +68,7 @@ class Cells:
 
     def recorded(self) -> Pair:
         """Return the record of a standby that has been created. A choice in either copy counts."""
+        self._require_direction()
         own, other = as_primary(self.primary), as_standby(self.standby)
         pair = (
             other
@@ -74,9 +76,21 @@ class Cells:
             else own
         )
         names = self.primary.cell.name, self.standby.cell.name
-        if pair is None or (pair.primary, pair.standby) != names or pair.phase == "creating":
+        # The record of a promotion outlasts the way back. Acting on it again would overwrite the current roles.
+        later = (other, None if own else as_standby(self.primary))
+        is_over = pair and any(one and one.history > pair.history for one in later)
+        if pair is None or is_over or (pair.primary, pair.standby) != names or pair.phase == "creating":
             raise StandbyError(f"cell {names[1]} is not a standby of {names[0]}", "run `spare standby create`")
         return pair
+
+    def _require_direction(self) -> None:
+        if (pair := as_standby(self.primary)) and pair.phase == "following":
+            hint = f"run `spare standby` commands in the directory of {pair.primary}, even if that cell is lost"
+            raise StandbyError(f"cell {pair.standby} is itself the standby of {pair.primary}", hint)
+
+    def _records(self) -> list[Pair]:
+        found = (read(one) for one in (self.primary, self.standby) for read in (as_primary, as_standby))
+        return [one for one in found if one]
 
     def _record(self, pair: Pair, **changes: object) -> Pair:
         return write_pair(self._located(replace(pair, **changes)), self.primary, self.standby)
@@ -110,11 +124,15 @@ class Cells:
         if names := self._differences():
             hint = f"copy these settings to {self.standby.path}"
             raise StandbyError(f"the cells would run the service differently: {', '.join(names)}", hint)
+        self._require_direction()
+        if as_standby(self.primary) and look_at_servers(self.primary).is_standby:
+            hint = "run this command in the directory of the cell that serves, or finish the promotion"
+            raise StandbyError(f"cell {primary.name} has not been promoted, so its state may be outdated", hint)
         own = as_primary(self.primary)
         if own and own.is_promoted:
             hint = f"run `spare standby create` in the directory of {own.standby}"
             raise StandbyError(f"cell {primary.name} has been replaced by its standby {own.standby}", hint)
-        for pair in filter(None, (own, as_standby(self.primary), as_primary(self.standby), as_standby(self.standby))):
+        for pair in self._records():
             is_same = (pair.primary, pair.standby) == (primary.name, standby.name)
             if pair.phase not in ("promoted", "detached", *(("creating", "following") if is_same else ())):
                 hint = f"run `spare standby {'promote' if pair.is_promoted else 'detach'}` for {pair.primary} first"
@@ -175,8 +193,7 @@ class Cells:
         return self._record(pair, phase="following")
 
     def _new_pair(self) -> Pair:
-        former = as_primary(self.primary)
-        number = max(time.time_ns(), int(former.history[:16], 16) + 1 if former else 0)
+        number = max([time.time_ns(), *(int(one.history[:16], 16) + 1 for one in self._records())])
         history = f"{number:016x}{secrets.token_hex(24)}"
         pair = self._located(Pair(history, self.primary.cell.name, self.standby.cell.name, ""))
         if not self.primary.cell.is_byzantine:
@@ -223,9 +240,7 @@ class Cells:
         voters = Voters(*voters_of(self.primary))
         with contextlib.closing(Connections(self.primary)) as servers:
             found = servers.call_all(voters, Standing, "follow_check", **asdict(Question(pair.history, 0, "")))
-        usable = [
-            one for one in found.values() if one.is_serving or (one.status and one.status.is_retired) or not must_serve
-        ]
+        usable = [one for one in found.values() if _could_serve(one) or not must_serve]
         if len(usable) < voters.needed:
             raise StandbyError(f"cell {pair.primary} does not {'serve' if found else 'answer'}", "see `spare status`")
         return reached((one.position for one in found.values()), voters.needed)
@@ -335,7 +350,7 @@ class Cells:
         return replace(pair, is_lossless=True, last_position=max(positions.values()))
 
 
-def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter) -> None:
+def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter, *, force: bool = False) -> None:
     """Let the primary go on alone. `standby` is None if its cell file is lost. Raises `ControlError` and `OSError`."""
     other = as_standby(standby) if standby else None
     if other is None or other.history != pair.history:
@@ -348,6 +363,9 @@ def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter
     if standby and pair.phase == "following" and Cells(primary, standby, report).is_seen_promoted(pair):
         hint = f"{OUTDATED}; if another cell runs in the standby's place, stop that one first"
         raise StandbyError(f"cell {pair.standby} has been promoted, so {pair.primary} must not go on alone", hint)
+    if pair.phase == "following" and not force and sum(map(_could_serve, standings)) < needed:
+        message = f"cell {pair.primary} does not serve, so {pair.standby} may have the last copy of the data"
+        raise StandbyError(message, "run `spare standby promote`; to give up the standby all the same, add --force")
     pair = write_pair(choose(pair, "detaching"), primary, standby)
     if pair.waits:
         try:
@@ -357,6 +375,11 @@ def detach(primary: Config, standby: Config | None, pair: Pair, report: Reporter
             raise StandbyError(f"the detachment is recorded, but replies still wait: {error}", hint) from error
     _tell_all(primary, pair, "follow_detach", report)
     write_pair(replace(pair, phase="detached"), primary, standby)
+
+
+def _could_serve(server: Standing) -> bool:
+    """A server that an interrupted switch has stopped counts too."""
+    return server.is_serving or bool(server.status and server.status.is_retired)
 
 
 def _standings(primary: Config, pair: Pair) -> tuple[list[Standing], int]:

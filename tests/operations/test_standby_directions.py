@@ -1,0 +1,35 @@
+"""`spare standby` in the wrong directory, or at the wrong time, must not cost the current data."""
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_get
+from tests.operations.test_point_in_time import append
+from tests.operations.test_standby_commands import MakeCell, refusal
+from tests.operations.test_standby_refusals import pair
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+def test_wrong_commands_on_the_way_back_change_no_role(make_cell: MakeCell) -> None:
+    a, b, promote = pair(make_cell, "spare")
+    a.ok(*promote)
+    append(b, "1")
+    b.ok(*(create := ("standby", "create", str(a.directory), "--fresh", "--yes")))
+    assert "keeps its state" in b.spare(*create)[2]
+    for words in (promote, ("standby", "create", str(b.directory), "--fresh", "--yes")):
+        assert f"in the directory of {b.config.cell.name}" in refusal(a, *words)
+    b.down()
+    assert "last copy" in refusal(b, "standby", "detach", "--yes")
+    b.ok("standby", "promote", str(a.directory), "--yes", "--accept-loss")
+    assert "is not a standby" in refusal(a, *promote)
+    a.ok("standby", "create", str(b.directory), "--fresh", "--yes")
+    append(a, "2")
+    a.ok(*promote)
+    assert b.send(encode_get(b"list"))[0].endswith(b"before the backup12")
+
+
+def test_a_detached_standby_does_not_replace_its_primary(make_cell: MakeCell) -> None:
+    a, b, _ = pair(make_cell, "pbft")
+    a.down()
+    a.ok("standby", "detach", "--yes", "--force")
+    assert "may be outdated" in refusal(b, "standby", "create", str(a.directory), "--fresh", "--yes")
