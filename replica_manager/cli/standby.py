@@ -193,12 +193,14 @@ def _replaces_state(config: "Config", *, fresh: bool) -> bool:
 def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh: bool) -> None:
     from replica_manager.cli.cell import Terminal
     from replica_manager.hosts.deployment import deploy
+    from replica_manager.hosts.front.certificates import share_account
     from replica_manager.lab.replace_state import restore_cell
 
     config = cells.standby
     if config.cell.kind == "one-machine":
         restore_cell(config, Terminal(Settings(config.path), yes=True), state, lambda _: True, fresh=True)
     else:
+        share_account(cells.primary, config)
         deploy(config, options, cells.report, imported=state, discard_state=fresh)
 
 
