@@ -49,7 +49,7 @@ def create(
     """
     from replica_manager.hosts.standby import check_pair
     from replica_manager.records.standby_pair import locked
-    from replica_manager.state.standby.front_keys import require_front_key
+    from replica_manager.state.standby.front_keys import require_front_key, require_gateway_key
 
     cells = _cells(settings, place)
     own, name = cells.primary.cell.name, cells.standby.cell.name
@@ -57,6 +57,7 @@ def create(
         pair = cells.check(waits=waits)
         is_new = pair is None or pair.phase == "creating"
         require_front_key(cells.primary.path, cells.standby.path)
+        require_gateway_key(cells.primary, cells.standby)
         check_pair(cells.primary, cells.standby, options)
         if fresh and not is_new:  # not an error, because an interrupted command is repeated with the same options
             cells.report(
