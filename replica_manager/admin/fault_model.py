@@ -39,6 +39,11 @@ class FaultModel(NamedTuple):
         """Whether servers have signing keys, and stay members until the operator signs another membership."""
         return bool(self.membership_keys)
 
+    @property
+    def orders_as_standby(self) -> bool:
+        """Whether a standby orders the copied updates, and takes commands. Otherwise its servers run appliers."""
+        return self.has_membership
+
 
 _NO_WITNESSES = "there are no witnesses, so use `spare server`"
 INSTEAD: Mapping[str, str] = {

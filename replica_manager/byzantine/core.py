@@ -474,6 +474,10 @@ class ByzantineCore:
         """Return the handover that has ended an epoch; None if this server knows of none."""
         return self.epochs.handovers[epoch] if epoch < len(self.epochs.handovers) else None
 
+    def when_durable(self, action: Callable[[], None]) -> None:
+        """Call `action` once all that has been given to the log so far is on the disk."""
+        self.context.agreement.outbox.when_durable(action)
+
     def begin_stop(self, now_ms: int) -> None:
         """Give up the leadership, if this server has it. The caller sends `Maintenance` to the peers."""
         self.replica.on_leaving(self.own, now_ms)

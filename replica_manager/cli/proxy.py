@@ -320,13 +320,14 @@ class _Options(NamedTuple):
 
 
 def _standby_options(config: "Config", path: Path | None, client: str | None) -> _StandbyOptions | None:
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.config.byzantine_rules import CLIENT_NAME
 
     if path is None:
         if client is not None:
             raise click.UsageError("--standby-client needs --standby")
         return None
-    if not config.cell.is_byzantine:
+    if not fault_model(config.cell).has_proxy:
         raise click.UsageError(
             f'--standby does not apply to mode = "{config.cell.mode}": after a promotion, use a proxy of the new cell'
         )

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.cli.options import DEFAULT_FILE
 from replica_manager.client.voting_client import NewSocket
 from replica_manager.config.address_plan import namespace_name
@@ -23,7 +24,7 @@ from replica_manager.system.durable_files import replace_file
 def load_standby(path: Path) -> Config:
     """Return the configuration in a cell's file or directory. Raises `ConfigError`."""
     config = load(path / DEFAULT_FILE if path.is_dir() else path)
-    if not config.cell.is_byzantine:
+    if not fault_model(config.cell).has_proxy:
         message = f'cell {config.cell.name} has mode = "{config.cell.mode}"; both cells need pbft or rebft'
         raise click.BadParameter(message, param_hint="--standby")
     return config

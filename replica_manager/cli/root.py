@@ -44,7 +44,6 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
         "dashboard": _Lazy(".dashboard", "dashboard", "Serve a web page and a REST API for the cell."),
         "backup": _Lazy(".backup", "backup", "Write and verify a backup, and delete expired ones."),
         "restore": _Lazy(".restore", "restore", "Create a cell from a backup."),
-        "standby": _Lazy(".standby", "standby", "Keep a second cell up to date, and switch to it."),
         "service": _Lazy(".service", "service", "Wrap, test and upgrade a service, and move its data."),
         "image": _Lazy(".image", "image", "Build, approve and roll out images."),
         "doctor": _Lazy(".about", "doctor", "Show what this machine lacks, and how to get it."),
@@ -66,6 +65,7 @@ GROUPS: Mapping[str, Mapping[str, _Lazy]] = {
     "Manage members, keys and data": {
         "server": _Lazy(".run", "server", "Run, remove, bring back or replace a server."),
         "witness": _Lazy(".run", "witness", "Run or replace a witness."),
+        "standby": _Lazy(".standby", "standby", "Keep a second cell up to date, and switch to it."),
         "undeploy": _Lazy(".undeploy", "undeploy", "Remove a cell from its hosts."),
         "outbox": _Lazy(".outbox", "outbox", "List, retry and delete undelivered mail and webhooks."),
         "proxy": _Lazy(".proxy", "proxy", "Serve HTTP or PostgreSQL clients, with failover."),

@@ -167,12 +167,13 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
 
 
 def _cells(settings: Settings, place: Path) -> "Cells":
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.cli.proxy_standby import sockets_of
     from replica_manager.config.loader import load
     from replica_manager.state.standby.procedures import Cells
 
     primary, other = settings.load(), load(place / DEFAULT_FILE if place.is_dir() else place)
-    if not other.cell.is_byzantine:
+    if not fault_model(other.cell).has_proxy:
         return Cells(primary, other, progress())
     sockets = click.get_current_context().with_resource(sockets_of(other, is_leaving=False))
     return Cells(primary, other, progress(), sockets)
@@ -206,9 +207,10 @@ def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh:
 
 
 def _connect(cells: "Cells", options: "Options") -> None:
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.hosts.standby import deploy_pair
     from replica_manager.lab.proxy_process import restart_proxy
 
-    if cells.primary.cell.kind == "one-machine" and cells.primary.cell.is_byzantine:
+    if cells.primary.cell.kind == "one-machine" and fault_model(cells.primary.cell).has_proxy:
         restart_proxy(cells.primary, cells.report)
     deploy_pair(cells.primary, cells.standby, options, cells.report)

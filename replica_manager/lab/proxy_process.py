@@ -69,7 +69,7 @@ def proxy_command(config: Config) -> Sequence[str]:
 def _standby_option(config: Config) -> Sequence[str]:
     """A standby whose files are lost must not keep the proxy down. If the cell waits for it, the proxy says so."""
     try:
-        pair = as_primary(config) if config.cell.is_byzantine else None
+        pair = as_primary(config) if fault_model(config.cell).has_proxy else None
         if pair is None or pair.phase == "detached":
             return ()
         from replica_manager.client.paired_client import Access, read_pair

@@ -177,7 +177,7 @@ class _Assembly:
     async def _until_logged(self) -> None:
         """An update leaves no earlier than its reply: once its slot is in the log (rules X2 and Y1)."""
         is_logged = asyncio.Event()
-        self._opened_server().core.context.agreement.outbox.when_durable(is_logged.set)
+        self._opened_server().core.when_durable(is_logged.set)
         await is_logged.wait()
 
     def _opened_server(self) -> ByzantineServer:

@@ -50,7 +50,7 @@ class Follower:
         self._trouble = self._judged = Judgement()
         """What the standby, and what the primary's servers, have against copying."""
         self._has_turn, self._said, self._voters_problem = threading.Event(), "", "the primary has not answered yet"
-        self._running = None if standby.cell.is_byzantine else Running(images=pair.images)
+        self._running = None if fault_model(standby.cell).orders_as_standby else Running(images=pair.images)
         """What the standby runs. In the default mode, that must not change, and the target checks it."""
         self.stop = threading.Event()
         self.copied = -1

@@ -31,7 +31,9 @@ def _ask(config: Config, servers: Connections, method: str, limit_s: float) -> l
 
 def running_on(standby: Config, servers: Connections, limit_s: float = ASK_S) -> Running:
     """Ask a standby."""
-    found = _ask(standby, servers, "follow_check" if standby.cell.is_byzantine else "applier", limit_s)
+    found = _ask(
+        standby, servers, "follow_check" if fault_model(standby.cell).orders_as_standby else "applier", limit_s
+    )
     return believed(found, fault_model(standby.cell).confirmations)
 
 
@@ -67,12 +69,12 @@ def require_on_standby(primary: Config, wanted: Collection[str]) -> None:
         hint = "run `spare standby detach`, roll the image out, and create the standby again"
         raise StandbyError(
             f"the standby {pair.standby} does not run {min(missing)}, and would get no more updates",
-            f"roll it out in cell {pair.standby} first" if primary.cell.is_byzantine else hint,
+            f"roll it out in cell {pair.standby} first" if fault_model(primary.cell).orders_as_standby else hint,
         )
 
 
 def _missing(primary: Config, pair: Pair, wanted: set[str]) -> set[str]:
-    if (missing := wanted - set(pair.images)) and primary.cell.is_byzantine:
+    if (missing := wanted - set(pair.images)) and fault_model(primary.cell).orders_as_standby:
         standby = load(primary.path.resolve().parent / pair.standby_file)
         with contextlib.closing(Connections(standby)) as servers:
             # A roll-out may be for one server. If a liar gets it past this check, the updates are still withheld.

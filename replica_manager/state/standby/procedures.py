@@ -15,6 +15,7 @@ from agreement.pbft.membership import Role
 from replica_manager.admin.byzantine.orders import POLL_S, current_membership
 from replica_manager.admin.byzantine.verdict import reached, shortened
 from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import start_thread
 from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
@@ -62,7 +63,7 @@ class Cells:
     """Makes the sockets that reach a standby in network namespaces."""
 
     def _target(self, pair: Pair, start: Callable[[ImportedState], object] = lambda _: None) -> Target:
-        if self.standby.cell.is_byzantine:
+        if fault_model(self.standby.cell).orders_as_standby:
             return VotingTarget(self.standby, pair, start, self.new_socket)
         return WarmTarget(self.standby, pair, self.report, start)
 
@@ -110,12 +111,12 @@ class Cells:
         if primary.name == standby.name:
             raise StandbyError(f"both cells have the name {primary.name}", f"change `name` in {self.standby.path}")
         for one in (primary, standby):
-            if not (one.is_byzantine or mode_of(one.mode, one.f).has_passive_replicas):
+            if not (fault_model(one).orders_as_standby or mode_of(one.mode, one.f).has_passive_replicas):
                 raise StandbyError(f'cell {one.name} has mode = "{one.mode}", which has no updates', "use backups")
-        if primary.is_byzantine != standby.is_byzantine:
+        if fault_model(primary).orders_as_standby != fault_model(standby).orders_as_standby:
             message = f'a cell with mode = "{standby.mode}" cannot follow one with mode = "{primary.mode}"'
             raise StandbyError(message, f"change `mode` in {self.standby.path}")
-        if waits and not primary.is_byzantine:
+        if waits and not fault_model(primary).has_proxy:
             raise StandbyError('replies can wait only with mode = "pbft" or "rebft"', "omit --wait")
         if waits and not primary.durability == standby.durability == "sync":
             raise StandbyError(
@@ -196,7 +197,7 @@ class Cells:
         number = max([time.time_ns(), *(int(one.history[:16], 16) + 1 for one in self._records())])
         history = f"{number:016x}{secrets.token_hex(24)}"
         pair = self._located(Pair(history, self.primary.cell.name, self.standby.cell.name, ""))
-        if not self.primary.cell.is_byzantine:
+        if not fault_model(self.primary.cell).has_membership:
             return pair
         membership = current_membership(self.primary)
         clients = tuple(remote_client(one.name) for one in membership.clients if not is_remote_client(one.name))
