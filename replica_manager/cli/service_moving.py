@@ -411,5 +411,5 @@ def _any_mover(config: "Config", image: str = "", report: "Reporter | None" = No
 
 def _report(state: Path, digest: str) -> int:
     click.echo(f"wrote {state}\ndigest {digest}")
-    click.echo(f"Start a cell with it: spare state import {shlex.quote(str(state))}", err=True)
+    click.echo(f"Start a cell with it: spare restore {shlex.quote(str(state))}", err=True)
     return ExitCode.OK
