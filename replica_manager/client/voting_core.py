@@ -509,7 +509,9 @@ class VotingCore:
             if operation.agreed is not None:
                 outcome = Outcome.REPLY_LOST if operation.agreed[0] == Outcome.ANSWERED else operation.agreed[0]
             elif self.membership.is_weak_certificate(answered):
-                outcome = Outcome.DISPUTED if self.membership.is_quorum(answered) else Outcome.REPLY_LOST
+                # Correct servers are known to disagree only if f + 1 of those that have answered are correct.
+                is_split = self.membership.is_quorum(answered) and len(answered) > 2 * self.membership.f
+                outcome = Outcome.DISPUTED if is_split else Outcome.REPLY_LOST
             else:
                 outcome = Outcome.REPLY_LOST if is_executed else Outcome.UNDECIDED
             self._finish(flight, index, outcome)

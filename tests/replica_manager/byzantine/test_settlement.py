@@ -117,6 +117,15 @@ def test_a_faulty_server_cannot_change_what_all_correct_ones_agree_on(weights, l
     assert outcomes_for(membership, equal_updates) == {(Outcome.DISPUTED, digest("x"), EMPTY)}
 
 
+@pytest.mark.parametrize("liars", [1, 2, 4])
+def test_liars_that_could_halt_a_cell_can_make_an_operation_fail_but_not_forge_its_result(liars):
+    membership, found = membership_of([1] * 7, 4), set()
+    for lies in itertools.combinations_with_replacement(["-", "xr", "xs", "yr"], liars):
+        found |= outcomes_for(membership, list(itertools.starmap(vote, enumerate([*lies, *["xr"] * (7 - liars)]))))
+    failures = {(Outcome.DISPUTED, digest("x"), EMPTY), (Outcome.VOID, EMPTY, EMPTY)} if liars > 1 else set()
+    assert found == {(Outcome.ANSWERED, digest("x"), digest("r")), *failures}
+
+
 def test_some_correct_server_can_settle_whatever_the_faulty_one_sends_it():
     results = ["-", "xr", "xs", "yr", "zr"]
     for correct in itertools.combinations_with_replacement(results, 3):

@@ -29,10 +29,10 @@ def handover_to(successor: Membership, signers: Iterable[int] = (0, 1, 2)) -> Ha
 class Driver:
     """A core with a clock. Collects everything that the core puts out."""
 
-    def __init__(self, name: str = "alice", connected: Iterable[int] = range(4), **settings: Any) -> None:
+    def __init__(self, name: str = "alice", connected: Iterable[int] = range(4), first=FIRST, **settings: Any) -> None:
         self.signer = FakeSigner(key_of(name))
         signatures = Signatures(self.signer)
-        epochs = Epochs(FIRST, signatures)
+        epochs = Epochs(first, signatures)
         self.core = VotingCore(name, epochs, signatures, VotingSettings(**settings), lambda: CLOCK_US)
         self.now_ms, self.tokens = 0.0, 0
         self.output: list[Action] = []
@@ -291,6 +291,15 @@ def test_replies_that_all_differ_are_disputed() -> None:
         client.answer([server], request, whole(b"%d" % server))
     client.wait(2000)
     assert client.outcomes() == [Outcome.DISPUTED]
+
+
+def test_differing_replies_that_liars_can_explain_are_no_dispute() -> None:
+    client = Driver(first=replace(FIRST, f=2))
+    request = client.submit(b"a")
+    for server, reply in enumerate([b"right", b"right", b"wrong", b"wrong"]):
+        client.answer([server], request, whole(reply))
+    client.wait(2000)
+    assert client.outcomes() == [Outcome.REPLY_LOST]
 
 
 @pytest.mark.parametrize("lie", [CLOCK_US, 2**62])

@@ -108,6 +108,9 @@ def draw_options(seed: int, **steered: Any) -> Plan:
         drawn = replace(drawn, faults=faults, attacks=tuple(one for one in drawn.attacks if one != "slow parts"))
         special = CALM if (chance := draw.random()) < 0.2 else HALTING if chance > 0.96 and not index else {}
         cells.append(replace(drawn, **(special | steered | own.pop(name, {}))))
+    if cells[0].f == HALTING["f"] and cells[0].is_best_effort:
+        # So many false votes are beyond the bound of X8, and can void any operation. test_settlement.py covers them.
+        cells[0] = replace(cells[0], attacks=tuple(one for one in cells[0].attacks if one != "results"))
     ending = "promotion" if cells[0].f == HALTING["f"] else draw.choices(list(ENDINGS), list(ENDINGS.values()))[0]
     return replace(Plan(*cells, draw.random() < 0.75, ending, draw.random() < 0.5, draw.choice((0, 0, 1, 3))), **own)
 
