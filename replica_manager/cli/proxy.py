@@ -9,6 +9,7 @@ import re
 import socket
 import tempfile
 import threading
+import zlib
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -729,5 +730,8 @@ def client_keys(client: str, usual: Path, prefix: str = "") -> Iterator[Path]:
         for name in (*shared, "tls.pem", *signing):
             ((directory if name in shared else own) / name).symlink_to(given[name])
         if HANDOVERS in given:
-            (directory / HANDOVERS).symlink_to(given[HANDOVERS])
+            handovers = given[HANDOVERS].read_bytes()
+            with contextlib.suppress(zlib.error):  # Only long ones are compressed. Their reader reports any damage.
+                handovers = zlib.decompress(handovers, wbits=16 + zlib.MAX_WBITS)
+            (directory / HANDOVERS).write_bytes(handovers)
         yield directory

@@ -26,14 +26,12 @@ from replica_manager.hosts import workstation
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.errors import DeployError, HostUnreachable
 from replica_manager.hosts.facts import Package, Request
-from replica_manager.hosts.front.gateways import server_hosts, unit_tasks
+from replica_manager.hosts.front.gateways import CREDENTIAL_BYTES_MAX, server_hosts, unit_tasks
 from replica_manager.hosts.front.installation import Unit
 from replica_manager.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
 from replica_manager.system.durable_files import remove_mark, replace_file
 
-CREDENTIAL_BYTES_MAX = 1_000_000
-"""With more, systemd does not start a unit."""
 HOST_FILE = "follower-host"
 """In the standby's key directory: the SSH destination of the host that may have the follower's keys."""
 

@@ -6,6 +6,7 @@ if they differ.
 """
 
 import base64
+import gzip
 import hashlib
 import json
 import shlex
@@ -40,6 +41,8 @@ from replica_manager.records.standby_pair import as_primary, as_standby, other_c
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.system.durable_files import replace_file
 
+CREDENTIAL_BYTES_MAX = 1_000_000
+"""With more, systemd does not start a unit."""
 DEFAULT_PORT = 8080
 INSTALLED_FILE = "gateway-hosts"
 """In the workstation's key directory: the hosts that may have the gateway's secrets, one SSH destination per line."""
@@ -230,7 +233,7 @@ class Gateways:
         files["environment"] = f"ARGUMENTS={shlex.join(arguments)}\n".encode()
         if not self._request.dry_run or self._has_keys(number):
             files |= self._files(settings, number, other)
-        return Unit("gateway", files, {})
+        return Unit("gateway", as_credentials(files), {})
 
     def _other_cell(self, number: int) -> Config | None:
         """Return the other cell of a pair, if the `number`th proxy is to use whichever of the two serves."""
@@ -318,6 +321,18 @@ def unit_tasks(
         for one in units
         for name, content in (one.files | one.reloaded_files).items()
     )
+
+
+def as_credentials(files: dict[str, bytes]) -> dict[str, bytes]:
+    """Compress the handovers only if necessary, since releases up to 0.3.0 cannot read that. Raises `DeployError`."""
+    if sum(map(len, files.values())) > CREDENTIAL_BYTES_MAX:
+        files = files | {name: gzip.compress(files[name], mtime=0) for name in files if name.endswith(HANDOVERS)}
+    if sum(map(len, files.values())) > CREDENTIAL_BYTES_MAX:
+        largest = max(files, key=lambda name: len(files[name]))
+        message = f"the gateway's files exceed systemd's limit of 1 MB; the largest is {largest}"
+        hint = "restore that cell from a backup to shorten them" if largest.endswith(HANDOVERS) else "shorten it"
+        raise DeployError(message, hint)
+    return files
 
 
 def _client_files(config: Config, client: str) -> dict[str, Path]:

@@ -1,5 +1,6 @@
 """The proxy finds its keys among the credentials that systemd passes. tests/hosts uses the real systemd."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ from replica_manager.cli.proxy import PREFIX, SOURCE, client_keys
 from replica_manager.client.voting_client import Credentials
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import SigningFileError
+from replica_manager.hosts.errors import DeployError
+from replica_manager.hosts.front.gateways import as_credentials
 from tests.replica_manager.admin.byzantine.fake_servers import TEXT
 
 UNIT = Path(__file__).parents[3] / "packaging/systemd/spare-proxy.service"
@@ -37,3 +40,15 @@ def test_credentials_become_a_key_directory(tmp_path: Path, monkeypatch: pytest.
     with client_keys("proxy", keys) as directory:
         assert Credentials.read(directory, "proxy").signer.keys == {first.client_keys["proxy"]}
     assert not directory.exists()
+
+    retired = os.urandom(128 * 100)
+    for epochs in (2, 100):
+        handovers = b"".join(retired[: 128 * epoch] for epoch in range(epochs))
+        files = as_credentials({"handovers": handovers, "standby-handovers": handovers})
+        assert sum(map(len, files.values())) < 100_000
+        assert (files["handovers"] == handovers) == (epochs == 2)
+        (given / f"{PREFIX}handovers").write_bytes(files["handovers"])
+        with client_keys("proxy", keys) as directory:
+            assert (directory / "handovers").read_bytes() == handovers
+    with pytest.raises(DeployError, match="the largest is handovers"):
+        as_credentials({"handovers": os.urandom(1_000_001)})
