@@ -73,7 +73,7 @@ from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
-from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints, put_compacted_change
+from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints, put_no_disk_is_empty
 from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, DirectorySpool, UpdateSpool
@@ -89,6 +89,7 @@ if TYPE_CHECKING:
 
 OBSERVE_INTERVAL_S = 1.0
 STATE_INTERVAL_S = 0.5
+IMPORT_LOOK_S = 0.5
 FENCE_TICK_S = 0.1
 
 
@@ -379,7 +380,7 @@ class ServerAssembly:
             ),
         )
         if self._log.member_state is MemberState.LEARNING:
-            self.driver.write_application((delete_all_checkpoints(), put_compacted_change(0)), lambda: None)
+            self.driver.write_application((delete_all_checkpoints(), put_no_disk_is_empty()), lambda: None)
         self._stack.callback(self.driver.close)
         self.lifecycle.on_halt.append(self.driver.close)
 
@@ -452,6 +453,17 @@ class ServerAssembly:
         self._log.marks.begin_import()
         connect = wrapper_connector(self._config, self._spool.new_buffer, self.server.service_watch)
         self._import = StateImport(state, file.name, first, connect, timeout_s, self.events.report)
+        self.lifecycle.spawn(self._note_import_on_disks())
+
+    async def _note_import_on_disks(self) -> None:
+        """An imported state has the cursor of an empty disk. Move it on, so that a restart can tell them apart (L4)."""
+        feeds = self.server.core.feeds
+        first = list(feeds.values())  # One that stops may boot from its disk again.
+        for feed in first:
+            feed.flush_through(1)
+        while any(feed.synced_cursor == 1 for feed in (*first, *feeds.values())):
+            await asyncio.sleep(IMPORT_LOOK_S)
+        self.driver.write_application((put_no_disk_is_empty(),), lambda: None)
 
     def _make_domains(self) -> None:
         config = self._config

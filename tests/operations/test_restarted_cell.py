@@ -147,11 +147,44 @@ def test_disks_that_have_lost_compacted_writes_are_not_served(make_cell: Callabl
 
     def is_compacted(server: int) -> bool:
         write(cell, 100)
-        files = cell.paths.state("server", server).glob(f"{LOG}*")
-        return any(b"m/compacted-change" in file.read_bytes() for file in files)
+        return has_noted_change(cell, server)
 
     cell.wait("a compaction", lambda: all(map(is_compacted, cell.servers)))
-    domains = list(cell.rows())
+    require_refusal_of_empty_disks(cell)
+    assert asyncio.run(writers.missing()) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rejoins", [False, True])
+def test_disks_that_have_lost_a_restored_state_are_not_served(
+    make_cell: Callable[..., LiveCell], rejoins: bool
+) -> None:
+    cell = make_cell(cell='restart = "never"', crash_ms=30_000)
+    cell.up()
+    writers = write(cell, 10)
+    cell.ok("restore", cell.json("backup", str(cell.directory / "saved"))["file"], "--fresh", "--yes")
+    cell.wait("the notes", lambda: all(has_noted_change(cell, server) for server in cell.servers))
+    if rejoins:
+        cell.ok("server", "leave", "1", "--yes")
+        cell.ok("server", "join", "1")
+        cell.wait_whole()
+    require_refusal_of_empty_disks(cell)
+    assert asyncio.run(writers.missing()) == []
+
+
+def has_noted_change(cell: LiveCell, server: int) -> bool:
+    files = cell.paths.state("server", server).glob(f"{LOG}*")
+    return any(b"m/compacted-change" in file.read_bytes() for file in files)
+
+
+def require_refusal_of_empty_disks(cell: LiveCell) -> None:
+    """Restart the cell with empty disks, and then with all but one of its own."""
+
+    def present() -> list[str]:
+        return [name for name, row in cell.rows().items() if row["role"] != "retired"]
+
+    cell.wait("two domains on each server", lambda: cell.serves() and len(present()) == 4)
+    domains = present()
     disks = list(map(cell.disk_of, domains))
     cell.down()
     for disk in disks:
@@ -169,4 +202,3 @@ def test_disks_that_have_lost_compacted_writes_are_not_served(make_cell: Callabl
         shutil.rmtree(disk)
         (cell.directory / disk.name).rename(disk)
     cell.up()
-    assert asyncio.run(writers.missing()) == []

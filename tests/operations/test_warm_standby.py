@@ -28,6 +28,7 @@ from replica_manager.state.standby.target import Promoted, Refused
 from replica_manager.state.standby.warm import WarmTarget
 from replica_manager.system.processes import send
 from tests.operations.live_cell import UNSUPERVISED, LiveCell
+from tests.operations.test_restarted_cell import require_refusal_of_empty_disks
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 MakeCell = Callable[..., LiveCell]
@@ -238,3 +239,12 @@ def test_a_server_that_has_lost_its_disk_gets_the_state_after_the_promotion(make
     standby.copy()
     standby.promote()
     standby.require_equal_replicas()
+
+
+@pytest.mark.long
+def test_disks_that_have_lost_a_promoted_state_are_not_served(make_cell: MakeCell) -> None:
+    standby = Standby(make_cell, crash_ms=30_000)
+    standby.copy()
+    standby.promote()
+    require_refusal_of_empty_disks(standby.cell)
+    standby.promote()

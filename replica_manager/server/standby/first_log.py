@@ -13,7 +13,7 @@ from replica_manager.server.settings import core_settings
 from replica_manager.server.storage.clean_stop import LOG
 from replica_manager.server.storage.member_log import put_version
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.server.storage.stored_state import put_checkpoint
+from replica_manager.server.storage.stored_state import put_checkpoint, put_compacted_change
 
 
 def new_cell(config: Config) -> CellState:
@@ -44,4 +44,5 @@ def write_first_log(config: Config, server: int, cut: Cut) -> None:
         file.unlink()
     head = writes_to_begin_after(through, Identity(MemberId.server(server), 1), first_members(config))
     with closing(SqliteStableStorage(directory / LOG, "sync", on_sync_failure=None)) as log:
-        log.write([*head, put_checkpoint(through, cell_at(config, cut)), put_version(cut.version)])
+        checkpoint = put_checkpoint(through, cell_at(config, cut))
+        log.write([*head, checkpoint, put_compacted_change(through), put_version(cut.version)])

@@ -47,6 +47,11 @@ def put_compacted_change(sequence: int) -> Write:
     return Put(_CHANGE_KEY, _POSITION.pack(sequence))
 
 
+def put_no_disk_is_empty() -> Write:
+    """Return the write that makes a restart refuse the cursor 1, because the domains began with a snapshot."""
+    return put_compacted_change(1)
+
+
 def _read_compacted_change(storage: StableStorage) -> int:
     return max((int.from_bytes(value) for _, value in storage.scan(_CHANGE_KEY, _CHANGE_KEY + b"0")), default=0)
 

@@ -38,7 +38,7 @@ from replica_manager.server.storage.stored_state import (
     LogStep,
     StartState,
     delete_all_checkpoints,
-    put_compacted_change,
+    put_no_disk_is_empty,
     recall,
 )
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, UpdateSpool
@@ -161,7 +161,7 @@ class SimulatedServer(SimulatedMember):
         self.core.expect_replay(node.delivered_sequence)
         self.begin_process_run(node)
         if memory.member_state is MemberState.LEARNING:
-            self.write((delete_all_checkpoints(), put_compacted_change(0)), lambda: None)
+            self.write((delete_all_checkpoints(), put_no_disk_is_empty()), lambda: None)
         self.hosted.open(keep_disks=memory.member_state is MemberState.RETURNING or self.keeps_disks)
         if memory.member_state is MemberState.SERVING:
             images = first_images(list(self.core.feeds), self.options)
