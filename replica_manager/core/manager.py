@@ -176,6 +176,10 @@ class ManagerCore:
         """Note that this server's stored log is decided through `sequence`. Call this before the first `deliver`."""
         self.parts.membership.replays_through = sequence
 
+    def expect_on_disks(self, sequence: int) -> None:
+        """Make a cell restart refuse each local disk that lacks `sequence` (L4)."""
+        self.parts.restart.compacted_change = sequence
+
     def deliver(self, sequence: int, agreed: Entry | Change) -> None:
         """Apply the next entry of the agreed log.
 
@@ -498,6 +502,11 @@ class ManagerCore:
     def durable(self) -> int:
         """The sequence number up to which every local domain has all effects on its disk."""
         return self.parts.retention.durable
+
+    @property
+    def last_change(self) -> int:
+        """The last stable request that is known to have a non-empty update; 0 if none."""
+        return self.parts.buffer.last_change
 
     @property
     def other_members(self) -> set[MemberId]:

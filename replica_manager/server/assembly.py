@@ -271,7 +271,7 @@ class ServerAssembly:
         )
         settings, log = core_settings(self._config, self._id), self._log
         core = ManagerCore(settings, hooks, monotonic_ms(), log.member_state, log.start.cell, self._clock.wall_us())
-        core.parts.restart.compacted_change = log.start.compacted_change
+        core.expect_on_disks(log.start.compacted_change)
         return core
 
     def _server_hooks(self) -> ServerHooks:

@@ -112,7 +112,7 @@ class AgreementEvents:
             if step.position:
                 self._log.on_written(step.position)
 
-        self._driver.write_application(self._log.writes_of(step, self._core.parts.buffer.last_change), written)
+        self._driver.write_application(self._log.writes_of(step, self._core.last_change), written)
 
     def on_events(self, events: Sequence[Event]) -> None:
         """Log the events of agreement and act on them."""

@@ -140,7 +140,7 @@ class SimulatedServer(SimulatedMember):
             has_own_disk=self.hosted.disks.__contains__,
         )
         self.core = ManagerCore(settings, hooks, self.world.now_ms, memory.member_state, memory.cell, self.life + 1)
-        self.core.parts.restart.compacted_change = memory.compacted_change
+        self.core.expect_on_disks(memory.compacted_change)
         for witness in witnesses:  # a simulated witness never holds the version back
             self.core.on_member_version(witness, self.newest_version)
         self.clock_watch = ClockWatch(self.own, SKEW_US // 1000, self.clock_watch.base_us)
@@ -344,7 +344,7 @@ class SimulatedServer(SimulatedMember):
             if step.position:
                 self.log.on_written(step.position)
 
-        self.write(self.log.writes_of(step, self.core.parts.buffer.last_change), written)
+        self.write(self.log.writes_of(step, self.core.last_change), written)
 
     # -- clients -----------------------------------------------------------------------------------------------
 
