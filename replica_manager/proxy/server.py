@@ -86,7 +86,7 @@ class FailoverProxy(BaseProxy):
     def _links(self) -> tuple[int, str]:
         connected = set(filter(self._client.is_connected, range(self._server_count)))
         if self._finder is not None and connected and connected <= self._finder.useless:
-            return len(connected), "every connected server is silent, or cut off from the other members"
+            return len(connected), "every connected server is silent, cut off from the others, or replaced by a standby"
         return len(connected), "" if connected else "no server is connected"
 
     def _summary(self) -> str:

@@ -516,8 +516,8 @@ class ServerAssembly:
         )
 
     def _list_servers(self) -> dict[int, Address]:
-        """Return no server while this one is cut off, so that a proxy does not count it as a way into the cell."""
-        if any(one.kind is Kind.NO_QUORUM for one in self.server.health.conditions):
+        """Return none while this server is cut off or retired, so that no proxy counts it as a way into the cell."""
+        if self.server.pause.is_retired or any(one.kind is Kind.NO_QUORUM for one in self.server.health.conditions):
             return {}
         return self._lookup.framed_addresses(self._channel.transport.is_up)
 

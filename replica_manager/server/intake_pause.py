@@ -16,6 +16,8 @@ from replica_manager.system.durable_files import remove_mark, replace_file
 
 DRAIN_TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.02
+IDLE_LOOKS: Final = 5
+"""One look is not enough: a reply may wait for the log, or another server may have admitted a request."""
 
 
 class IntakePause:
@@ -28,7 +30,7 @@ class IntakePause:
         """
         self._waiting_count = waiting_count
         self._record = record
-        self._holder_count = 0
+        self._holder_count = self._idle_looks = 0
         self._mark = mark
         self.is_retired = False
         """Whether the cell's standby takes over. Only `spare standby` ends such a pause."""
@@ -53,6 +55,12 @@ class IntakePause:
             self._note_end()
         elif is_retired:
             self._record("intake_paused")
+
+    def look_if_finished(self) -> bool:
+        """Return whether the server has retired, and its clients can expect no more replies. Call this every second."""
+        is_idle = self.is_retired and (self._idle_looks >= IDLE_LOOKS or not self._waiting_count())
+        self._idle_looks = self._idle_looks + 1 if is_idle else 0
+        return self._idle_looks >= IDLE_LOOKS
 
     async def hold(self, _parameters: dict[str, Any]) -> AsyncIterator[dict[str, bool]]:
         """Pause until the control client disconnects. Yield one item once every admitted request has an outcome.

@@ -2,17 +2,23 @@
 
 import os
 import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
 from exec_wrapper.examples.key_value_commands import encode_get
-from replica_manager.lab.cell import LocalCell, write_config
+from replica_manager.lab.cell import LocalCell, spare_command, write_config
+from replica_manager.lab.loopback_ports import free_port
+from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.records.standby_pair import as_primary, other_cell, standby_record
 from tests.operations import renamed_service
-from tests.operations.live_cell import SERVICE, UNSUPERVISED
+from tests.operations.live_cell import SERVICE, UNSUPERVISED, LiveCell
 from tests.operations.test_point_in_time import append
 from tests.operations.test_standby_commands import MakeCell, copied, following, refusal, two_cells
 from tests.operations.test_standby_images import edit, restart
+from tests.replica_manager.proxy.web_cell import fetch
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -58,3 +64,50 @@ def test_a_voting_standby_admits_no_other_service_and_its_former_primary_says_wh
     a.wait("the end of the alarms", lambda: all(one["standby_state"] == "taken_over" for one in a.statuses()))
     code, shown, _ = a.spare("status")
     assert (code, "role former primary" in shown) == (4, True)
+    await_health(a, 503)
+
+
+def await_health(cell: LiveCell, code: int, *proxies: Address) -> None:
+    for address in (*proxies, *(parse_address(one.admin_address) for one in cell.config.server)):
+        cell.wait(f"{code} from {address.text}", lambda at=address: fetch(at, "/healthz")[0] == code, 60)
+
+
+@contextmanager
+def unpaired_proxy(cell: LiveCell, *options: str) -> Iterator[Address]:
+    """Run a proxy without `--standby`, and yield the address of its `/healthz`."""
+    health, log = Address("127.0.0.1", free_port()), cell.directory / "unpaired.log"
+    words = ("--listen", f"127.0.0.1:{free_port()}", "--metrics-listen", health.text, *options)
+    command = spare_command("proxy", *words, "--state-dir", str(cell.directory / "unpaired"), "-c", str(cell.file))
+    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+        try:
+            cell.wait("the proxy", lambda: "listening for" in log.read_text() or process.poll() is not None)
+            yield health
+        finally:
+            process.kill()
+            print(log.read_text())
+
+
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_a_former_primary_and_its_proxy_fail_their_health_checks(make_cell: MakeCell, mode: str) -> None:
+    a, b = two_cells(make_cell, mode, byzantine={"clients": ["proxy", "unpaired"]})
+    a.ok("standby", "create", str(b.directory))
+    with unpaired_proxy(a, *(("--client", "unpaired") if mode == "pbft" else ())) as proxy:
+        await_health(a, 200, proxy)
+        for method, code in (("follow_retire", 503), ("follow_resume", 200)):
+            for server in a.servers:
+                a.call(server, method, history=as_primary(a.config).history)
+            await_health(a, code, proxy)
+        append(a, "it serves again")
+        if mode == "spare":
+            a.ok("standby", "promote", str(b.directory), "--yes")
+        else:
+            sockets = [a.paths.control_socket(server) for server in a.servers]
+            hidden = [one.rename(one.with_suffix(".cut")) for one in sockets]
+            assert "later write is lost" in a.ok("standby", "promote", str(b.directory), "--yes", "--accept-loss")
+            for one, socket in zip(hidden, sockets, strict=True):
+                one.rename(socket)
+            a.ok("standby", "follow", str(b.directory))
+        await_health(a, 503, proxy)
+    if mode == "pbft":
+        append(a, "through the paired proxy")
+        assert b.send(encode_get(b"list"))[0].endswith(b"through the paired proxy")

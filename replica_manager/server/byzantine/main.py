@@ -201,7 +201,8 @@ class _Assembly:
         )
         self._stack.callback(server.halt)
         server.begin()
-        await Ports(config, self._id, server.links, self.lifecycle, server.record).open(self._stack)
+        ports = Ports(config, self._id, server.links, self.lifecycle, server.record, server.pause.look_if_finished)
+        await ports.open(self._stack)
         self.lifecycle.repeat(OBSERVE_INTERVAL_S, server.observe)
         self.lifecycle.spawn(
             watch_certificates(member_files(self._paths.keys, MemberId.server(self._id)), self._events.report)

@@ -35,9 +35,15 @@ class Ports:
     """The listening sockets and the dialers of one server."""
 
     def __init__(
-        self, config: Config, own: int, links: Links, lifecycle: Lifecycle, record: Callable[..., None]
+        self,
+        config: Config,
+        own: int,
+        links: Links,
+        lifecycle: Lifecycle,
+        record: Callable[..., None],
+        is_finished: Callable[[], bool] = bool,
     ) -> None:
-        """Load the TLS keys.
+        """Load the TLS keys. While `is_finished`, clients get no links, so that proxies fail their health checks.
 
         Raises:
             TransportError: they are missing or damaged.
@@ -45,6 +51,7 @@ class Ports:
         self._config, self._own, self._links, self._lifecycle, self._record = config, own, links, lifecycle, record
         credentials = peer_credentials(CellPaths.of(config).keys, config.cell.name, MemberId.server(own))
         self._tls = PeerTls(credentials, says_hello=False)
+        self._is_finished, self._refuses_clients = is_finished, False
         self._watch = FileWatch(config)
         self._addresses: dict[str, Address] = {}
         """Where to dial, by name. A server that has left the file stays: it may still lack the last handover."""
@@ -76,6 +83,8 @@ class Ports:
         return context
 
     def _accept(self, is_of_client: bool) -> asyncio.BaseProtocol:
+        if is_of_client and self._refuses_clients:
+            return _Refusal()
         try:
             context = self._context(is_dialer=False)
         except TransportError as error:
@@ -87,7 +96,10 @@ class Ports:
         if config := await asyncio.to_thread(self._watch.read_if_changed):
             self._learn(config)
         self._links.close_silent()
+        self._refuses_clients = self._is_finished()
         for link in list(self._links.connections):
+            if self._refuses_clients and link.is_of_client and link.is_open and not link.unsent_bytes:
+                link.end()
             # A replaced host may still answer at the former address, with a key that no longer fits.
             if link.dialed is not None and not link.name and link.dialed[1] != self._addresses[link.dialed[0]]:
                 link.end()

@@ -110,7 +110,8 @@ class StatusSource:
             is_retired = self._server.pause.is_retired
             text = "the standby has taken over" if is_retired else "requests wait for `spare service upgrade`"
             yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, text)
-        yield from self._server.service_watch.outbox_warnings(_active_domains(status))
+        has_ended = self._server.pause.is_retired or self._core.membership.pairing.role is Role.ENDED
+        yield from self._server.service_watch.outbox_warnings(_active_domains(status), is_retired=has_ended)
         if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
             yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)

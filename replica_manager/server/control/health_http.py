@@ -189,6 +189,8 @@ class AdminServer:
     async def _health(self) -> _Answer:
         status = await self._take_snapshot()
         state = "not_answering" if status is None else str(status.get("state", "not_serving"))
+        if status and (status.get("standby") or {}).get("is_retired"):
+            state = "not_serving"  # With `pbft` and `rebft`, a former primary's servers still work as members.
         keys = _WITNESS_KEYS if status and "witness" in status else _HEALTH_KEYS
         shown = {key: (status or {}).get(key) for key in keys}
         body = json.dumps({"state": state, **shown}, default=str).encode() + b"\n"

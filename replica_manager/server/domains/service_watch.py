@@ -145,8 +145,10 @@ class ServiceWatch:
         state = "degraded" if is_degraded else health.state
         return Health(state, health.faults_tolerated_now, (*health.conditions, *added))
 
-    def outbox_warnings(self, active: Iterable[str]) -> list[Condition]:
+    def outbox_warnings(self, active: Iterable[str], *, is_retired: bool = False) -> list[Condition]:
         """Return the conditions about mail. Only the `active` local domains count, since a passive one lags."""
+        if is_retired:  # The promoted standby has the outbox now, and a former primary must send nothing.
+            return []
         return self._outbox.warnings(self._claims[one].outbox for one in active if one in self._claims)
 
     def outbox_figures(self, active: Iterable[str]) -> dict[str, Any] | None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.server.intake_pause import IntakePause
+from replica_manager.server.intake_pause import IDLE_LOOKS, IntakePause
 
 
 def test_a_pause_is_reported_only_when_no_request_is_open_and_ends_with_its_last_holder(tmp_path: Path) -> None:
@@ -42,3 +42,14 @@ def test_a_kept_pause_outlasts_the_process_and_ends_only_under_its_name(tmp_path
     assert restarted.end({"id": "a"}) == {"has_ended": True}
     assert (restarted.is_paused, restarted.is_drained, mark.exists()) == (False, False, False)
     assert events == ["intake_paused", "intake_resumed"]
+
+
+def test_a_retired_server_is_not_finished_while_a_request_is_open(tmp_path: Path) -> None:
+    requests = ["open"]
+    pause = IntakePause(lambda: len(requests), str, tmp_path / "paused")
+    pause.retire(True)
+    assert not any(pause.look_if_finished() for _ in range(2 * IDLE_LOOKS))
+    requests.clear()
+    assert [pause.look_if_finished() for _ in range(IDLE_LOOKS)] == [False] * (IDLE_LOOKS - 1) + [True]
+    pause.retire(False)
+    assert not any(pause.look_if_finished() for _ in range(2 * IDLE_LOOKS))

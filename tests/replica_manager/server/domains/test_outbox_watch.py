@@ -46,6 +46,7 @@ def test_waiting_mail_has_one_cause() -> None:
     assert watched.report(gateway_us=10**9, failed=91, items_max=100) == ["mail_failed", "outbox_full"]
     watched.now_s += GATEWAY_SILENCE_S + 1
     assert watched.report(gateway_us=10**9) == ["no_gateway"]
+    assert watched.watch.outbox_warnings(ACTIVE, is_retired=True) == []
 
 
 def test_failed_mail_raises_one_alarm_and_a_passive_domain_changes_nothing() -> None:
