@@ -1,5 +1,6 @@
 """An NFS front of two real cells, each in its own network namespaces."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,6 +21,7 @@ def test_a_mount_keeps_writing_during_a_switch_and_a_later_front_needs_no_primar
         primary, name = unaware.cell, unaware.cell.config.cell.name
         text = primary.file.read_text().replace(f'"{name}"', f'"{name}-b"')
         standby = LocalCell(write_config(tmp_path / "b/spare.toml", text))
+        shutil.copytree(tmp_path / "a/secrets", tmp_path / "b/secrets")
 
         def front(state: str) -> Server:
             options = ("--standby", str(tmp_path / "b"), "--state-dir", str(tmp_path / state))
