@@ -92,11 +92,12 @@ def test_a_unit_stays_confined(root: Path, name: str) -> None:
 @pytest.mark.parametrize("name", WITH_COMMAND)
 def test_the_command_of_a_unit_exists_with_its_options(name: str, tmp_path: Path) -> None:
     text = (UNITS / name).read_text()
-    (line,) = re.findall(r"^ExecStart(?:Pre)?=/usr/bin/spare (.*)", text, re.MULTILINE)
+    (line,) = re.findall(r"^ExecStart(?:Pre)?=(?:/bin/sh -c '.* exec )?/usr/bin/spare ([^'\n]*)", text, re.MULTILINE)
     # systemd starts the command only when these directories exist.
     for setting, parent in (("StateDirectory", "/var/lib/"), ("ReadWritePaths", "")):
         for directory in re.findall(rf"(?m)^{setting}=(.+)", text):
             line = line.replace(f" {parent}{directory}", f" {tmp_path}")
+    line = line.replace("follow standby", f"follow {tmp_path}")  # The unit unpacks that directory first.
     defaults = "".join(re.findall(r'^Environment="ARGUMENTS=(.*)"', text, re.MULTILINE))
     for variable, value in re.findall(r"(\w+)=(\S+)", " ".join(re.findall(r"(?m)^Environment=(\w.*)", text))):
         line = line.replace(f"${{{variable}}}", value)
