@@ -95,6 +95,12 @@ class ReadyInMemory(Repair):
             output.proposals.append(encode_entry(DomainReady(filling.domain, filling.point, self._cell.sequence)))
 
 
+def _ready_in_memory(server) -> None:
+    """A restart would refuse the empty disk, and so hide the mistake. This removes both rules."""
+    in_part("repair", ReadyInMemory)(server)
+    server.core.parts.restart.compacted_change = 0
+
+
 class ServesTooSoon(Membership):
     """A learner takes itself for a member when anybody joins or leaves while its former self is one."""
 
@@ -187,7 +193,7 @@ RESTART_CANARIES = {
         in_part("booting", UsesNamesAgain), "never used again", lambda o: _returns(o) and o.relapses > 0
     ),
     "ready-in-memory": Canary(
-        in_part("repair", ReadyInMemory), "state|conviction|rest|can go on|liveness", _repairs_before_power_is_lost
+        _ready_in_memory, "state|conviction|rest|can go on|liveness", _repairs_before_power_is_lost
     ),
     "serves-too-soon": Canary(in_part("membership", ServesTooSoon), "rest|liveness", lambda o: _returns(o) and o.f > 1),
     "cuts-ahead": Canary(in_log(CutsAhead), "liveness|rest|order|state", loses_power()),
