@@ -13,7 +13,7 @@ from replica_manager.records.archive.segment import ArchiveError, Segment
 from replica_manager.server.storage.archive_files import ArchiveFiles
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
-START_OVER = "replace the standby with `spare standby create`"
+START_OVER = "replace the standby with `spare standby detach` and `spare standby create --fresh`"
 PROMOTION_BYTES = 4 * 1024 * 1024
 """The free space without which a server could not even begin its log."""
 
@@ -72,7 +72,7 @@ class Journal:
                 raise ArchiveError("the updates are from another history", START_OVER)
             self._files.append(segment)
             if self._files.ranges(0)[-1][1] != segment.through:
-                raise ArchiveError("it has no room for the updates", "free disk space, or raise archive_bytes_max")
+                raise ArchiveError("it has no space for the updates", "free disk space, or raise archive_bytes_max")
             self._note(segment)
 
     def read(self, after: int) -> Segment:

@@ -212,7 +212,7 @@ def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False)
 def follower_name(cell_file: Path) -> str:
     """Return a name that outlasts a restart, so that a follower need not wait for its own lease.
 
-    Followers with one name lock the same file, or are one unit, whose directory systemd makes anew for each start.
+    Followers with one name lock the same file, or are one unit, whose directory systemd recreates for each start.
     """
     unit = os.environ.get("RUNTIME_DIRECTORY", "")
     is_unit = unit and cell_file.resolve().is_relative_to(unit)
