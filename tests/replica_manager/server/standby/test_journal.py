@@ -30,7 +30,7 @@ def test_a_repetition_a_gap_and_another_history_are_refused(file: Path, other: d
 
 
 def test_a_segment_without_room_is_not_confirmed(file: Path) -> None:
-    with pytest.raises(ArchiveError, match="no room"):
+    with pytest.raises(ArchiveError, match="no space"):
         Journal(file, 50).append(BASE, SEGMENT)
     assert Journal(file, 50).place == BASE
 
