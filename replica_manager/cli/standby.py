@@ -44,8 +44,8 @@ def create(
 ) -> int:
     """Start a standby from a backup of this cell.
 
-    This cell keeps serving. After an interruption, run the command again. For an existing standby, it only copies the
-    updates and applies --wait.
+    This cell keeps serving. After an interruption, run the command again, with --fresh if the other cell has a state by
+    then. For an existing standby, it only copies the updates and applies --wait.
     """
     from replica_manager.hosts.standby import check_pair
     from replica_manager.records.standby_pair import locked
@@ -183,13 +183,12 @@ def _replaces_state(config: "Config", *, fresh: bool) -> bool:
     """Return whether the operator must confirm the loss of a state. Without `fresh`, that is a usage error."""
     from replica_manager.cli.cell import Terminal
     from replica_manager.lab.replace_state import replaces_state
-    from replica_manager.records.standby_pair import as_standby
 
     if config.cell.kind != "one-machine":
         return fresh  # `deploy` refuses to replace a state without it
-    operator, earlier = Terminal(Settings(config.path), yes=True), as_standby(config)
+    operator = Terminal(Settings(config.path), yes=True)
     operator.checked_config()
-    return not (earlier and earlier.phase == "creating") and replaces_state(config, operator, fresh=fresh)
+    return replaces_state(config, operator, fresh=fresh)
 
 
 def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh: bool) -> None:

@@ -1,8 +1,10 @@
 """`spare standby` in the wrong directory, or at the wrong time, must not cost the current data."""
 
 import pytest
+from msgspec.structs import replace
 
 from exec_wrapper.examples.key_value_commands import encode_get
+from replica_manager.records.standby_pair import as_primary, write_pair
 from tests.operations.test_point_in_time import append
 from tests.operations.test_standby_commands import MakeCell, refusal
 from tests.operations.test_standby_refusals import pair
@@ -33,3 +35,11 @@ def test_a_detached_standby_does_not_replace_its_primary(make_cell: MakeCell) ->
     a.down()
     a.ok("standby", "detach", "--yes", "--force")
     assert "may be outdated" in refusal(b, "standby", "create", str(a.directory), "--fresh", "--yes")
+
+
+def test_an_interrupted_creation_does_not_replace_a_state_unasked(make_cell: MakeCell) -> None:
+    a, b, _ = pair(make_cell, "spare")
+    write_pair(replace(as_primary(a.config), phase="creating"), a.config, b.config)
+    create = ("standby", "create", str(b.directory), "--yes")
+    assert "already has a state" in a.spare(*create)[2]
+    a.ok(*create, "--fresh")
