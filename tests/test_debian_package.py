@@ -89,6 +89,16 @@ def test_a_unit_stays_confined(root: Path, name: str) -> None:
     output("systemd-analyze", "security", *options, SYSTEMD_UNIT_PATH=f"{root}/lib/systemd/system:")
 
 
+def test_units_that_are_given_keys_have_a_separate_user_for_each_cell(root: Path) -> None:
+    """systemd names a dynamic user after the template. A user's name has up to 31 characters, and a cell's up to 24."""
+    has_own_user = {}
+    for unit in root.glob("lib/systemd/system/*@.service"):
+        text = "".join(file.read_text() for file in (unit, *unit.parent.glob(f"{unit.name}.d/*.conf")))
+        if "\nDynamicUser=yes" in text and "\nLoadCredential=" in text:
+            has_own_user[unit.name] = bool(re.search(r"(?m)^User=[a-z-]{1,7}%i$", text))
+    assert has_own_user["spare-gateway@.service"] and all(has_own_user.values()), has_own_user
+
+
 @pytest.mark.parametrize("name", WITH_COMMAND)
 def test_the_command_of_a_unit_exists_with_its_options(name: str, tmp_path: Path) -> None:
     text = (UNITS / name).read_text()
