@@ -46,8 +46,6 @@ def plug_in_again(directory: Path) -> None:
     """
     _require_mount(directory)
     unmount_state_disk(directory)
-    # Mount namespaces that were created meanwhile have copies of the mount. Removing the mount point detaches them too.
-    directory.rmdir()
     mount_state_disk(Path(f"{directory}{STATE_DISK_SUFFIX}"), directory)
 
 

@@ -112,7 +112,11 @@ def unmount_state_disk(directory: Path) -> None:
                 time.sleep(BUSY_POLL_S)
                 continue
             _run("umount", "--lazy", str(directory))
-        return
+        break
+    # Mount namespaces that were created meanwhile have copies of the mount. Removing the mount point detaches them too.
+    if not any(directory.iterdir()):
+        directory.rmdir()
+        directory.mkdir(mode=0o700)
 
 
 def _require_empty(directory: Path) -> None:

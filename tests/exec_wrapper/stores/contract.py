@@ -4,7 +4,6 @@ To run it over a store, subclass `StoreContract` as `Test...` and define the fix
 """
 
 import random
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
@@ -13,11 +12,10 @@ from typing import Protocol
 
 import pytest
 
-from benchmarks.chaos.disk_faults import cut_off
+from benchmarks.chaos.disk_faults import cut_off, plug_in_again
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import Store, StoreError, StrayChange, UnsupportedChange
-from replica_manager.lab.state_disks import STATE_DISK_SUFFIX, mount_state_disk, unmount_state_disk
 from tests.tiers import long, release
 
 PART_BYTES = 4096
@@ -268,7 +266,7 @@ class StoreContract:
         for _ in range(10):
             durable, asked = run_until_power_cut(state, subject, disk, states, source)
             state.close()
-            power_on(disk)
+            plug_in_again(disk)
             state = start(subject, disk / "state")
             assert state.cursor() in range(durable, asked + 1)
             assert parts_of(state) == states[state.cursor()]
@@ -309,14 +307,3 @@ def run_until_power_cut(
             power_cut.join()
             return durable, asked
     raise AssertionError("the disk was never cut off")
-
-
-def power_on(disk: Path) -> None:
-    """Mount a copy of a disk that was cut off.
-
-    A mount namespace that another test has created meanwhile keeps the original mounted, in its shut-down state.
-    """
-    image, copy = Path(f"{disk}{STATE_DISK_SUFFIX}"), Path(f"{disk}.copy")
-    unmount_state_disk(disk)
-    subprocess.run(["cp", "--sparse=always", image, copy], check=True)
-    mount_state_disk(copy.replace(image), disk)

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.chaos.disk_faults import cut_off, fill
+from benchmarks.chaos.disk_faults import cut_off, fill, plug_in_again
 from exec_wrapper.adapters.state import make_store
 from exec_wrapper.service_adapter import SequencedUpdate
 from exec_wrapper.stores.fields import pack_fields
 from exec_wrapper.stores.journal import JournalError
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import StoreError, StrayChange, UnsupportedChange
-from tests.exec_wrapper.stores.contract import execute, parts_of, power_on, run_until_power_cut
+from tests.exec_wrapper.stores.contract import execute, parts_of, run_until_power_cut
 from tests.exec_wrapper.stores.file_subject import FileSubject, stamp
 
 
@@ -257,7 +257,7 @@ def test_a_full_disk_loses_nothing_and_the_sync_can_be_repeated(disk: Path, star
     assert service.state.sync() == 3
     cut_off(disk)
     service.state.close()
-    power_on(disk)
+    plug_in_again(disk)
     service.state.open()
     assert service.position == expected
 
@@ -281,7 +281,7 @@ def test_power_cuts_that_also_hit_the_live_stores_or_follow_a_new_state(disk: Pa
 
     def start_again() -> None:
         service.state.close()
-        power_on(disk)
+        plug_in_again(disk)
         service.state.open()
 
     for _ in range(3):

@@ -138,6 +138,15 @@ def test_each_member_gets_a_disk_of_the_given_size(cell: Cell) -> None:
     assert (cell.directories[0] / "kept").exists()
 
 
+def test_a_disk_is_released_although_another_mount_namespace_has_copied_it(cell: Cell) -> None:
+    cell.attach()
+    command = ["unshare", "--mount", "sh", "-c", "echo; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout.readline()
+        cell.detach()
+        assert cell.leaves_nothing()
+
+
 def test_a_foreign_mount_is_left_alone(cell: Cell) -> None:
     """That holds even for a loop device on a server's directory."""
     image, directory = cell.file.parent / "other.img", cell.directories[0]

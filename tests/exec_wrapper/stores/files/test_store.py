@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.chaos.disk_faults import cut_off
+from benchmarks.chaos.disk_faults import cut_off, plug_in_again
 from exec_wrapper.stores.files.edits import DIRECTORY, FILE, SYMLINK, Edit, Entry, encode_edit, encode_update
 from exec_wrapper.stores.service_state import ServiceState
 from exec_wrapper.stores.store import StoreError, StrayChange, UndoneChange, UnsupportedChange
-from tests.exec_wrapper.stores.contract import MakeSubject, StoreContract, content, power_on
+from tests.exec_wrapper.stores.contract import MakeSubject, StoreContract, content
 from tests.exec_wrapper.stores.file_subject import FileSubject, stamp
 
 A_FILE = Entry(FILE, 0o644, os.getuid(), os.getgid(), 0, 1)
@@ -436,7 +436,7 @@ def test_flushed_content_survives_a_power_cut(disk: Path, tmp_path: Path, way: s
             subject.store.flush()
             assert subject.store.capture().update == b""
         cut_off(disk)
-    power_on(disk)
+    plug_in_again(disk)
     assert content(subject) == content(source)
 
 
