@@ -233,6 +233,8 @@ def test_a_dump_keeps_its_snapshot_beside_writers_through_a_lie_and_a_recovery(c
                 work()
             for fault in (falsify_a_row, recover):
                 fault(cell, work)
+            if first_domains & in_use(cell):  # A recovery retires only the active domains.
+                recover(cell, partial(bank.wait_for_commits, front))
             with phase(cell, "the end of the dump"):
                 until(lambda: first_domains.isdisjoint(in_use(cell)), "every domain is replaced")
                 assert len(commits() - at_start) == CLIENTS, "every writer must commit while the dump is open"
