@@ -35,6 +35,8 @@ LIBRARIES = f"lib/python{PYTHON}/site-packages"
 DOCUMENTS = f"usr/share/doc/{DISTRIBUTION}"
 WHEEL_MANUAL = "replica_manager/manual/"
 ROLE = "replica_manager/hosts/ansible/roles/spare"
+FROM_DEBIAN = ("pyyaml",)
+"""Not bundled: its wheel has a copy of libyaml, which Debian's security updates would not reach."""
 PER_SLOT = ("spare-renew", "spare-backup")
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/spare",
@@ -125,7 +127,7 @@ def _bundled() -> list[metadata.Distribution]:
     """Return the installed distributions that the lock file names, after checking their versions."""
     found = []
     for wanted in map(Requirement, re.findall(r"(?m)^\w[^\\\n]*", (HERE / "locks/run.txt").read_text())):
-        if wanted.marker is None or wanted.marker.evaluate():
+        if wanted.name not in FROM_DEBIAN and (wanted.marker is None or wanted.marker.evaluate()):
             installed = next(iter(metadata.distributions(name=wanted.name)), None)
             if installed is None or installed.version not in wanted.specifier:
                 raise click.ClickException(f"{wanted} is not installed; delete .venv and run make setup")

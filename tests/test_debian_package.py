@@ -59,6 +59,18 @@ def test_the_code_runs_with_only_its_own_libraries_and_has_the_version_of_the_pa
     assert [path.startswith(str(root)) for path in output(python, "-IBc", program).split()] == [True, True]
 
 
+@pytest.mark.needs("/usr/lib/python3/dist-packages/yaml/__init__.py")
+def test_compose_files_are_read_with_the_yaml_parser_of_debian_or_it_is_asked_for(root: Path, tmp_path: Path) -> None:
+    python = root / "usr/lib/spare/package/bin/python3"
+    program = "from replica_manager.services.compose.document import *; print(parse_documents('a:\\tb'))"
+    assert output(python, "-IBc", program) == "[{'a': 'b'}]\n"
+    (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
+    (file := tmp_path / "compose.yaml").touch()
+    command = [python, "-BPS", "-m", "replica_manager", "service", "new", tmp_path / "shop", "--from", file]
+    done = subprocess.run(command, env={"PYTHONPATH": str(libraries)}, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (1, "error: this command needs PyYAML: apt-get install python3-yaml\n")
+
+
 @pytest.mark.long
 def test_the_compiled_modules_are_usable_although_the_version_was_changed(root: Path) -> None:
     (libraries,) = root.glob("usr/lib/spare/package/lib/*/site-packages")
