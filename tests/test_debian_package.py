@@ -108,7 +108,8 @@ def test_units_that_are_given_keys_have_a_separate_user_for_each_cell(root: Path
         text = "".join(file.read_text() for file in (unit, *unit.parent.glob(f"{unit.name}.d/*.conf")))
         if "\nDynamicUser=yes" in text and "\nLoadCredential=" in text:
             has_own_user[unit.name] = bool(re.search(r"(?m)^User=[a-z-]{1,7}%i$", text))
-    assert has_own_user["spare-gateway@.service"] and all(has_own_user.values()), has_own_user
+    assert "spare-gateway@.service" in has_own_user
+    assert all(has_own_user.values()), has_own_user
 
 
 @pytest.mark.parametrize("name", WITH_COMMAND)
