@@ -56,11 +56,11 @@ def running_front(cell: LocalCell, site: Site, *options: str, listen: str = "", 
 
 
 @contextmanager
-def writers_setting(cell: LocalCell, *, is_concurrent: bool) -> Iterator[None]:
-    """Set `concurrent_writers` for the fronts that start in the block."""
+def writers_setting(cell: LocalCell, *, is_concurrent: bool, **further: bool) -> Iterator[None]:
+    """Set `concurrent_writers`, and `further` keys of `[service]`, for the fronts that start in the block."""
     former = cell.file.read_text()
     document: Any = tomlkit.parse(former)
-    document["service"]["concurrent_writers"] = is_concurrent
+    document["service"].update(concurrent_writers=is_concurrent, **further)
     cell.file.write_text(tomlkit.dumps(document))
     try:
         yield

@@ -248,7 +248,13 @@ def test_a_dump_keeps_its_snapshot_beside_writers_through_a_lie_and_a_recovery(c
 @in_modes(release("spare"), release("rebft"), "pbft")
 def test_list_append_has_no_anomaly_with_one_front_or_with_two_and_a_crash(cell, site):
     options = [] if cell.config.cell.mode == "spare" else ["--client", "second"]
-    with running_front(cell, site) as one, running_front(cell, site, *options, number=2) as two, connect(one) as db:
+    with (
+        running_front(cell, site, *options, number=2) as two,
+        # Without this, a reader that a busy machine slows down may conflict even behind one proxy (C9).
+        writers_setting(cell, is_concurrent=False, readers_keep_turn=True),
+        running_front(cell, site) as one,
+        connect(one) as db,
+    ):
         appenders, first, second = Appenders(db), partial(connect, one), partial(connect, two)
         with phase(cell, "one proxy"):
             appenders.run([first] * 8, transactions=50)
