@@ -1,7 +1,7 @@
 """Builds the Debian package from this checkout, and prints its path.
 
 The package bundles the Python libraries of `locks/run.txt`. It copies them from the running interpreter's environment,
-so it downloads nothing. Python itself and the bindings of libvirt come from Debian.
+so it downloads nothing. Python itself, PyYAML and the bindings of libvirt come from Debian.
 """
 
 import email.utils
