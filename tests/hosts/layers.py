@@ -24,6 +24,8 @@ CURRENT, NEXT = "1.0", "1.1"
 """The two versions under which this checkout is packaged."""
 RELEASED = {"0.2.0": "80131387"}
 """The commits of other versions."""
+_FORMER_LIBRARIES = ("msgspec<0.23",)
+"""What those versions require, and this checkout's environment does not have."""
 _SOURCES = ("agreement", "exec_wrapper", "images", "packaging", "replica_manager", "pyproject.toml")
 """What can change the behaviour of a guest."""
 _DEPENDENCIES = f"""
@@ -95,11 +97,13 @@ def _record(layer: Path, below: list[Path], script: str, shared: Path | None = N
 
 
 def _build_release(directory: Path, version: str) -> None:
-    with tempfile.TemporaryDirectory() as tree:
+    with tempfile.TemporaryDirectory() as tree, tempfile.TemporaryDirectory() as libraries:
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*install, "--target", libraries, *_FORMER_LIBRARIES], check=True)
         subprocess.run(["git", "clone", "--quiet", "--no-checkout", "--shared", CHECKOUT, tree], check=True)
         subprocess.run(["git", "checkout", "--quiet", RELEASED[version]], cwd=tree, check=True)
         command = [sys.executable, "packaging/build_deb.py", "--version", version, "--output", directory]
-        subprocess.run(command, cwd=tree, env={**os.environ, "PYTHONPATH": tree}, check=True)
+        subprocess.run(command, cwd=tree, env={**os.environ, "PYTHONPATH": f"{tree}:{libraries}"}, check=True)
 
 
 @functools.cache
