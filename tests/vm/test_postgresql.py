@@ -96,7 +96,6 @@ def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
     """
     active = cycle(sorted((name for name, row in cell.rows().items() if row["role"] == "active"), reverse=True))
     before, known_count = in_use(cell), len(cell.events(*DIFFERENCES))
-    began_us = time.time() * 1e6
 
     def falsify() -> str:
         change = "UPDATE pgbench_branches SET bbalance = bbalance + 1000000 WHERE bid = 1 RETURNING bid"
@@ -121,8 +120,9 @@ def falsify_a_row(cell: PowerCell, work: Callable[[], None]) -> None:
         work()
     assert any(event["kind"] in DIFFERENCES for event in alarms)
     assert {event["data"].get("domain", victim) for event in alarms} == {victim}, alarms
-    changes = [event["data"] for event in cell.events("role_changed") if event["at_us"] > began_us]
+    changes = [event["data"] for event in cell.events("role_changed")]
     tie_breakers = {one["domain"] for one in changes if one["reason"].startswith("offered")}
+    tie_breakers.discard(victim)  # It may have broken an earlier tie.
     assert before - in_use(cell) - tie_breakers == {victim}
 
 
