@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.long]
     ("mode", "driver", "session_s"),
     [
         ("rebft", "lxc", 10),
-        release("rebft", "libvirt", FULL_SESSION_S),
+        pytest.param("rebft", "libvirt", FULL_SESSION_S, marks=[pytest.mark.release, pytest.mark.alone]),
         release("rebft", "lxc", FULL_SESSION_S),
         release("pbft", "lxc", FULL_SESSION_S),
     ],
