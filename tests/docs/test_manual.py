@@ -44,6 +44,7 @@ def exists(word: str) -> bool:
     return any(fnmatchcase(name, pattern) or fnmatchcase(name, f"*/{pattern}") for name in NAMES)
 
 
+@pytest.mark.slow
 def test_every_file_that_a_page_names_exists() -> None:
     named = {
         (page.name, word.split("::")[0])

@@ -51,6 +51,7 @@ def test_every_id_of_a_citation_is_found() -> None:
     assert cited_rules(text) == {"L2", "L5", "M1"}
 
 
+@pytest.mark.slow
 def test_every_cited_rule_is_in_the_page() -> None:
     cited = {(rule, path) for path, text in sources().items() for rule in cited_rules(text)}
     for name in (*RULE_PAGES, "decisions.md"):
@@ -89,6 +90,7 @@ def functions_of(path: str) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_every_rule_names_functions_and_tests_that_exist() -> None:
     """Each rule ends with lines such as "- Code: `Class.method`, `function` in `path.py`", and the same for tests."""
     missing = []

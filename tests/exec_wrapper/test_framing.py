@@ -74,6 +74,7 @@ def test_what_a_wrapper_sends_arrives_however_it_is_cut(messages: list[FromWrapp
 
 
 @given(st.lists(from_wrapper, min_size=1, max_size=3))
+@pytest.mark.slow
 def test_byte_by_byte_every_message_comes_with_its_last_byte(messages: list[FromWrapper]) -> None:
     """Nothing is held back, nothing comes early."""
     decoder = decode_from_wrapper()

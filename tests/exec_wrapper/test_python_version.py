@@ -62,11 +62,12 @@ def test_the_oldest_python_understands_it(path: Path) -> None:
     for annotation in annotations(tree):
         unions = [node for node in ast.walk(annotation) if isinstance(node, ast.BinOp)]
         assert not unions, f"{path}:{annotation.lineno}: Python {OLDEST} evaluates X | Y and fails"
-    names = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
-    names |= {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
-    names |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) for alias in node.names}
+    nodes = list(ast.walk(tree))
+    names = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    names |= {node.id for node in nodes if isinstance(node, ast.Name)}
+    names |= {alias.name for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names}
     assert not names & NEWER_NAMES.keys()
-    arguments = {node.arg for node in ast.walk(tree) if isinstance(node, ast.keyword)}
+    arguments = {node.arg for node in nodes if isinstance(node, ast.keyword)}
     assert not arguments & NEWER_ARGUMENTS.keys()
     assert not re.search(r"\.to_bytes\((?![^)]*,)", path.read_text()), "to_bytes without arguments needs Python 3.11"
 

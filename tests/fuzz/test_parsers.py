@@ -22,6 +22,8 @@ from tests.fuzz import corpus
 from tests.fuzz.in_process import CPU_SECONDS_MAX, FINDINGS_MAX, MEMORY_GROWTH_BYTES_MAX, Outcome, fuzz
 from tests.fuzz.parsers import Parser, make_parsers
 
+pytestmark = pytest.mark.slow
+
 NAMES = [
     "http",
     "framed-requests",
@@ -160,7 +162,6 @@ def test_a_parser_that_retains_its_input_is_found() -> None:
     assert not outcome.is_good
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_a_parser_with_quadratic_time_is_found() -> None:
     """Time must stay flat too."""

@@ -29,6 +29,7 @@ def test_links_hold_bare_ampersands_and_quoted_values() -> None:
 
 
 @pytest.mark.parametrize("word", ["Sorry", "ERROR", "itemId=", "&page=", "name=to value=", "<b>"])
+@pytest.mark.slow
 def test_texts_of_users_hold_no_word_of_the_page(word: str) -> None:
     text = rendered("{{ text }} {{ text|upper }}", text=f"a {word} b")
     assert word not in text

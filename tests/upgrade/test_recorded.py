@@ -80,6 +80,7 @@ def agreed_of(recorded: dict[str, Any]) -> list[Any]:
 
 
 @versions
+@pytest.mark.slow
 def test_recorded_orders_lead_to_the_recorded_states(version: int) -> None:
     """Digest by digest: a server of this program and one of that agree in every `Progress`."""
     names = set()
@@ -109,6 +110,7 @@ def disk_of(rows: list[list[bytes]]) -> FakeStableStorage:
 
 
 @versions
+@pytest.mark.slow
 def test_what_servers_have_written_is_a_memory(version: int) -> None:
     """Identity, log and checkpoint: the server comes back as who it was, and delivers what it had."""
     checkpoints = deliveries = 0

@@ -111,6 +111,7 @@ def test_the_recording_replays_with_the_same_bytes(stored: Path, facts: dict[str
 
 
 @all_releases
+@pytest.mark.slow
 def test_the_manifest_keeps_its_digest_and_the_approval_is_valid(stored: Path, facts: dict[str, Any]) -> None:
     file, row = stored / "catalog/spare.toml", facts["image"]
     image = boot_image(load(file), 0, "key-value")  # raises unless the image is approved

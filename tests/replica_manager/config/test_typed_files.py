@@ -119,6 +119,7 @@ def test_a_hint_is_right_or_absent(tmp_path: Path, section: str, line: str, hint
 
 
 @pytest.mark.parametrize("text", [*EXAMPLES, LOOPBACK])
+@pytest.mark.slow
 def test_one_mistake_is_one_error(tmp_path: Path, text: str) -> None:
     """For each line in turn: a value of another type, a misspelt key, a missing quote."""
     text = text.replace("rubis-mariadb", "key-value")

@@ -27,6 +27,8 @@ from tests.replica_manager.admin.byzantine.fake_servers import report_of
 from tests.replica_manager.hosts.fake_hosts import FRESH, FakeHosts
 from tests.replica_manager.hosts.test_former_hosts import HostsWithKeys
 
+pytestmark = pytest.mark.slow
+
 REPLACE = {"action": "replace", "member": "server-3"}
 CHANGE = "[timeouts]\nheartbeat_ms = 150\n"
 LIES = [{"state": "serving"}, {"state": []}, report_of(3, (3,), state="serving"), report_of(3, leader="s3", images=7)]

@@ -18,6 +18,8 @@ from replica_manager.hosts.removal import removal_layouts
 from tests.replica_manager.hosts.fake_hosts import IMAGE, TEXT
 from tests.replica_manager.hosts.role_modules import load_module
 
+pytestmark = pytest.mark.slow
+
 STATE, CLAIMS = "var/lib/spare/shop", "var/lib/spare/.claims"
 SETTINGS = {"etc/spare/cell.toml", "etc/spare/cells/shop/gateway/secret", f"{STATE}/keys/authority.key"}
 DATA = {

@@ -86,6 +86,7 @@ UPLOAD = b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(BODY) 
 
 @pytest.mark.parametrize("run", [asyncio.run, event_loop.run])
 @pytest.mark.parametrize("is_https", [False, True])
+@pytest.mark.slow
 def test_a_large_request_and_its_large_reply_pass_through_files(run: Run, is_https: bool, tmp_path: Path) -> None:
     tls = issue(tmp_path) if is_https else None
     certificate = certificate_in(tmp_path) if is_https else None

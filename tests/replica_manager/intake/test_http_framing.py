@@ -107,6 +107,7 @@ def test_limits_are_named() -> None:
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 1000, 100_000])
+@pytest.mark.slow
 def test_many_small_chunks_are_merged_however_they_arrive(piece_bytes: int) -> None:
     """The framed port takes the merged form only, and the next request begins to count again."""
 

@@ -75,6 +75,7 @@ def test_fencing_a_server_without_processes_succeeds(paths: CellPaths) -> None:
 
 
 @pytest.mark.parametrize("is_caller_alive", [True, False])
+@pytest.mark.slow
 def test_the_command_kills_only_while_its_caller_runs(paths: CellPaths, is_caller_alive: bool) -> None:
     """If two servers fence each other, the command of the first victim must not kill the survivor."""
     with subprocess.Popen(["sleep", "1000"]) as process:

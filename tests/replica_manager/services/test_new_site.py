@@ -38,6 +38,7 @@ def definition_of(site: Site) -> ImageDefinition:
 
 @pytest.mark.parametrize("template", [name for name in template_names() if name not in ("nfs", "postgresql")])
 @pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
+@pytest.mark.slow
 def test_a_new_site_has_a_valid_description_and_cell(tmp_path: Path, template: str, driver: str) -> None:
     directory = tmp_path / "2nd Site!"
     words = ["new", str(directory), "--from", template, "--driver", driver]

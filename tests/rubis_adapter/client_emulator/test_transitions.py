@@ -116,16 +116,19 @@ def test_bidding_sessions_have_51_7_interactions() -> None:
         (Interaction.SEARCH_ITEMS_IN_REGION, 6.9),
     ],
 )
+@pytest.mark.slow
 def test_the_most_frequent_bidding_interactions_have_their_shares(interaction: Interaction, percent: float) -> None:
     walked = walked_bidding()
     assert abs(walked.percent(interaction) - percent) <= 0.5
     assert interaction in [name for name, _ in walked.counts.most_common(5)]
 
 
+@pytest.mark.slow
 def test_bidding_visits_13_2_percent_static_pages() -> None:
     assert abs(walked_bidding().percent(*STATIC) - 13.2) <= 0.5
 
 
+@pytest.mark.slow
 def test_9_2_percent_of_bidding_interactions_modify_the_database() -> None:
     walked = walked_bidding()
     assert abs(walked.percent(*MODIFYING) - 9.2) <= 0.5
@@ -133,6 +136,7 @@ def test_9_2_percent_of_bidding_interactions_modify_the_database() -> None:
     assert abs(100 * walked.percent(*MODIFYING) / dynamic - 10.6) <= 0.5
 
 
+@pytest.mark.slow
 def test_bidding_reaches_everything_but_the_login_for_comments() -> None:
     assert set(Interaction) - set(walked_bidding().counts) == {Interaction.PUT_COMMENT_AUTH}
 
@@ -233,6 +237,7 @@ def test_every_draw_gives_a_column_of_the_row_or_the_row_itself(
     assert column == interaction or column in [name for _, name in table.rows[interaction]]
 
 
+@pytest.mark.slow
 def test_expected_shares_are_those_of_the_walk() -> None:
     shares = expected_shares("bidding")
     assert sum(shares.values()) == pytest.approx(1)

@@ -91,6 +91,7 @@ def test_last_words_without_a_line_break_are_shown_and_never_split(log: Director
 
 
 @pytest.mark.parametrize("line", [b"flood\n", b"\n", b"\x1b" * 4000 + b"\n"], ids=["short", "empty", "escapes"])
+@pytest.mark.slow
 def test_a_flood_keeps_to_the_budget_and_spares_other_files(log: Directory, line: bytes) -> None:
     used_bytes, warnings = 0, 0
     for second in range(12):

@@ -117,6 +117,7 @@ def test_a_wrong_key_is_named(tmp_path: Path, lines: str, cause: str) -> None:
         ("{acme}\nhttps_port = 7443", "warning: front.https_port: .* by the front itself"),
     ],
 )
+@pytest.mark.slow
 def test_cell_check_finds_what_would_fail_a_deployment(tmp_path: Path, lines: str, finding: str) -> None:
     file, acme = init(tmp_path, "--hosts", "a,b,c", *FRONT[:2]), 'acme_directory = "https://acme.test/dir"'
     issue(file.parent)

@@ -31,6 +31,7 @@ def received(data: bytes) -> Message:
 
 @pytest.mark.parametrize("frame", FRAMES)
 @pytest.mark.parametrize("encoding", ENCODERS)
+@pytest.mark.slow
 def test_a_part_with_long_lines_keeps_its_content(frame: bytes, encoding: bytes) -> None:
     random = Random(0)
     for length in range(1000, 1080):

@@ -23,6 +23,8 @@ from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.gateway.sender import Result, Sender
 from tests.outside.servers import Answer, Endpoint, MailServer
 
+pytestmark = pytest.mark.slow
+
 KEY = "api-key-0123456789"
 MAIL = m.Mail("shop@site.test", ["a@b.test"], b"Subject: Hello\n\n.\ntext \xc3\xa4\n")
 
@@ -125,7 +127,6 @@ def test_redirects_and_compressed_bodies_are_passed_on(server: Endpoint) -> None
     assert (answer.status, answer.body, len(server.calls)) == (307, packed, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("clock_without_pauses")
 def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
     assert failure(outlet_to(server, ca_file=None).call(), "certificate is not trusted") == (False, False)
@@ -143,7 +144,6 @@ def test_calls_that_were_certainly_not_sent(server: Endpoint) -> None:
     assert (server.calls, private.count("refused"), outlet.count("failed")) == ([], 1, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("clock_without_pauses")
 def test_a_silent_server_may_have_the_call(server: Endpoint) -> None:
     server.answering.clear()

@@ -174,6 +174,7 @@ def two_sessions():
 
 
 @pytest.mark.parametrize("seeds", [range(12), long(range(12, 200)), release(range(200, 3000))], ids=str)
+@pytest.mark.slow
 def test_sessions_keep_their_promises_through_faults_and_cancellations(simulate, seeds):
     async def scenario(seed):
         print("seed", seed)

@@ -130,6 +130,7 @@ def test_the_replacement_of_a_suspect_does_not_share_a_disk_with_the_domain_that
 
 
 @pytest.mark.parametrize("dead", ["s0.g1", "s1.g1"])
+@pytest.mark.slow
 def test_they_are_on_different_disks_after_a_domain_has_died(storage: DomainStorage, dead: str) -> None:
     """A passive replica steps in, perhaps another server's: that one has two active domains then, until one is
     replaced.

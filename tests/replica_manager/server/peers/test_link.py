@@ -90,6 +90,7 @@ def test_a_dialer_is_not_open_before_the_acceptor_has_greeted() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(frames=st.lists(st.binary(min_size=1, max_size=40_000), max_size=8), sizes=st.lists(st.integers(1, 9000)))
+@pytest.mark.slow
 def test_frames_survive_any_cutting(frames: list[bytes], sizes: list[int]) -> None:
     def cut(data: bytes) -> Iterator[bytes]:
         position = 0
@@ -106,6 +107,7 @@ def test_frames_survive_any_cutting(frames: list[bytes], sizes: list[int]) -> No
 
 @settings(max_examples=200, deadline=None)
 @given(garbage=st.binary(min_size=1, max_size=400), is_dialer=st.booleans(), is_whole=st.booleans())
+@pytest.mark.slow
 def test_garbage_instead_of_a_handshake_is_refused_or_waits(garbage: bytes, is_dialer: bool, is_whole: bool) -> None:
     """Nothing but `LinkRefused` ever comes out, and the link never opens."""
     link = make_pair()[0 if is_dialer else 1]
@@ -123,6 +125,7 @@ def test_garbage_instead_of_a_handshake_is_refused_or_waits(garbage: bytes, is_d
 
 @settings(max_examples=100, deadline=None)
 @given(garbage=st.binary(min_size=1, max_size=400), position=st.integers(0, 2000))
+@pytest.mark.slow
 def test_garbage_inside_the_stream_ends_the_link(garbage: bytes, position: int) -> None:
     """TLS notices every changed byte: no frame that was not sent ever comes out."""
     dialer, acceptor = open_pair()

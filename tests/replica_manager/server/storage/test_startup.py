@@ -44,6 +44,7 @@ def start(directory: Path, state: MemberState, driver: str, durability: str) -> 
         ("lxc", "none", "power cut", False),
     ],
 )
+@pytest.mark.slow
 def test_disks_that_ignored_syncs_are_not_used_after_a_power_cut(
     driver: str, durability: str, end: str, is_doubtful: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,6 +30,8 @@ from replica_manager.state.backups.targets import exact_plan
 from tests.replica_manager.state.backups.fake_restic import FakeRestic
 from tests.restores.vault import Vault
 
+pytestmark = pytest.mark.slow
+
 
 class Server:
     """An `UpdateArchive` that is also the connection to itself."""
@@ -233,7 +235,6 @@ def test_a_full_volume_takes_the_place_of_its_earlier_snapshots(
     assert len(cell.archived()) == 8
 
 
-@pytest.mark.slow
 def test_a_volume_that_only_the_cache_can_read_replaces_nothing(
     make: Callable[[int], Cell], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
