@@ -16,7 +16,6 @@ from exec_wrapper.protocol.wire import FromWrapper, ToWrapper, WrapperHello
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.execution.power import PowerAction
-from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.selection import open_hypervisor
 from replica_manager.lab.cell import config_text, write_config
 from replica_manager.protocol.identifiers import DomainId, domain_id
@@ -24,6 +23,7 @@ from replica_manager.protocol.large_values import MemoryBuffer
 from replica_manager.records.recording.format import RecordingHead
 from replica_manager.server.domains.local_domains import LocalDomains, wrapper_connector
 from replica_manager.server.domains.specs import DomainSpecs
+from rubis_adapter.tiers.tier_process import log_tail
 
 SERVER = 0
 DOMAIN = domain_id(SERVER, 1)
@@ -100,7 +100,9 @@ class FreshDomain:
         await domains.start(spec)
         self.boot_s = time.monotonic() - started_s
         if self.hello is None:
-            raise DomainFailed(f"{self._end}; its console ends with: {last_words(spec.console_path)}")
+            # The last line of a virtual machine is the kernel's "Power down". The cause comes before it.
+            console = log_tail(spec.console_path) if spec.console_path.exists() else "(no output)"
+            raise DomainFailed(f"{self._end}; its console ends with:\n{console}")
         if self.hello.cursor != 1:
             raise DomainFailed(f"the domain is not fresh: its cursor is {self.hello.cursor}")
 

@@ -148,6 +148,17 @@ def test_a_domain_that_ends_is_reported_with_the_reason(tmp_path: Path) -> None:
         asyncio.run(answer_of_a_domain(ending, tmp_path))
 
 
+@pytest.mark.slow
+def test_a_failed_boot_shows_more_than_the_last_line_of_the_console(tmp_path: Path) -> None:
+    program = (
+        "import socket, sys; channel = socket.create_server(sys.argv[1], family=socket.AF_UNIX);"
+        "print('the database did not start'); print('reboot: Power down', flush=True); channel.accept()"
+    )
+    failing = ProcessSource((sys.executable, "-c", program, "{channel}"))
+    with pytest.raises(DomainFailed, match="the database did not start"):
+        asyncio.run(answer_of_a_domain(failing, tmp_path))
+
+
 @pytest.mark.parametrize(
     ("recorded", "replayed_bytes", "words"),
     [
