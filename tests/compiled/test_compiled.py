@@ -134,7 +134,11 @@ def test_no_compiled_module_needs_the_dictionary_of_an_instance() -> None:
         assert not re.findall(r"__dict__|\bvars\(|cached_property|\bdeepcopy\b|\bcopy\.copy", source), module
 
 
-@pytest.mark.parametrize("seeds", [range(2, 3), long(range(3, 7)), release(range(7, 200))], ids=str)
+MANY_SEEDS = (range(7, 50), range(50, 100), range(100, 150), range(150, 200))
+"""In parts, each of which ends within the timeout on a busy machine."""
+
+
+@pytest.mark.parametrize("seeds", [range(2, 3), long(range(3, 7)), *map(release, MANY_SEEDS)], ids=str)
 def test_a_simulation_takes_the_same_course_in_both_forms(seeds: range) -> None:
     code = f"""
 import json
