@@ -94,7 +94,9 @@ def test_two_sizes_of_state_are_recovered_under_writes(tmp_path: Path) -> None:
 @pytest.mark.needs(*NEEDS[DatabaseKind.MARIADB])
 def test_a_cell_with_mariadb_restarts_and_a_server_returns_without_losing_a_write(tmp_path: Path) -> None:
     words = [*WORDS, "--directory", str(tmp_path), "--part", "restarts", "--database-mib", "1", "2", "--restarts", "1"]
-    report = json.loads(CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"]).stdout)
+    done = CliRunner().invoke(spare, [*words, "--missed-writes", "5", "-o", "json"], catch_exceptions=False)
+    assert done.stdout, done.stderr
+    report = json.loads(done.stdout)
     small, large = report["restarts"]["sizes"]
     assert large["snapshots_loaded"] == 1, "only the server that stays loads one"
     values = {target["name"]: target["value"] for target in report["bars"]}
