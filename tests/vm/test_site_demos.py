@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.long]
         release("mediawiki", "lxc"),
         release("django", "lxc"),
         release("dokuwiki", "subprocess"),
-        release("wordpress", "libvirt"),
+        pytest.param("wordpress", "libvirt", marks=[pytest.mark.release, pytest.mark.alone]),
     ],
 )
 def test_users_are_served_and_all_states_are_equal(

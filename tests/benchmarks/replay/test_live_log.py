@@ -84,6 +84,7 @@ def image(request: pytest.FixtureRequest) -> Image:
 
 @pytest.mark.release
 @pytest.mark.vm
+@pytest.mark.alone  # The emulated machine must start its tiers within their timeouts.
 def test_a_freshly_booted_machine_gives_the_same_bytes(live: LiveSession, image: Image, tmp_path: Path) -> None:
     """Nothing of the place, of the release or of the database gets into replies, updates or state."""
     recording = Recording(live.recordings[0])
