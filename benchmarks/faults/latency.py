@@ -129,8 +129,9 @@ SUSPENDED_S = 1.5
 KILL_AFTER_S = 0.03
 """The delay from sending the write to the kill. By then the victim has received it, but is not yet suspected."""
 FILL_ATTEMPTS = 6
+ATTEMPTS_PER_SAMPLE = 3
 EXTRA_SAMPLES = 5
-"""Additional attempts, because some faults turn out not to be the worst case."""
+"""Further attempts. The servers' offers race, so about half of the faults activate a replica with a smaller backlog."""
 SETTLED_S = 30.0
 """The time limit for the events of a fault to appear after the reply."""
 
@@ -205,7 +206,7 @@ class LatencyRun:
             RequestFailed: a client received no reply, or a wrong one.
         """
         series = Series(self._service.name, fault, self._updates_max, self._passive_mode)
-        for _ in range(wanted + EXTRA_SAMPLES):
+        for _ in range(wanted * ATTEMPTS_PER_SAMPLE + EXTRA_SAMPLES):
             if len(series.worst) >= wanted:
                 break
             try:
@@ -229,7 +230,7 @@ class LatencyRun:
 
     def _sample(self, fault: Fault) -> Sample:
         self._cell.wait_until_whole()
-        server = self._cell.leader()  # the leader's offer is ordered first, so its passive replica is activated
+        server = self._cell.leader()  # its offer has the shortest way into the log
         passive, victim = self._cell.domain(server, "passive"), self._cell.domain(server, "active")
         self._make_lag(server, passive)
         waiting = {name: row.get("waiting_updates", 0) for name, row in self._cell.rows().items()}

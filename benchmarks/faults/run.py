@@ -245,7 +245,7 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         lines.append("fault handling, from detection to the reply (ms)")
         lines.append(
             f"  {'service':<11}{'fault':<6}{'passive':<11}{'U_max':>5} {'median':>8} {'p90':>8} {'alone':>8}   "
-            "milestones after the detection"
+            "samples   milestones after the detection"
         )
     alone = {(row["service"], row["updates_max"]): row["median_ms"] for row in document.get("alone", ())}
     for row in document["latency"]:
@@ -255,7 +255,8 @@ def summary_lines(document: dict[str, Any]) -> Sequence[str]:
         batch_ms = alone.get((row["service"], row["updates_max"]))
         lines.append(
             f"  {row['service']:<11}{row['fault']:<6}{row['passive_mode']:<11}{row['updates_max']:>5} "
-            f"{middle:>8} {most:>8} {'-' if batch_ms is None else f'{batch_ms:.1f}':>8}   {steps}"
+            f"{middle:>8} {most:>8} {'-' if batch_ms is None else f'{batch_ms:.1f}':>8}   "
+            f"{row['samples']:>7}   {steps}"
         )
     if alone:
         lines.append("  alone: the time that a domain without a cell needs to apply the same backlog")

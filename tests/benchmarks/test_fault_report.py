@@ -21,6 +21,7 @@ def row(
         "fault": "lie",
         "updates_max": size,
         "passive_mode": mode,
+        "samples": len(samples),
         "median_ms": median_ms,
         "p90_ms": median_ms,
         "milestones_ms": {"round": 3.0},
@@ -93,7 +94,7 @@ def test_the_summary_has_a_line_for_everything_that_was_measured() -> None:
     for words in (
         "suspend a domain: median 2.2 ms (2.0 to 2.5), p90 3.5 ms",
         "reached: suspend: median ms 2.25, target 5",
-        "key-value  lie   suspended    100     50.0     50.0     12.5",
+        "key-value  lie   suspended    100     50.0     50.0     12.5         1   round 3",
         "key-value  lie   suspended    200     70.0     70.0        -",
         "saturation 200/s",
         "killed  server 0",
