@@ -22,7 +22,7 @@ from tests.hosts.package import build_package
 CHECKOUT = Path(__file__).parents[2]
 CURRENT, NEXT = "1.0", "1.1"
 """The two versions under which this checkout is packaged."""
-RELEASED = {"0.2.0": "80131387"}
+RELEASED = {"0.2.0": "80131387", "0.3.0": "2e26e652"}
 """The commits of other versions."""
 _FORMER_LIBRARIES = ("msgspec<0.23",)
 """What those versions require, and this checkout's environment does not have."""

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 import pytest
-import tomlkit
 
 from benchmarks.sites.outside_costs import SENDER
 from tests.exec_wrapper.conftest import shim_library
-from tests.hosts.sites import token_site
+from tests.hosts.layers import CURRENT, installed, precompiled
+from tests.hosts.sites import ENVIRONMENT, Site, token_site
 from tests.hosts.testbed import SUBNET, Bed, Guest, paced
 from tests.operations.mailing_site import create_mailing_site, domain_command, set_rules
 from tests.outside.servers import MailServer
@@ -26,25 +26,30 @@ def send_mail(gateway: Guest, recipient: str) -> None:
     gateway.run("python3", f"import urllib.request as web; web.urlopen({request})")
 
 
+def mailing_site(bed: Bed, directory: Path, shim_library: str, mode: str) -> tuple[Site, list[Guest]]:
+    """Return a site without a relay, which is not deployed yet, and the hosts of its two gateways."""
+    site = token_site(bed, directory, mode)
+    create_mailing_site(directory, shim_library, PYTHON)
+    set_rules(directory, f'[mail]\nsenders = ["{SENDER}"]\n')
+    command = domain_command(bed.share(directory / "domain"), PYTHON)
+    with site.editing() as document:
+        document["service"] = {"command": command, "listen": "http", "determinism": "best-effort"}
+        document["timeouts"] = {"stall_start_ms": 5000}
+        document["gateway"] = {"service": "../site"}
+    if mode == "spare":
+        return site, site.hosts[:2]
+    site.refuse("has no host", "deploy")
+    gateways = bed.start("first", "standby")
+    with site.editing() as document:
+        document["gateway"]["hosts"] = [host.address for host in gateways]
+        document["byzantine"] = {"clients": ["gateway-0", "gateway-1"]}
+    return site, gateways
+
+
 @pytest.mark.parametrize("mode", ["spare", release("rebft")])
 def test_a_gateway_and_its_standby_deliver_mail(bed: Bed, tmp_path: Path, shim_library: str, mode: str) -> None:
-    site = token_site(bed, tmp_path, mode)
-    create_mailing_site(tmp_path, shim_library, PYTHON)
-    set_rules(tmp_path, f'[mail]\nsenders = ["{SENDER}"]\n')
-    document = tomlkit.parse(site.file.read_text())
-    command = domain_command(bed.share(tmp_path / "domain"), PYTHON)
-    document["service"] = {"command": command, "listen": "http", "determinism": "best-effort"}
-    document["timeouts"] = {"stall_start_ms": 5000}
-    document["gateway"] = {"service": "../site"}
-    if mode == "spare":
-        first, standby, *others = site.hosts
-    else:
-        site.file.write_text(tomlkit.dumps(document))
-        site.refuse("has no host", "deploy")
-        (first, standby), others = bed.start("first", "standby"), site.hosts
-        document["gateway"]["hosts"] = [first.address, standby.address]
-        document["byzantine"] = {"clients": ["gateway-0", "gateway-1"]}
-    site.file.write_text(tomlkit.dumps(document))
+    site, (first, standby) = mailing_site(bed, tmp_path, shim_library, mode)
+    others = [host for host in site.hosts if host not in (first, standby)]
 
     assert f"clients connect to the gateway at http://{first.address}:8080/" in site.run("deploy")
     send_mail(first, "alice@example.test")
@@ -72,8 +77,8 @@ def test_a_gateway_and_its_standby_deliver_mail(bed: Bed, tmp_path: Path, shim_l
         send_mail(standby, "bob@example.test")
         until(lambda: len(relay.mails) == 2, "the standby's mail")
 
-    document["gateway"]["hosts"] = [first.address]
-    site.file.write_text(tomlkit.dumps(document))
+    with site.editing() as document:
+        document["gateway"]["hosts"] = [first.address]
     assert "removed the gateway" in site.run("deploy")
     assert (standby.run(search), standby.run(f"{SHOW} MainPID"), first.run(f"{SHOW} ActiveState")) == (
         "",
@@ -82,3 +87,37 @@ def test_a_gateway_and_its_standby_deliver_mail(bed: Bed, tmp_path: Path, shim_l
     )
     site.run("deploy", "--stop")
     assert first.run(f"{SHOW} ActiveState") == "inactive"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("mode", ["spare", "rebft"])
+def test_gateways_of_release_0_3_0_keep_their_files_and_the_waiting_mail(
+    bed: Bed, tmp_path: Path, shim_library: str, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The upgrade changes the gateways' Unix user."""
+    bed.layers = precompiled(CURRENT) + installed("0.3.0")
+    (former_code,) = installed("0.3.0")[0].glob("usr/lib/spare/releases/*/lib/*/site-packages")
+    user, kept = f"$(ps -o uid= -p $({SHOW} MainPID))", "/var/lib/spare-gateway/shop/kept"
+    with monkeypatch.context() as patch:
+        patch.setitem(ENVIRONMENT, "PYTHONPATH", str(former_code))
+        site, gateways = mailing_site(bed, tmp_path, shim_library, mode)
+        assert "0.3.0" in site.run("--version")
+        site.use_version("0.3.0")
+        site.run("deploy")
+    send_mail(gateways[0], "alice@example.test")
+    former_users = [host.run(f"install -m 600 -o {user} /dev/null {kept}; echo {user}") for host in gateways]
+    for host in gateways:  # This stands for another cell's gateway. Without it, systemd would reuse the user id.
+        host.run("systemd-run --service-type exec -p DynamicUser=yes -p User=spare-gateway sleep infinity")
+
+    site.use_version(CURRENT)
+    site.run("deploy")
+    for host, former_user in zip(gateways, former_users, strict=True):
+        assert host.run(f"stat -c %u {kept}") == host.run(f"echo {user}") != former_user
+    send_mail(gateways[1], "bob@example.test")
+    with bed.call(lambda: MailServer(tmp_path, interface=f"{SUBNET}.1")) as relay:
+        set_rules(tmp_path, relay.section(SENDER))
+        site.run("deploy")
+        until(lambda: len(relay.mails) == 2, "both mails")
+        assert "nothing to do" in site.run("deploy")
+        recipients = sorted(one for mail in relay.mails for one in mail.recipients)
+        assert recipients == ["alice@example.test", "bob@example.test"]

@@ -1,10 +1,10 @@
 """The shop under the generic adapter, with neither an image nor gunicorn, so that it also runs on a bare host."""
 
+import json
 import shutil
 from pathlib import Path
 
 from benchmarks.sites.outside_costs import SHOP, create_shop
-from exec_wrapper.protocol.description import Description, Process, StoreSpec
 from images.services.gateway import public_keys
 
 ADDRESS = "tcp:127.0.0.1:8000"
@@ -28,21 +28,27 @@ exec "$3" -P -m "$4" --description service.json serve --link "unix:$5"
 def create_mailing_site(directory: Path, shim: str, python: str) -> None:
     """Write the description with its secrets to `site`, and the files that a domain needs to `domain`."""
     site, domain = create_shop(directory / "site", directory / "secrets", ""), directory / "domain"
-    process = Process("app", [python, "-Bc", SERVE], working_directory="@HERE@", ready_address=ADDRESS)
-    description = Description(
-        "shop",
-        ADDRESS,
-        environment={"SHOP_DATABASE": "@DISK@/shop/shop.db"},
-        processes=[process],
-        stores=[StoreSpec("files", "shop", {"path": "@DISK@/shop"})],
-        state_directory="@DISK@/state",
-        run_directory="@DISK@/run",
-        shim_path="@HERE@/shim.so",
-        has_own_network=True,
-        gateway_keys=public_keys(site.secrets_directory),
-    )
+    process = {
+        "name": "app",
+        "command": [python, "-Bc", SERVE],
+        "working_directory": "@HERE@",
+        "ready_address": ADDRESS,
+    }
+    # `Description.to_json` would add keys that the adapter of release 0.3.0 refuses.
+    description = {
+        "name": "shop",
+        "http_address": ADDRESS,
+        "environment": {"SHOP_DATABASE": "@DISK@/shop/shop.db"},
+        "processes": [process],
+        "stores": [{"kind": "files", "name": "shop", "options": {"path": "@DISK@/shop"}}],
+        "state_directory": "@DISK@/state",
+        "run_directory": "@DISK@/run",
+        "shim_path": "@HERE@/shim.so",
+        "has_own_network": True,
+        "gateway_keys": public_keys(site.secrets_directory),
+    }
     domain.mkdir()
-    (domain / "service.json").write_text(description.to_json())
+    (domain / "service.json").write_text(json.dumps(description))
     (domain / "start").write_text(START)
     shutil.copy(SHOP / "shop.py", domain)
     shutil.copy(shim, domain / "shim.so")
