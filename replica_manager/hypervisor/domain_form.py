@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Protocol
 
 from replica_manager.hypervisor.domain_process import ProcessUsage
-from replica_manager.hypervisor.interface import DomainSpec
+from replica_manager.hypervisor.interface import DomainSpec, HypervisorError
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
 
 
@@ -16,6 +16,10 @@ class Belongings:
 
     disks: list[Path]
     sockets: list[Path]
+
+
+class StartLost(HypervisorError):
+    """Raised when libvirt confirms the start of a domain that has already stopped. Another attempt may succeed."""
 
 
 class DomainForm(Protocol):
@@ -67,6 +71,7 @@ class DomainForm(Protocol):
         """Start the domain that `xml` describes. When this returns, its channel accepts a connection.
 
         Raises:
+            StartLost: the domain stopped during its start.
             HypervisorError: libvirt refuses, or a resource of the domain cannot be created.
         """
         ...

@@ -14,7 +14,7 @@ from typing import Any, Final, ParamSpec
 
 from replica_manager.hypervisor.console import cut_console
 from replica_manager.hypervisor.cpu_share import set_cpu_share
-from replica_manager.hypervisor.domain_form import Belongings, DomainForm, FreshStart, Restorer
+from replica_manager.hypervisor.domain_form import Belongings, DomainForm, FreshStart, Restorer, StartLost
 from replica_manager.hypervisor.domain_process import (
     NOTHING_USED,
     ProcessUsage,
@@ -61,6 +61,8 @@ class MachineRun:
     """False between a `suspend` and the next `resume`."""
     init_pid: int | None = None
     """The init process of a container."""
+    early_events: list[tuple[DomainState, str, float]] = field(default_factory=list)
+    """libvirt's events from before `is_up`. They are held back, so that a start that is repeated reports nothing."""
 
 
 @dataclass(slots=True)
@@ -121,6 +123,8 @@ Arguments = ParamSpec("Arguments")
 
 END_EVENT_TIMEOUT_S: Final = 1.0
 """How long `destroy` waits for the domain's stop to be reported, so that events stay in order."""
+START_ATTEMPTS: Final = 3
+"""How often a start is tried if it ends in `StartLost`. After the last attempt, the domain is reported as stopped."""
 DISK_FULL: Final = "a domain is paused because its host's disk is full; it continues when there is space"
 
 
@@ -283,7 +287,7 @@ class LibvirtHypervisor:
             raise
         record.has_files = True
 
-    async def _start(self, record: MachineRecord) -> None:
+    async def _start(self, record: MachineRecord, attempt: int = 1) -> None:
         if record.run is not None:
             return
         spec = record.spec
@@ -293,18 +297,28 @@ class LibvirtHypervisor:
             )
         run = MachineRun(str(uuid.uuid4()))
         xml = await self._form.describe(spec, record.name, run.uuid)
-        if record.was_started:
+        if record.was_started or attempt > 1:
             # This process can notice the end of the previous run before libvirt does, so libvirt may still list it.
             await self._session.in_thread_reaping(self._form.end, self._connection, record.name)
             await self._session.in_thread(self._form.bury, record.name)
+            if not record.was_started:
+                # A fresh disk must not keep the writes of the lost attempt. A reused disk stays as it is.
+                await self._session.in_thread(self._form.make_disk, spec)
         record.run = run
         try:
             if not await self._restore(record, run, spec, xml):
                 await self._session.in_thread_reaping(self._form.boot, self._connection, spec, record.name, xml)
+        except StartLost:
+            if attempt < START_ATTEMPTS and not run.is_ending:
+                record.run = None
+                await self._start(record, attempt + 1)
+                return
         except HypervisorError:
             record.run = None
             raise
         record.was_started = run.is_up = True
+        for event in run.early_events:
+            self._on_lifecycle(record.name, run.uuid, *event)
         await self._watch_process(record, run)
         if record.weight != 1.0:
             await self._apply_weight(record)
@@ -461,7 +475,9 @@ class LibvirtHypervisor:
         # Ignore a late event from an earlier run.
         if record is None or record.run is None or record.run.uuid != run_uuid:
             return
-        if state is DomainState.STOPPED:
+        if not record.run.is_up:
+            record.run.early_events.append((state, reason, monotonic_s))
+        elif state is DomainState.STOPPED:
             self._end_run(record, record.run, reason)
         else:
             self._note_state(record, record.run, state, reason, monotonic_s)

@@ -13,7 +13,7 @@ from typing import Final
 from xml.etree import ElementTree
 
 from replica_manager.hypervisor.channel import check_channel_path
-from replica_manager.hypervisor.domain_form import Belongings
+from replica_manager.hypervisor.domain_form import Belongings, StartLost
 from replica_manager.hypervisor.domain_process import ProcessUsage, written_bytes
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec, DomainState, HypervisorError
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection, Machine
@@ -95,6 +95,11 @@ class Containers:
                 self._daemon.partition.limit_processes(name)
         except OSError as error:
             raise HypervisorError(f"Domain {spec.domain_id} cannot be started: {error}.") from error
+        # libvirtd reads from a container's controller before it has a handler for its messages. If the first message
+        # arrives in between, the daemon may kill the container, and then still replies that the start has succeeded.
+        # Source: libvirt 9.0, `virLXCMonitorNew`.
+        if not self._daemon.partition.processes(name):
+            raise StartLost(f"Domain {spec.domain_id} stopped during its start; see {spec.console_path}.")
 
     def warnings(self, connection: LibvirtConnection, pid: int) -> list[str]:
         """See `DomainForm.warnings`."""

@@ -31,6 +31,7 @@ from replica_manager.hypervisor.interface import (
     HypervisorError,
     HypervisorUnavailable,
 )
+from replica_manager.hypervisor.libvirt_driver import LibvirtConnection
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
@@ -40,7 +41,7 @@ from replica_manager.hypervisor.lxc.control_groups import PIDS_MAX, Partition, f
 from replica_manager.lab.cleanup import find_domains, kill_at_once
 from replica_manager.lab.fence import fence_local
 from replica_manager.protocol.identifiers import DomainId
-from replica_manager.system.processes import is_alive, wait_until_ended
+from replica_manager.system.processes import is_alive, wait_for, wait_until_ended
 from tests.replica_manager.hypervisor.tiny_container import FIRST_USER, MARK, container_spec
 
 pytestmark = pytest.mark.vm
@@ -315,6 +316,85 @@ def test_a_domain_comes_back_with_its_own_disk(directory: Path) -> None:
     run(directory, second_run)
     assert spec.disk_base is not None
     assert not (spec.disk_base / "lives").exists()
+
+
+def lose_starts(monkeypatch, directory, spec, count, meanwhile=lambda: None):
+    """Kill the next `count` containers after they have written to their disks, but before libvirt's call returns.
+
+    Return a list that gets an entry for each start.
+    """
+    create, starts = LibvirtConnection.create, []
+
+    def create_and_lose(connection, name, xml, files):
+        spec.console_path.write_text("")
+        create(connection, name, xml, files)
+        starts.append(name)
+        if len(starts) <= count:
+            assert wait_for(lambda: SETTLED in spec.console_path.read_text(), WAIT_TIMEOUT_S)
+            meanwhile()
+            partition(directory).kill(name)
+            connection.destroy(name)
+
+    monkeypatch.setattr(LibvirtConnection, "create", create_and_lose)
+    return starts
+
+
+@pytest.mark.parametrize(("disk", "lives"), [("fresh", 1), ("reused", 3), ("restarted", 3)])
+def test_a_lost_start_is_repeated_and_only_a_fresh_disk_is_replaced(directory, monkeypatch, disk, lives):
+    spec, events = container_spec(directory, 1, COUNT_LIVES), asyncio.Queue()
+
+    async def next_states(count):
+        return [(await asyncio.wait_for(events.get(), WAIT_TIMEOUT_S)).state for _ in range(count)]
+
+    async def scenario(hypervisor):
+        if disk != "fresh":
+            await said(await started(hypervisor, spec))
+            if disk == "reused":
+                await hypervisor.destroy(spec.domain_id, keep_disk=True)
+            else:
+                partition(directory).kill()
+            assert await next_states(2) == [DomainState.RUNNING, DomainState.STOPPED]
+        lose_starts(monkeypatch, directory, spec, 1)
+        await started(hypervisor, dataclasses.replace(spec, reuse_disk=disk == "reused"))
+        assert (await hypervisor.observe())[spec.domain_id].state is DomainState.RUNNING
+        assert f"lives {lives}" in await said(spec)
+        assert await next_states(1) == [DomainState.RUNNING]
+        assert events.empty()
+
+    run(directory, scenario, events.put_nowait)
+
+
+def test_a_container_that_stops_in_every_start_is_reported_as_stopped_once(directory, monkeypatch):
+    spec, events = container_spec(directory, 1, COUNT_LIVES), []
+    starts = lose_starts(monkeypatch, directory, spec, 10)
+
+    async def scenario(hypervisor):
+        await started(hypervisor, spec)
+        assert (await hypervisor.observe())[spec.domain_id].state is DomainState.STOPPED
+
+    run(directory, scenario, events.append)
+    assert len(starts) == 3
+    assert [event.state for event in events] == [DomainState.RUNNING, DomainState.STOPPED]
+
+
+def test_a_container_that_is_destroyed_during_its_start_does_not_start_again(directory, monkeypatch):
+    spec, events = container_spec(directory, 1, COUNT_LIVES), []
+
+    async def scenario(hypervisor):
+        loop, destructions = asyncio.get_running_loop(), []
+
+        def destroy():
+            destructions.append(asyncio.run_coroutine_threadsafe(hypervisor.destroy(spec.domain_id), loop))
+            assert wait_for(lambda: not partition(directory).processes(), WAIT_TIMEOUT_S)
+
+        starts = lose_starts(monkeypatch, directory, spec, 1, destroy)
+        await started(hypervisor, spec)
+        await asyncio.wrap_future(destructions[0])
+        assert len(starts) == 1
+        assert await hypervisor.observe() == {}
+
+    run(directory, scenario, events.append)
+    assert [event.reason for event in events if event.state is DomainState.STOPPED] == ["destroyed"]
 
 
 def test_where_no_overlay_can_be_mounted_it_has_a_copy(directory: Path) -> None:
