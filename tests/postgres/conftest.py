@@ -4,7 +4,7 @@ from contextlib import ExitStack, closing
 import psycopg
 import pytest
 
-from replica_manager.proxy.postgresql import waiting
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
 from tests.postgres.plain import plain_server
 from tests.postgres.replicas import Replicas, running_replicas
 
@@ -40,7 +40,7 @@ def db(replicas: Replicas) -> Iterator[psycopg.Connection]:
 @pytest.fixture
 def quick_clients(monkeypatch):
     """No client counts as slow, however busy the machine is. A reader therefore keeps the turn until it writes."""
-    monkeypatch.setattr(waiting, "LONG_TURN_S", 600)
+    monkeypatch.setattr(DEFAULT_LIMITS, "slow_turn_s", 600)
 
 
 @pytest.fixture(scope="module")

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
 from replica_manager.proxy.postgresql.pins import Pins
-from replica_manager.proxy.postgresql.waiting import CHECK_S
 from tests.postgres.conftest import value
 from tests.postgres.test_waiting import run
 from tests.waiting import until
@@ -23,7 +23,7 @@ def record_calls(monkeypatch, owner, name):
 
 def test_one_clean_up_waits_for_an_idle_reader_however_many_log_in(replicas, db, monkeypatch):
     db.execute("CREATE TABLE t AS SELECT 0 AS n")
-    port = replicas.add_front(2 * CHECK_S, True)
+    port = replicas.add_front(2 * DEFAULT_LIMITS.check_s, True)
     with closing(replicas.connect(port=port)) as reader, closing(replicas.connect(port=port)) as writer:
         drops = record_calls(monkeypatch, Database, "_drop_schema")
         with closing(replicas.connect(port=port)) as owner:

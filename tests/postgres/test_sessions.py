@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from exec_wrapper.protocol.sql import requests
-from replica_manager.proxy.postgresql import batches
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
 from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
@@ -110,9 +110,9 @@ def test_file_numbers_are_refused_also_in_a_function_but_the_name_is_free(db):
 @pytest.fixture
 def ask_together(replicas, monkeypatch):
     """Six clients in two groups each send `query(number, round)` at once. Return the process ids and the answers."""
-    monkeypatch.setattr(batches, "QUICK_S", 600)
-    monkeypatch.setattr(batches, "GATHER_S", 600)
-    monkeypatch.setattr(batches, "PAUSE_S", 0)
+    monkeypatch.setattr(DEFAULT_LIMITS, "quick_s", 600)
+    monkeypatch.setattr(DEFAULT_LIMITS, "batch_gather_s", 600)
+    monkeypatch.setattr(DEFAULT_LIMITS, "batch_pause_s", 0)
     together = threading.Barrier(6, timeout=60)
 
     def answer(own, text):

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from exec_wrapper.protocol.sql import requests
-from replica_manager.proxy.postgresql import cell
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
 from replica_manager.proxy.postgresql.listener import VERSION, parse_startup
 from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.interleaved.clients import Client
@@ -230,7 +230,7 @@ def test_a_failed_login_leaves_the_large_commit_of_another_front_alone(replicas,
         replicas.connect(port=replicas.add_front(), user="early", password="e")
     assert requests.UNSTAGE not in [request.action for request, _ in replicas.log]
     assert replicas.adapters[0]._store.ahead is not None
-    monkeypatch.setattr(cell, "LEASE_S", 1)
+    monkeypatch.setattr(DEFAULT_LIMITS, "lease_s", 1)
     replicas.log.clear()
     with replicas.connect(port=replicas.add_front()) as other:
         assert value(other, "SELECT count(*) FROM big") == 0

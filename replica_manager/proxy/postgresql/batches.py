@@ -6,7 +6,6 @@ belongs to its own session, each is sent again by itself.
 """
 
 import asyncio
-import time
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -15,19 +14,11 @@ from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell
-from replica_manager.proxy.postgresql.transcript import TAIL_BYTES, new_step
+from replica_manager.proxy.postgresql.transcript import new_step
 
-QUICK_S = 0.05
-GATHER_S = 0.002
-"""A query waits for the request before it, until that has taken this much longer than usual."""
 GATHER_SHARE = 0.5
 """A request waits for the clients that the last one has answered, but only for this share of the usual latency."""
-PAUSE_S = 1.0
-"""How long all queries are sent by themselves after a batch has failed."""
 _OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
-_FORMS_MAX = 4096
-_RUNNING_MAX = 16
-"""This many queries are sent without waiting for the batch before them, so that several lanes have work."""
 
 
 class _Member(NamedTuple):
@@ -41,6 +32,7 @@ class Batches:
 
     def __init__(self, cell: Cell) -> None:
         self._cell, self._loop = cell, asyncio.get_running_loop()
+        self._limits = cell.limits
         self._quick: set[int] = set()
         self._waiting: dict[bytes, list[_Member]] = {}
         """By the state of their sessions."""
@@ -61,25 +53,27 @@ class Batches:
         is_useful = (
             (self._running_count or self._waiting or self._expected_count > 1)
             and form in self._quick
-            and len(data) < TAIL_BYTES / 2
+            and len(data) < self._limits.tail_bytes / 2
         )
-        if not is_useful or time.monotonic() < self._paused_until_s:
+        if not is_useful or self._loop.time() < self._paused_until_s:
             return None
-        if self._waiting_bytes + len(data) > TAIL_BYTES:
+        if self._waiting_bytes + len(data) > self._limits.tail_bytes:
             self._send_all()
         member = _Member(data, form, self._loop.create_future())
         self._waiting.setdefault(session, []).append(member)
         self._waiting_bytes += len(data)
-        limit_s = GATHER_S + self._usual_s if self._running_count else self._usual_s * GATHER_SHARE
+        limit_s = self._limits.batch_gather_s + self._usual_s if self._running_count else self._usual_s * GATHER_SHARE
         self._timer = self._timer or self._loop.call_later(limit_s, self._send_all)
         self._expected_count = max(self._expected_count - 1, 0)
-        if len(self._waiting[session]) >= _RUNNING_MAX or not (self._running_count or self._expected_count):
+        if len(self._waiting[session]) >= self._limits.batch_queries_max or not (
+            self._running_count or self._expected_count
+        ):
             self._send_all()
         return member.output
 
     async def execute(self, request: Request, form: int) -> tuple[Reply, Spool | None]:
         """Like `Cell.execute`, for a query that is sent alone."""
-        started_s, is_quick = time.monotonic(), form in self._quick
+        started_s, is_quick = self._loop.time(), form in self._quick
         self._running_count, self._expected_count = self._running_count + is_quick, 0
         try:
             reply, spool = await self._cell.execute(request)
@@ -87,8 +81,8 @@ class Batches:
             self._quick.discard(form)
             self._finish(is_quick, started_s)
         is_plain = reply.status == requests.IDLE and not reply.facts and len(reply.output) <= _OUTPUT_BYTES_MAX
-        if is_plain and time.monotonic() - started_s < QUICK_S:
-            if len(self._quick) >= _FORMS_MAX:
+        if is_plain and self._loop.time() - started_s < self._limits.quick_s:
+            if len(self._quick) >= self._limits.quick_forms_max:
                 self._quick.clear()
             self._quick.add(form)
         return reply, spool
@@ -98,7 +92,7 @@ class Batches:
             return
         self._running_count -= count
         self._expected_count += count
-        self._usual_s += (min(time.monotonic() - started_s, QUICK_S / 2) - self._usual_s) / 8
+        self._usual_s += (min(self._loop.time() - started_s, self._limits.quick_s / 2) - self._usual_s) / 8
         if self._timer is not None and not self._running_count:
             self._timer.cancel()
             self._timer = self._loop.call_later(self._usual_s * GATHER_SHARE, self._send_all)
@@ -116,20 +110,20 @@ class Batches:
                 self._cell.in_background(self._send(session, members))
 
     async def _send(self, session: bytes, members: list[_Member]) -> None:
-        started_s, reply = time.monotonic(), Reply()
+        started_s, reply = self._loop.time(), Reply()
         tail = new_step() + b"".join(one.data for one in members)
         with suppress(SqlError):
             sharing = requests.BESIDE_READERS if requests.options_of(session).role else requests.EXCLUSIVE
             reply = await self._cell.ask(Request(requests.BATCH, session=session, tail=tail, sharing=sharing))
-        ends, now_s = reply.facts.get("ends", ()), time.monotonic()
+        ends, now_s = reply.facts.get("ends", ()), self._loop.time()
         if len(ends) == len(members):
             for member, start, end in zip(members, [0, *ends], ends, strict=False):
                 _answer(member, reply.output[start:end])
         else:
-            self._paused_until_s = now_s + PAUSE_S
+            self._paused_until_s = now_s + self._limits.batch_pause_s
             for member in members:
                 _answer(member, None)
-        if now_s - started_s >= QUICK_S:
+        if now_s - started_s >= self._limits.quick_s:
             self._quick.difference_update(one.form for one in members)
         self._finish(len(members), started_s)
 

@@ -12,10 +12,9 @@ from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_erro
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.client_pool import ClientPool
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.payloads import Signer
 
-LEASE_S, _POLL_S = 20.0, 0.2
-"""The hold of another proxy's large commit counts as abandoned when it has made no progress for `LEASE_S`."""
 _ATTEMPTS_MAX = 3
 _NOT_EXECUTED = {
     Outcome.SKIPPED: ("58000", "the cell has skipped this statement, because it stops the replicas"),
@@ -41,7 +40,8 @@ class UnknownOutcome(SqlError):
 class Cell:
     """The cell, as the sessions of one proxy use it. The coroutines raise `SqlError`."""
 
-    def __init__(self, port: IntakePort, secret: bytes) -> None:
+    def __init__(self, port: IntakePort, secret: bytes, limits: Limits = DEFAULT_LIMITS) -> None:
+        self.limits = limits
         self._pool, self._signer = ClientPool(port), Signer(secret)
         self._committing = asyncio.Lock()
         self._may_have_hold = False
@@ -63,13 +63,13 @@ class Cell:
                 return reply, output
             if reply.facts != progress:
                 progress, since_s = reply.facts, self._loop.time()
-            has_expired = self._loop.time() - since_s >= LEASE_S
+            has_expired = self._loop.time() - since_s >= self.limits.lease_s
             async with self._committing:  # Any hold that is left now was abandoned, or is that of another proxy.
                 if self._may_have_hold or has_expired:
                     await self.unstage(HOLD)
                     self._may_have_hold, progress = False, None
                     continue
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(self.limits.poll_s)
 
     async def _complete(self, request: Request) -> tuple[Reply, Spool | None]:
         reply, output = await self.ask(request, may_commit=request.action in (COMMIT, requests.ORDERED_ROUND)), None

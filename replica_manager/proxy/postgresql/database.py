@@ -15,6 +15,7 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.clients import Client
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.listener import STOPPING
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
@@ -38,13 +39,24 @@ class Database:
         idle_s: float,
         concurrent_writers: bool = False,
         readers_keep_turn: bool = False,
+        limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
-        cell = self._cell = Cell(port, key)
-        self._turn, self._pins, locks = Turn(cell.is_answering), Pins(cell), AdvisoryLocks()
+        cell = self._cell = Cell(port, key, limits)
+        self._turn, self._pins, locks = Turn(cell.is_answering, limits), Pins(cell), AdvisoryLocks()
         rounds = Rounds(cell, self._pins, self._turn, locks, idle_s)
         self._shared = Shared(
-            cell, Batches(cell), self._turn, locks, idle_s, self._pins, rounds, concurrent_writers, readers_keep_turn
+            cell,
+            Batches(cell),
+            self._turn,
+            locks,
+            idle_s,
+            self._pins,
+            rounds,
+            concurrent_writers,
+            readers_keep_turn,
+            limits,
+            asyncio.get_running_loop().time,
         )
         self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}
@@ -131,7 +143,8 @@ class _Connection:
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, client: Client
     ) -> None:
-        self._reader, self._writer, self._session, self._steps = reader, writer, session, Steps()
+        self._reader, self._writer, self._session = reader, writer, session
+        self._steps = Steps(session.transaction.shared.limits)
         self._client, self._unread = client, bytearray()
         self._is_writing = False
 

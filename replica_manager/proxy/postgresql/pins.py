@@ -12,14 +12,13 @@ from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell
-from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S
 
 
 class Reader(Protocol):
     """A session."""
 
     def maybe_unpin(self, *, is_awaited: bool) -> None:
-        """Called every `CHECK_S` once a commit has passed the reader, or while a transaction waits for its end."""
+        """Called at each check once a commit has passed the reader, or while a transaction waits for its end."""
         ...
 
 
@@ -38,6 +37,7 @@ class Pins:
 
     def __init__(self, cell: Cell) -> None:
         self._cell, self._loop = cell, asyncio.get_running_loop()
+        self._limits = cell.limits
         self._current, self._committing = Pin(), asyncio.Lock()
         self._readers: dict[Reader, Pin] = {}
         self._queries: set[Hashable] = set()
@@ -63,7 +63,7 @@ class Pins:
         """Let a commit end first. The servers of `pbft` could otherwise begin a slow query on different states."""
         if self._committing.locked():
             with suppress(TimeoutError):
-                async with asyncio.timeout(LONG_TURN_S), self._committing:
+                async with asyncio.timeout(self._limits.patience_s), self._committing:
                     pass
 
     @contextmanager
@@ -81,12 +81,12 @@ class Pins:
         return {*self._queries, *self._readers.items()}
 
     async def await_change(self, *, is_urgent: bool) -> None:
-        """Wait until one of the `users` leaves, but at most `CHECK_S`. Idle readers give way if `is_urgent`."""
+        """Wait until one of the `users` leaves, but at most `Limits.check_s`. Idle readers give way if `is_urgent`."""
         self._awaited_count += is_urgent
         self._start_checking()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
+                async with asyncio.timeout(self._limits.check_s):
                     await self._left.wait()
         finally:
             self._awaited_count -= is_urgent
@@ -144,7 +144,7 @@ class Pins:
     def _start_checking(self) -> None:
         if not self._is_checking:
             self._is_checking = True
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(self._limits.check_s, self._check)
 
     def _check(self) -> None:
         for reader, pin in list(self._readers.items()):

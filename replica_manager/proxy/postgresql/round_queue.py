@@ -9,11 +9,8 @@ from typing import Protocol
 
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.rounds import RoundStep
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.waiting import Wait
-
-COMPANY_ROUNDS_MAX = 5
-"""A commit lets this many rounds of other steps go first, so that their commits can join it."""
-ROUND_BYTES_MAX = 256 * 1024
 
 
 class Writer(Protocol):
@@ -28,7 +25,7 @@ class Writer(Protocol):
         ...
 
     def maybe_give_way(self) -> None:
-        """Called every `CHECK_S` while another transaction waits for the end of this one."""
+        """Called every `Limits.check_s` while another transaction waits for the end of this one."""
         ...
 
     def lose_place(self, *, has_lost_values: bool) -> None:
@@ -80,7 +77,7 @@ class Entry:
         return not self.is_due and not self.awaited and any(not self.holders or key in self.holders for key in keys)
 
 
-def choose(entries: list[Entry], members: Iterable[bytes], room: int) -> list[Entry]:
+def choose(entries: list[Entry], members: Iterable[bytes], room: int, limits: Limits = DEFAULT_LIMITS) -> list[Entry]:
     """Return the steps of the next round in their order. `room` more transactions can stay open."""
     # A canceled step stays in the queue until its session runs again.
     keys, steps = set(members), [one for one in entries if one.build and one.is_ready and not one.answer.done()]
@@ -88,7 +85,7 @@ def choose(entries: list[Entry], members: Iterable[bytes], room: int) -> list[En
     if alone := [one for one in due if one.is_alone]:
         return alone[:1]
     commits = [one for one in due if one.may_commit]
-    if len(commits) < len(due) and all(one.passed_count < COMPANY_ROUNDS_MAX for one in commits):
+    if len(commits) < len(due) and all(one.passed_count < limits.company_rounds_max for one in commits):
         for one in commits:
             one.passed_count += 1
         commits = []
@@ -100,14 +97,14 @@ def choose(entries: list[Entry], members: Iterable[bytes], room: int) -> list[En
     if commits:
         chosen += [one for one in freed if one.may_commit and one.ends]
     chosen += [one for one in steps if not (one.may_commit or one.ends) and (one.is_due or one in freed)]
-    return _within_limits(chosen, keys, room)
+    return _within_limits(chosen, keys, room, limits)
 
 
-def _within_limits(chosen: list[Entry], members: set[bytes], room: int) -> list[Entry]:
+def _within_limits(chosen: list[Entry], members: set[bytes], room: int, limits: Limits) -> list[Entry]:
     taken, size = list[Entry](), 0
     for one in chosen:
         opens = one.key not in members and not one.ends
-        if (room > 0 or not opens) and (not taken or size + one.size <= ROUND_BYTES_MAX):
+        if (room > 0 or not opens) and (not taken or size + one.size <= limits.round_bytes_max):
             room, size = room - opens, size + one.size
             taken.append(one)
     return taken

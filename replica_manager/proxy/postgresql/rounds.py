@@ -3,29 +3,17 @@
 import asyncio
 import math
 import os
-import time
 from dataclasses import dataclass
 
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import Reply
-from exec_wrapper.protocol.sql.rounds import NO_BASE, WRITERS_MAX, RoundStep
+from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose, find_cycle
 from replica_manager.proxy.postgresql.transcript import rollback_step
-from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, AdvisoryLocks, Turn
-
-DEADLOCK_S = 1.0
-"""As PostgreSQL's `deadlock_timeout`."""
-GATHER_S_MAX = 0.005
-"""A round waits for the clients that the last one has answered, at most this long and half as long as it took."""
-SHORT_S = 0.5
-"""New writers are delayed for the sake of a waiting one only while all open transactions are younger than this."""
-RECORDS_BYTES_MAX = 24 * 1024
-_QUICK_MAX = 4096
-_STARVING_COUNT = 30
-"""A step starves if it has been blocked this often."""
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
 
 
 @dataclass(slots=True)
@@ -41,6 +29,7 @@ class Rounds:
 
     def __init__(self, cell: Cell, pins: Pins, turn: Turn, locks: AdvisoryLocks, idle_s: float) -> None:
         self._cell, self._pins, self._turn, self._locks, self._idle_s = cell, pins, turn, locks, idle_s
+        self._limits = cell.limits
         self._loop = asyncio.get_running_loop()
         self._members: dict[bytes, _Member] = {}
         self._entries: list[Entry] = []
@@ -103,7 +92,7 @@ class Rounds:
     @property
     def idle_s(self) -> float:
         """See `Holder`."""
-        return time.monotonic() - min((one.joined_s for one in self._members.values()), default=math.inf)
+        return self._loop.time() - min((one.joined_s for one in self._members.values()), default=math.inf)
 
     def maybe_give_way(self) -> None:
         """See `Holder`. `_check` does this, also for members that wait for the turn."""
@@ -139,10 +128,10 @@ class Rounds:
     def _is_open(self) -> bool:
         if self._is_closing or self._awaited_s > self._idle_s:
             return False
-        waiting = {one.key for one in self._entries if not one.build or one.blocked_count > _STARVING_COUNT}
+        waiting = {one.key for one in self._entries if not one.build or one.blocked_count > self._limits.starving_count}
         if not waiting and not self._turn.has_waiters:
             return True
-        old_s = time.monotonic() - SHORT_S
+        old_s = self._loop.time() - self._limits.short_s
         return any(one.joined_s < old_s for key, one in self._members.items() if key not in waiting)
 
     # ── sending ──
@@ -153,7 +142,7 @@ class Rounds:
             self._cell.in_background(self._send_all())
         if not self._is_checking:
             self._is_checking = True
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(self._limits.check_s, self._check)
 
     async def _send_all(self) -> None:
         try:
@@ -161,16 +150,18 @@ class Rounds:
                 if self._answer_without_round():
                     await asyncio.sleep(0)
                 self._admit()
-                chosen = choose(self._entries, self._members, WRITERS_MAX - len(self._members))
+                chosen = choose(
+                    self._entries, self._members, self._limits.writers_max - len(self._members), self._limits
+                )
                 if self._is_closing:
                     chosen = [one for one in chosen if one.key in self._members]
                 is_over = not self._members and all(one.awaited and not one.is_due for one in self._entries)
                 if self._turn.holder is not self or self._awaits_turn:
                     return
                 if chosen or (is_over and (self._has_unsaved_values or self._base != NO_BASE)):
-                    started_s = time.monotonic()
+                    started_s = self._loop.time()
                     await self._send(chosen)
-                    await self._gather(min((time.monotonic() - started_s) / 2, GATHER_S_MAX))
+                    await self._gather(min((self._loop.time() - started_s) / 2, self._limits.round_gather_s))
                 elif is_over:
                     self._records, self._is_closing, self._awaited_s = b"", False, 0
                     self._turn.release(self)
@@ -206,9 +197,9 @@ class Rounds:
 
     async def _send(self, due: list[Entry]) -> None:
         assert self._turn.holder is self, "C6: no other transaction writes beside the rounds"
-        is_ordered = self._must_order or not due or len(self._records) > RECORDS_BYTES_MAX
+        is_ordered = self._must_order or not due or len(self._records) > self._limits.records_bytes_max
         is_ordered |= any(one.may_commit or (one.ends and self._has_unsaved_values) for one in due)
-        chosen, started_s = self._without_slow_steps(due) if is_ordered else due, time.monotonic()
+        chosen, started_s = self._without_slow_steps(due) if is_ordered else due, self._loop.time()
         steps, name, locks_version = [one.build() for one in chosen if one.build], os.urandom(8), self._locks.version
         for entry, step in zip(chosen, steps, strict=True):
             entry.sent = step
@@ -221,7 +212,7 @@ class Rounds:
             self._fail(chosen or due, error)
             return
         finally:
-            is_quick = time.monotonic() - started_s < LONG_TURN_S
+            is_quick = self._loop.time() - started_s < self._limits.patience_s
             for entry in chosen:
                 entry.sent = None
                 if not is_quick:
@@ -237,7 +228,7 @@ class Rounds:
                 self._record(entry, step, own)
                 if is_quick and own.status == requests.IN_BLOCK:
                     self._quick.add(entry.work)
-            if len(self._quick) > _QUICK_MAX:
+            if len(self._quick) > self._limits.quick_forms_max:
                 self._quick.clear()
             self._must_order = False
             if is_ordered:
@@ -264,7 +255,7 @@ class Rounds:
         if reply.status == requests.IDLE:
             self._members.pop(entry.key, None)
         elif entry.key not in self._members:
-            self._members[entry.key] = _Member(None if entry.answer.done() else entry.writer, time.monotonic())
+            self._members[entry.key] = _Member(None if entry.answer.done() else entry.writer, self._loop.time())
         if any(before != after for _, before, after in reply.facts.get("drawn", ())):
             self._has_unsaved_values = True
             if entry.key in self._members:
@@ -281,7 +272,7 @@ class Rounds:
             self._answer(entry, reply)
         else:
             entry.wait.record(reply)
-            entry.blocked_since_s = min(entry.blocked_since_s, time.monotonic())
+            entry.blocked_since_s = min(entry.blocked_since_s, self._loop.time())
             entry.holders = frozenset(map(bytes.fromhex, reply.facts.get("holders", ())))
             entry.awaited, entry.passed_count = reply.facts.get("awaited", ""), 0
             entry.writer.awaited_lock = "advisory" if entry.awaited else "transactionid"
@@ -340,7 +331,7 @@ class Rounds:
 
     def _check(self) -> None:
         self._is_checking = False
-        is_full = len(self._members) >= WRITERS_MAX
+        is_full = len(self._members) >= self._limits.writers_max
         crowded = [one for one in self._entries if is_full and one.key not in self._members and not one.ends]
         for entry in list(self._entries):
             if entry.sent and entry.wait:  # It runs again, so `pg_stat_activity` must not show its earlier wait.
@@ -353,7 +344,7 @@ class Rounds:
         needs_turn = (self._turn.holder is self and self._turn.has_waiters) or not all(
             one.build for one in self._entries
         )
-        self._awaited_s = self._awaited_s + CHECK_S if needs_turn else 0
+        self._awaited_s = self._awaited_s + self._limits.check_s if needs_turn else 0
         if needs_turn or crowded:
             self._displace_members()
         if self._members or self._entries or self._outside or self._turn.holder is self:
@@ -365,14 +356,14 @@ class Rounds:
             if member.writer is not None:
                 member.writer.maybe_give_way()
         for entry in list(self._entries):
-            is_late = entry.awaited and time.monotonic() - entry.blocked_since_s > self._idle_s
+            is_late = entry.awaited and self._loop.time() - entry.blocked_since_s > self._idle_s
             if is_late and entry.key in self._members and not entry.sent:
                 self._answer(entry, Reply(requests.STALE))
 
     def _break_cycle(self) -> None:
         """Replicas are asked for holders only late, because they may differ on the first lock that a step meets."""
         leaving = [one for one in self._entries if not one.build]
-        before_s = time.monotonic() - (0 if leaving else DEADLOCK_S)
+        before_s = self._loop.time() - (0 if leaving else self._limits.deadlock_s)
         blocked = [one for one in self._entries if one.blocked_since_s < before_s and not (one.is_due or one.sent)]
         if len(waiting := blocked + leaving) < 2:
             return

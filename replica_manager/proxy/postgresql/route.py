@@ -8,7 +8,6 @@ import asyncio
 import math
 import os
 import re
-import time
 from collections.abc import Awaitable, Callable
 
 from exec_wrapper.protocol.sql import extras, requests, rounds
@@ -18,18 +17,14 @@ from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error, message
 from replica_manager.proxy.postgresql.cell import Disagreement
-from replica_manager.proxy.postgresql.round_queue import ROUND_BYTES_MAX, Entry
-from replica_manager.proxy.postgresql.steps import STEP_BYTES, Step
+from replica_manager.proxy.postgresql.round_queue import Entry
+from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transaction import Transaction
-from replica_manager.proxy.postgresql.transcript import TAIL_BYTES, Transcript
-from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, Wait
+from replica_manager.proxy.postgresql.transcript import Transcript
+from replica_manager.proxy.postgresql.waiting import Wait
 
-GRACE_S = 1.0
-"""The proxy leaves the replicas this long to report a statement timeout themselves."""
 NO_CLIENT = 0
 """The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
-_MEMBER_BYTES_MAX, _RESERVATIONS_MAX = 1024 * 1024, 4096
-"""A larger transaction leaves the rounds, where the proxy has its whole transcript in memory."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
 _MAY_TAKE_ADVISORY_LOCK = re.compile(rb"_advisory_(?:xact_)?lock\w*\(")
 """Both are only hints, which save time."""
@@ -60,7 +55,9 @@ class Route:
         self._own, self._step, self._find_input, self._only_ends = transaction, step, find_input, only_ends
         self._shared, self._turn, self._known = transaction.shared, transaction.shared.turn, transaction.known
         statements, status = step.executed, transaction.status
-        self._wait = Wait(transaction.timeouts, is_limited=not only_ends and (status != ABORTED or len(statements) > 1))
+        self._limits = self._shared.limits
+        is_limited = not only_ends and (status != ABORTED or len(statements) > 1)
+        self._wait = Wait(transaction.timeouts, self._limits, self._shared.now_s, is_limited=is_limited)
         self._has_block = self._known.is_in_block or any(one.begins for one in statements)
         self._may_end = step.last_kind != ToServer.FLUSH and (
             not self._has_block or bool(statements and statements[-1].ends)
@@ -160,7 +157,7 @@ class Route:
     def _maybe_drop_queries(self) -> None:
         own = self._own
         is_unused = own.pin is not None and own.pin.is_passed and not (self._known.has_read or self._known.has_locks)
-        if is_unused or (self._reads_latest and own.transcript.step_offset > TAIL_BYTES):
+        if is_unused or (self._reads_latest and own.transcript.step_offset > self._limits.tail_bytes):
             self._drop_queries()
 
     def _drop_queries(self) -> None:
@@ -290,10 +287,13 @@ class Route:
         return (
             own.status in rounds.EXECUTED
             and step.last_kind != ToServer.FLUSH
-            and len(step.data) <= ROUND_BYTES_MAX
+            and len(step.data) <= self._limits.round_bytes_max
             and (
                 self._only_ends
-                or (transcript.size <= _MEMBER_BYTES_MAX and len(transcript.reservations) < _RESERVATIONS_MAX)
+                or (
+                    transcript.size <= self._limits.member_bytes_max
+                    and len(transcript.reservations) < self._limits.reservations_max
+                )
             )
             and not any(one.awaits_data for one in step.executed)
         )
@@ -372,7 +372,7 @@ class Route:
     async def _run_with_turn(self) -> Result:
         own, turn, known = self._own, self._turn, self._known
         assert own.has_turn or not known.has_locks, "T4: explicit locks keep the turn"
-        patience_s = LONG_TURN_S
+        patience_s = self._limits.patience_s
         while True:
             if reply := await self._await(turn.take(own)):
                 return reply, None
@@ -409,11 +409,11 @@ class Route:
         must_wait, is_probed, own.awaited_lock = not given.done(), not own.state.role, "transactionid"
         try:
             while not given.done() and not (may_pass and may_pass()):
-                if (await asyncio.wait([given], timeout=CHECK_S))[0] or (may_pass and may_pass()):
+                if (await asyncio.wait([given], timeout=self._limits.check_s))[0] or (may_pass and may_pass()):
                     break
                 held_s = turn.held_s
                 if not is_probed and (
-                    held_s > LONG_TURN_S or wait.error(held_s) or _MAY_LIMIT_WAIT.search(self._step.data)
+                    held_s > self._limits.patience_s or wait.error(held_s) or _MAY_LIMIT_WAIT.search(self._step.data)
                 ):
                     is_probed, limit = True, asyncio.create_task(self._limit_probe())
                     try:
@@ -432,15 +432,15 @@ class Route:
 
     async def _await_readers(self, limit_s: float) -> bool:
         """Return whether the readers of this moment have ended within the limit."""
-        pins, started_s, is_probed = self._shared.pins, time.monotonic(), not self._own.state.role
+        pins, started_s, is_probed = self._shared.pins, self._shared.now_s(), not self._own.state.role
         awaited, self._own.awaited_lock = pins.users(), "relation"
         while awaited:
-            if (waited_s := time.monotonic() - started_s) > limit_s:
+            if (waited_s := self._shared.now_s() - started_s) > limit_s:
                 return False
-            if waited_s > CHECK_S and not is_probed:
+            if waited_s > self._limits.check_s and not is_probed:
                 is_probed = True
                 await self._probe_apart()
-            if waited_s > CHECK_S and (error := self._wait.error(waited_s)):
+            if waited_s > self._limits.check_s and (error := self._wait.error(waited_s)):
                 raise error
             await pins.await_change(is_urgent=self._own.process_id != NO_CLIENT)
             if not (awaited := awaited & pins.users()):
@@ -451,7 +451,7 @@ class Route:
     async def _limit_probe(self) -> None:
         """A probe may be queued behind the statement that it waits for."""
         while True:
-            await asyncio.sleep(GRACE_S)
+            await asyncio.sleep(self._limits.grace_s)
             if self._is_turn_in_use and (error := self._wait.error(self._turn.held_s)):
                 self._own.cancel_step(error)
 
@@ -461,14 +461,14 @@ class Route:
         return holder is not None and holder is not self._own and holder.is_executing
 
     async def _probe_apart(self) -> None:
-        if len(self._step.data) <= STEP_BYTES and self._own.status != requests.COPYING:
+        if len(self._step.data) <= self._limits.step_bytes and self._own.status != requests.COPYING:
             reply = await run_apart(self._own, message(ToServer.QUERY, b"BEGIN\0") + self._step.data, PROBE)
             self._wait.record(reply, is_complete=False)
 
     async def _probe(self) -> Reply | None:
         """Execute a step until it uses a table, and note its limits there. Return its reply if it uses none."""
         own, step = self._own, self._step
-        if len(step.data) > STEP_BYTES or not own.renew_step(step.data):
+        if len(step.data) > self._limits.step_bytes or not own.renew_step(step.data):
             return None
         if own.pin or (own.transcript.writes and own.transcript.has_begun):  # Its earlier steps cannot be probed.
             await self._probe_apart()
@@ -490,9 +490,9 @@ class Route:
         if not own.has_locks:
             own.give_way()
         own.begin_step(self._step.data)
-        own.idle_since_s, own.awaited_lock = time.monotonic(), "advisory"
+        own.idle_since_s, own.awaited_lock = self._shared.now_s(), "advisory"
         while not (error := self._wait.error(math.inf)) and version == locks.version:
-            await locks.change_after(version)
+            await locks.change_after(version, self._limits.check_s)
         own.idle_since_s, own.awaited_lock = None, ""
         if error:
             raise error

@@ -1,7 +1,6 @@
 """Answers the steps of one client, and records their results. See docs/internals/rules/postgresql.md."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from itertools import chain
@@ -27,7 +26,7 @@ from exec_wrapper.protocol.sql.wire import (
     read_messages,
 )
 from replica_manager.proxy.postgresql import local_replies
-from replica_manager.proxy.postgresql.route import GRACE_S, FindInput, Route, run_apart
+from replica_manager.proxy.postgresql.route import FindInput, Route, run_apart
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.timers import Timers
@@ -152,7 +151,7 @@ class Session:
             self._state.inputs.clear()
             if timer is not None:
                 timer.cancel()
-        self.transaction.idle_since_s, self._interruptible, self._interruption = time.monotonic(), None, None
+        self.transaction.idle_since_s, self._interruptible, self._interruption = self._shared.now_s(), None, None
         self._route, self.is_copy_canceled = None, False
         if self._fatal:
             raise self._fatal
@@ -168,7 +167,7 @@ class Session:
             self.timers.limit_transaction(timeouts.transaction_ms)
         if not timeouts.statement_ms or len(step.executed) != 1 or self.transaction.transcript.has_begun:
             return None
-        limit_s = timeouts.statement_ms / 1000 + GRACE_S
+        limit_s = timeouts.statement_ms / 1000 + self._shared.limits.grace_s
         return asyncio.get_running_loop().call_later(limit_s, self.cancel, STATEMENT_TIMEOUT())
 
     async def copy(self, data: bytes) -> None:
@@ -176,7 +175,7 @@ class Session:
         self.transaction.idle_since_s = None
         await self.transaction.transcript.extend_step(data)
         self.transaction.note_progress()
-        self.transaction.idle_since_s = time.monotonic()
+        self.transaction.idle_since_s = self._shared.now_s()
 
     async def _run(self, step: Step) -> Answer:
         if self.status != requests.COPYING:

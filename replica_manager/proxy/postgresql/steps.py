@@ -13,12 +13,11 @@ from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.statements import name_of, split
 from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
 from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, cached_traits, traits_of
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.waiting import SAVEPOINT_COMMANDS
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 TEXT_BYTES_MAX = 16 * 1024 * 1024
-STEP_BYTES = 1024 * 1024
-"""A pipeline without a Sync is cut into steps of this size."""
 PREPARED_MAX, PREPARED_BYTES_MAX = 16_384, 64 * 1024 * 1024
 SHOWN_BYTES = 1023
 """Of a query in `pg_stat_activity`, as in PostgreSQL."""
@@ -106,7 +105,8 @@ class Step:
 class Steps:
     """The steps of one connection. The caller finishes each step before it asks for the next."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Limits = DEFAULT_LIMITS) -> None:
+        self._limits = limits
         self.is_skipping = False
         """After an error, the rest of a query is dropped, and so are all messages until a Sync."""
         self.query = b""
@@ -141,7 +141,7 @@ class Steps:
             yield from self._query(_strings(body, 1)[0])
         elif kind != ToServer.FLUSH and (last_kind := self._add(kind, body)):
             yield self._cut(last_kind, is_final=False)
-        elif len(self._step.data) > (0 if kind == ToServer.FLUSH else STEP_BYTES):
+        elif len(self._step.data) > (0 if kind == ToServer.FLUSH else self._limits.step_bytes):
             yield self._cut(ToServer.FLUSH, is_final=False)
 
     def finish(self, step: Step, reply: Reply) -> None:

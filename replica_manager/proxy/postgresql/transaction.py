@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -12,15 +11,12 @@ from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, Reply, Timeouts
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.limits import Limits
 from replica_manager.proxy.postgresql.pins import Pin, Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.transcript import Transcript
-from replica_manager.proxy.postgresql.waiting import CHECK_S, LONG_TURN_S, AdvisoryLocks, Rollback, Turn
-
-LOCKED_IDLE_FACTOR = 6
-"""A transaction with explicit locks may keep others waiting this many times as long as one that can give way."""
-_FORMS_MAX = 64
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Rollback, Turn
 
 
 class Shared(NamedTuple):
@@ -35,6 +31,9 @@ class Shared(NamedTuple):
     rounds: Rounds
     has_concurrent_writers: bool
     readers_keep_turn: bool
+    limits: Limits
+    now_s: Callable[[], float]
+    """The clock of the event loop."""
 
 
 @dataclass(slots=True)
@@ -130,7 +129,7 @@ class Transaction:
     @property
     def idle_s(self) -> float:
         """See `Holder`."""
-        return time.monotonic() - (self.idle_since_s or math.inf)
+        return self.shared.now_s() - (math.inf if self.idle_since_s is None else self.idle_since_s)
 
     # ── the transcript ──
 
@@ -182,13 +181,13 @@ class Transaction:
     @property
     def is_patient(self) -> bool:
         """Whether it waits for the turn and keeps it like a writer, although it has only read (C9)."""
-        keeps_until_idle = self.shared.readers_keep_turn or self.shared.idle_s <= LONG_TURN_S
+        keeps_until_idle = self.shared.readers_keep_turn or self.shared.idle_s <= self.shared.limits.patience_s
         return (keeps_until_idle and not self.is_concurrent) or self.known.form in self._writing_forms
 
     def note_write(self) -> None:
         """Expect the session's next transaction with the same first query to write too, such as a retry."""
         if self.known.form:
-            self._writing_forms = [*self._writing_forms[1 - _FORMS_MAX :], self.known.form]
+            self._writing_forms = [*self._writing_forms, self.known.form][-self.shared.limits.writing_forms_max :]
             self.known.form = 0
 
     def maybe_unpin(self, *, is_awaited: bool) -> None:
@@ -196,7 +195,7 @@ class Transaction:
         known = self.known
         moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
         if is_awaited and self.awaited_lock == "transactionid":  # The holder of the turn may be the one that waits.
-            known.hindered_s += CHECK_S
+            known.hindered_s += self.shared.limits.check_s
             if known.hindered_s >= self.shared.idle_s:
                 self.leave_pin()
         elif (is_awaited or moves_on) and self._has_hindered_too_long():
@@ -206,9 +205,9 @@ class Transaction:
     def _has_hindered_too_long(self) -> bool:
         """Return whether to give way. A transaction with explicit locks fails instead (T4)."""
         known, idle_s, limit_s = self.known, self.idle_s, self.shared.idle_s
-        if idle_s < CHECK_S / 2:
+        if idle_s < self.shared.limits.check_s / 2:
             return False
-        known.hindered_s += CHECK_S
+        known.hindered_s += self.shared.limits.check_s
         if not known.has_locks:
             counted_s = idle_s if self.transcript.essential is None else max(idle_s, known.hindered_s)
             if counted_s >= limit_s or self.is_over:
@@ -217,7 +216,7 @@ class Transaction:
         elif self.awaited_lock and known.hindered_s >= limit_s:
             text = "deadlock assumed: others wait for this transaction; take advisory locks before all other locks"
             self.cancel_step(SqlError("40P01", text))
-        elif known.hindered_s >= (limit_s := LOCKED_IDLE_FACTOR * limit_s):
+        elif known.hindered_s >= (limit_s := self.shared.limits.locked_idle_factor * limit_s):
             text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
             self._end_session(SqlError("25P03", text))
         return False

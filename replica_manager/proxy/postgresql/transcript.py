@@ -6,13 +6,10 @@ import time
 
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.kinds import ToServer
-from exec_wrapper.protocol.sql.requests import PART_BYTES, Drawn, Request, Reservation
+from exec_wrapper.protocol.sql.requests import Drawn, Request, Reservation
 from exec_wrapper.protocol.sql.wire import message
 from replica_manager.proxy.postgresql.cell import Cell
 
-TAIL_BYTES = 6 * 1024
-"""Earlier steps are staged once they exceed this, so that a request stays small enough for an unordered read."""
-_ESSENTIAL_BYTES_MAX = 256 * 1024
 _ROLLBACK = message(ToServer.QUERY, b"ROLLBACK\0")
 _ROLLBACK_IN_ANY_STATE = message(ToServer.COPY_FAIL, b"\0") + _ROLLBACK + message(ToServer.SYNC) + _ROLLBACK
 """The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
@@ -44,6 +41,7 @@ class Transcript:
         self.round_bytes = 0
         """The size of the part that rounds have executed, while the transaction is open in them."""
         self._cell, self._tail = cell, bytearray(steps)
+        self._limits = cell.limits
         self._staged_bytes = self._step_start = 0
         self._context = b""
         self.reservations: list[Reservation] = []
@@ -97,8 +95,8 @@ class Transcript:
     async def extend_step(self, data: bytes) -> None:
         """Append to the last step."""
         self._tail += data
-        while len(self._tail) > PART_BYTES:
-            await self._stage(PART_BYTES)
+        while len(self._tail) > self._limits.part_bytes:
+            await self._stage(self._limits.part_bytes)
 
     def end_step(self, digest: bytes = b"", *, is_essential: bool = True, beginning: bytes = b"") -> None:
         """Record the result that the client has seen. `beginning` is a BEGIN that is the step's only effect."""
@@ -107,7 +105,7 @@ class Transcript:
         self._tail += message(requests.DIGEST, digest)
         if digest:
             self._answered = self._staged_bytes, bytes(self._tail)
-        if self.writes or self._step_start < 0 or len(self.essential or b"") > _ESSENTIAL_BYTES_MAX:
+        if self.writes or self._step_start < 0 or len(self.essential or b"") > self._limits.essential_bytes_max:
             self.essential = None
         if self.essential is not None and beginning:
             begin = message(ToServer.QUERY, beginning + b"\0") + message(requests.DIGEST)
@@ -124,10 +122,10 @@ class Transcript:
 
     async def request(self, action: bytes, session: bytes, *, has_turn: bool, reorders: bool) -> Request:
         """Return the request that executes the last step."""
-        if len(self._tail) > PART_BYTES or self._step_start < 0:
+        if len(self._tail) > self._limits.part_bytes or self._step_start < 0:
             while self._tail:
-                await self._stage(min(len(self._tail), PART_BYTES))
-        elif self._step_start > TAIL_BYTES:
+                await self._stage(min(len(self._tail), self._limits.part_bytes))
+        elif self._step_start > self._limits.tail_bytes:
             await self._stage(self._step_start)
         return Request(
             action,
@@ -177,7 +175,7 @@ class Transcript:
             self._cell.in_background(unstage())
 
     async def _stage(self, size: int) -> None:
-        assert 0 < size <= min(len(self._tail), PART_BYTES), "T11: the parts of a transcript leave no gap"
+        assert 0 < size <= min(len(self._tail), self._limits.part_bytes), "T11: the parts of a transcript leave no gap"
         # If this is interrupted, the part may be staged or not, so the transcript can only be closed.
         part, step_start, self._step_start = requests.pack_part(bytes(self._tail[:size])), self._step_start, -1
         self._staged_bytes += size

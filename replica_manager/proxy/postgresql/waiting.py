@@ -5,7 +5,6 @@ on which it commits. The turn spares them their conflicts, and stands for their 
 """
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -14,10 +13,8 @@ from typing import Protocol
 from exec_wrapper.protocol.sql.requests import BLOCKED, LOCKED, Reply, Timeouts
 from exec_wrapper.protocol.sql.statements import name_of
 from exec_wrapper.protocol.sql.wire import STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
+from replica_manager.proxy.postgresql.limits import Limits
 
-CHECK_S = 0.1
-LONG_TURN_S = 0.3
-"""A shorter turn is part of the cell's latency. A statement with NOWAIT waits for it."""
 SAVEPOINT_COMMANDS = (b"savepoint", b"release", b"rollback")
 _NAME_BYTES_MAX = 63
 
@@ -41,7 +38,7 @@ class Holder(Protocol):
         ...
 
     def maybe_give_way(self) -> None:
-        """Called every `CHECK_S` while another session waits."""
+        """Called every `Limits.check_s` while another session waits."""
         ...
 
     def maybe_pass_turn(self) -> None:
@@ -63,11 +60,12 @@ class Rollback:
 class Wait:
     """The limits on the waiting of one step; see docs/internals/rules/postgresql.md, T7."""
 
-    def __init__(self, timeouts: Timeouts, *, is_limited: bool) -> None:
+    def __init__(self, timeouts: Timeouts, limits: Limits, now_s: Callable[[], float], *, is_limited: bool) -> None:
         """COMMIT and ROLLBACK TO wait for the turn without a limit, because they would not wait in PostgreSQL."""
         self._is_limited, self._has_met_lock = is_limited, False
+        self._limits, self._now_s = limits, now_s
         self.interruption: SqlError | None = None
-        self.started_s, self._timeouts, self._is_nowait = time.monotonic(), timeouts, False
+        self.started_s, self._timeouts, self._is_nowait = now_s(), timeouts, False
 
     def record(self, reply: Reply, *, is_complete: bool = True) -> None:
         """Take the limits at the place where the step waits. An incomplete reply lacks those of earlier steps."""
@@ -83,10 +81,10 @@ class Wait:
         """Return the error of a limit that has passed. The awaited lock has had its holder for `held_s`."""
         if self.interruption or not (self._is_limited or self._has_met_lock):
             return self.interruption
-        waited_ms, statement_ms, lock_ms = 1000 * (time.monotonic() - self.started_s), *self._timeouts[:2]
+        waited_ms, statement_ms, lock_ms = 1000 * (self._now_s() - self.started_s), *self._timeouts[:2]
         if 0 < self._timeouts.transaction_ms <= waited_ms:
             return TRANSACTION_TIMEOUT()
-        if self._is_nowait and held_s > LONG_TURN_S:
+        if self._is_nowait and held_s > self._limits.slow_turn_s:
             return SqlError("55P03", "could not obtain lock: another transaction is open")
         if 0 < lock_ms <= min(waited_ms, 1000 * held_s) and not 0 < statement_ms <= lock_ms:
             return SqlError("55P03", "canceling statement due to lock timeout")
@@ -96,8 +94,9 @@ class Wait:
 class Turn:
     """Is given to one session at a time, in the order of arrival."""
 
-    def __init__(self, is_answering: Callable[[], bool]) -> None:
+    def __init__(self, is_answering: Callable[[], bool], limits: Limits) -> None:
         """`is_answering` tells a slow transaction from a cell that is handling a fault."""
+        self._limits = limits
         self.holder: Holder | None = None
         self.is_exclusive = False
         """No reader may take a pin."""
@@ -112,12 +111,12 @@ class Turn:
     @property
     def held_s(self) -> float:
         """For how long one transaction has had the turn."""
-        return 0 if self.holder is None or isinstance(self.holder, Rollback) else time.monotonic() - self._given_s
+        return 0 if self.holder is None or isinstance(self.holder, Rollback) else self._loop.time() - self._given_s
 
     @property
     def is_slow(self) -> bool:
         """Whether the holder keeps others waiting for longer than a usual transaction."""
-        return self.holder is not None and max(self._hindered_s, self.holder.idle_s) >= LONG_TURN_S
+        return self.holder is not None and max(self._hindered_s, self.holder.idle_s) >= self._limits.slow_turn_s
 
     @property
     def has_waiters(self) -> bool:
@@ -131,7 +130,7 @@ class Turn:
             self._hurry()
         if self.holder is None:
             assert not self._waiting, "T2: the turn is free only if no session waits for it"
-            self.holder, self._given_s = session, time.monotonic()
+            self.holder, self._given_s = session, self._loop.time()
         if self.holder is session:
             given.set_result(None)
             return given
@@ -140,7 +139,7 @@ class Turn:
         self._waiting[session] = given
         if not self._is_checking:
             self._is_checking = True
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(self._limits.check_s, self._check)
         return given
 
     def release(self, session: Holder) -> None:
@@ -150,7 +149,7 @@ class Turn:
         while self.holder is None and self._waiting:
             following = next(iter(self._waiting))
             if not (given := self._waiting.pop(following)).done():
-                self.holder, self._given_s = following, time.monotonic()
+                self.holder, self._given_s = following, self._loop.time()
                 given.set_result(None)
 
     def _hurry(self) -> None:
@@ -160,13 +159,13 @@ class Turn:
     def _check(self) -> None:
         self._waiting = {session: given for session, given in self._waiting.items() if not given.done()}
         if self.has_waiters and self.holder is not None:
-            if not self.is_slow and self.held_s > CHECK_S / 2 and self._is_answering():
-                self._hindered_s += CHECK_S
+            if not self.is_slow and self.held_s > self._limits.check_s / 2 and self._is_answering():
+                self._hindered_s += self._limits.check_s
             self.holder.maybe_give_way()
             self._hurry()
         self._is_checking = bool(self._waiting)
         if self._is_checking:
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(self._limits.check_s, self._check)
 
 
 class AdvisoryLocks:
@@ -240,11 +239,11 @@ class AdvisoryLocks:
         if self._held.pop((process_id, of_transaction), None):
             self._notify()
 
-    async def change_after(self, version: int) -> None:
-        """Wait until the locks are no longer those of `version`, but at most `CHECK_S`."""
+    async def change_after(self, version: int, limit_s: float) -> None:
+        """Wait until the locks are no longer those of `version`, but at most `limit_s`."""
         if version == self.version:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
+                async with asyncio.timeout(limit_s):
                     await self._changed.wait()
 
     def _notify(self) -> None:

@@ -3,7 +3,8 @@
 import os
 from concurrent.futures import Future
 
-from replica_manager.proxy.postgresql.round_queue import COMPANY_ROUNDS_MAX, ROUND_BYTES_MAX, Entry, choose, find_cycle
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
+from replica_manager.proxy.postgresql.round_queue import Entry, choose, find_cycle
 
 
 def step(**fields) -> Entry:
@@ -20,7 +21,7 @@ def of_members(*entries: Entry) -> list[Entry]:
 
 def test_a_commit_waits_for_company_and_then_runs_between_rollbacks_and_other_steps():
     older, ending, younger, rollback = entries = step(), commit(), step(), step(ends=True)
-    for _ in range(COMPANY_ROUNDS_MAX):
+    for _ in range(DEFAULT_LIMITS.company_rounds_max):
         assert of_members(*entries) == [rollback, older, younger]
     assert of_members(*entries, late := commit()) == [rollback, ending, late, older, younger]
 
@@ -54,7 +55,11 @@ def test_only_a_transaction_that_stays_open_needs_a_place():
 
 
 def test_only_its_first_step_can_make_a_round_too_large():
-    large, half, small = step(size=ROUND_BYTES_MAX + 1), step(size=ROUND_BYTES_MAX // 2), step(size=1)
+    large, half, small = (
+        step(size=DEFAULT_LIMITS.round_bytes_max + 1),
+        step(size=DEFAULT_LIMITS.round_bytes_max // 2),
+        step(size=1),
+    )
     assert of_members(large, half, small) == [large]
     assert of_members(half, large, small) == [half, small]
 

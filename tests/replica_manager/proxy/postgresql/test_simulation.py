@@ -7,10 +7,8 @@ two holders, every wait must end, and the proxy must fall quiet afterwards.
 import asyncio
 import random
 import selectors
-import sys
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
@@ -18,8 +16,8 @@ from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.requests import IDLE
 from exec_wrapper.protocol.sql.rounds import split_round
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.postgresql import rounds
 from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
 from replica_manager.proxy.postgresql.session import Session
 from replica_manager.proxy.postgresql.steps import Steps
 from tests.replica_manager.proxy.postgresql.model_cell import ROWS, TICK_S, ModelCell
@@ -147,15 +145,12 @@ async def ask(session: Session, *texts: str) -> bytes | wire.SqlError:
 @pytest.fixture
 def simulate(monkeypatch):
     """Runs a coroutine, and then the proxy until it has nothing scheduled."""
-    monkeypatch.setattr(rounds, "WRITERS_MAX", 3)
-    clock, errors = SimpleNamespace(time_ns=lambda: 0), []
-    for name, module in list(sys.modules.items()):
-        if name.startswith(rounds.__package__) and hasattr(module, "time"):
-            monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(DEFAULT_LIMITS, "writers_max", 3)
+    errors = []
 
     def run(scenario) -> None:
         with closing(_Loop()) as loop:
-            clock.monotonic, task = loop.time, loop.create_task(scenario)
+            task = loop.create_task(scenario)
             loop.set_exception_handler(lambda _, context: errors.append(context))
             loop.run_forever()
             assert not errors
