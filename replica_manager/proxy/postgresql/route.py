@@ -1,8 +1,4 @@
-"""Finds the cheapest way to execute a step, and waits for what that needs.
-
-From the cheapest: as a query by itself, on the latest state, on a pin, in a round, with the turn, and exclusively. The
-statement's text gives the first choice. A replica refuses a step that needs more (T2, C6).
-"""
+"""Executes a step in the way that `routing` chooses, and waits for what that needs."""
 
 import asyncio
 import math
@@ -14,10 +10,11 @@ from exec_wrapper.protocol.sql import extras, requests, rounds
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, PROBE, READ, TRY, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
-from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error, message
 from replica_manager.proxy.postgresql.cell import Disagreement
+from replica_manager.proxy.postgresql.phases import Need, Phase
 from replica_manager.proxy.postgresql.round_queue import Entry
+from replica_manager.proxy.postgresql.routing import Demand, Way, choose_way, depends_on_state, record_refusal
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transaction import Transaction
 from replica_manager.proxy.postgresql.transcript import Transcript
@@ -26,9 +23,7 @@ from replica_manager.proxy.postgresql.waiting import Wait
 NO_CLIENT = 0
 """The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
-_MAY_TAKE_ADVISORY_LOCK = re.compile(rb"_advisory_(?:xact_)?lock\w*\(")
-"""Both are only hints, which save time."""
-_WITHOUT_SNAPSHOT = frozenset(b"begin start commit end rollback abort savepoint release set reset show".split())
+"""Only a hint, which saves time."""
 _AGAIN = Reply(requests.POSTPONED), None
 Result = tuple[Reply, Spool | None]
 FindInput = Callable[[bytes], Awaitable[bytes]]
@@ -52,32 +47,21 @@ class Route:
     """The execution of one step, which is the last of its transaction's transcript."""
 
     def __init__(self, transaction: Transaction, step: Step, find_input: FindInput | None, *, only_ends: bool) -> None:
-        self._own, self._step, self._find_input, self._only_ends = transaction, step, find_input, only_ends
+        self._own, self._step, self._find_input = transaction, step, find_input
         self._shared, self._turn, self._known = transaction.shared, transaction.shared.turn, transaction.known
         statements, status = step.executed, transaction.status
         self._limits = self._shared.limits
         is_limited = not only_ends and (status != ABORTED or len(statements) > 1)
         self._wait = Wait(transaction.timeouts, self._limits, self._shared.now_s, is_limited=is_limited)
-        self._has_block = self._known.is_in_block or any(one.begins for one in statements)
-        self._may_end = step.last_kind != ToServer.FLUSH and (
-            not self._has_block or bool(statements and statements[-1].ends)
-        )
-        self._writes = transaction.transcript.writes or any(one.may_write for one in statements)
-        self._needs_pin = self._needs_turn = self._reorders = self._is_committing = False
-        self._takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
-        if self._turn.locked and not (self._writes or self._sees_sessions):
-            self._needs_turn = not self._turn.locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
+        has_written = transaction.transcript.writes
+        self._demand = Demand(step, self._known, self._turn.locked, has_written=has_written, only_ends=only_ends)
+        self._is_committing = False
         self._entry: Entry | None = None
 
     @property
     def is_committing(self) -> bool:
         """Whether the cell has a request that may commit."""
         return self._is_committing or bool(self._entry and self._entry.may_commit and self._entry.is_decided)
-
-    @property
-    def _sees_sessions(self) -> bool:
-        """Whether all its queries are about sessions. It then passes the transaction that it may be meant to end."""
-        return {one.sees_sessions for one in self._step.executed if one.head[0] not in _WITHOUT_SNAPSHOT} == {True}
 
     def interrupt(self, error: SqlError) -> bool:
         """Have the replicas cancel the step. Return False if a round has it, and the caller must await the outcome."""
@@ -93,28 +77,29 @@ class Route:
 
     async def run(self) -> Result:
         """Return the step's reply. Raises `SqlError` if it has none."""
-        own, known, avoided_rounds = self._own, self._known, self._known.avoids_rounds
+        need = self._known.need
         try:
             return await self._run()
-        except (SqlError, asyncio.CancelledError):  # After ROLLBACK TO, nothing needs what this step has waited for.
-            known.is_exclusive &= own.transcript.sharing == requests.EXCLUSIVE
-            if own.may_be_member or not own.transcript.writes:
-                known.avoids_rounds = avoided_rounds
+        except (SqlError, asyncio.CancelledError):
+            transcript = self._own.transcript
+            was_exclusive = transcript.sharing == requests.EXCLUSIVE
+            self._known.withdraw_need(need, has_written=transcript.writes, was_exclusive=was_exclusive)
             raise
 
     async def _run(self) -> Result:
-        own = self._own
-        if not self._writes and own.status != IDLE:
+        own, demand = self._own, self._demand
+        if not demand.writes and own.status != IDLE:
             self._maybe_drop_queries()
         while True:
-            if self._known.is_lost:
-                raise CONFLICT()
+            if (way := choose_way(demand, self._known, own.situation, self._limits)) is Way.STOP_READING:
+                await self._stop_reading()
+                continue
             try:
-                reply, output = await (self._write() if self._writes or self._reorders else self._read())
+                reply, output = await self._follow(way)
             except Disagreement:
-                if self._reorders:
+                if demand.reorders:
                     raise
-                (reply, output), self._reorders = _AGAIN, True
+                (reply, output), demand.reorders = _AGAIN, True
             finally:
                 own.keeps_turn, own.awaited_lock = False, ""
             self._is_committing = False
@@ -123,13 +108,29 @@ class Route:
             if self._wait.interruption:
                 raise self._wait.interruption
             own.transcript.attempt = os.urandom(8)
-            self._writes |= reply.status == requests.WRITES
-            self._known.is_exclusive |= reply.status == requests.NEEDS_ALL
+            record_refusal(demand, self._known, way, reply.status)
             if reply.status in extras.INPUTS:
                 await self._add_input(reply.status)
             elif reply.status == requests.LOCKED:
                 self._wait.record(reply)
                 await self._await_unlock()
+
+    def _follow(self, way: Way) -> Awaitable[Result]:
+        match way:
+            case Way.ALONE:
+                return self._read_alone()
+            case Way.LATEST | Way.BRIEF_PIN:
+                return self._read_latest(needs_pin=way is Way.BRIEF_PIN)
+            case Way.PIN:
+                return self._read_on_pin()
+            case Way.ROUND:
+                return self._run_in_round()
+            case Way.LEAVE_ROUNDS:
+                return self._leave_rounds()
+            case Way.TURN | Way.EXCLUSIVE:
+                return self._run_with_turn(is_exclusive=way is Way.EXCLUSIVE)
+        assert way is Way.FAIL, "each way has its method"
+        raise CONFLICT()
 
     async def _add_input(self, kind: bytes) -> None:
         """Prepare to repeat a step with an input that it lacks (T13)."""
@@ -144,7 +145,7 @@ class Route:
         assert not has_turn or self._own.has_turn, "T2: one transaction has the turn"
         transcript, state = self._own.transcript, self._own.state
         session = state.encode(transcript.reservations) if transcript.reservations else state.encoded
-        return await transcript.request(action, session, has_turn=has_turn, reorders=self._reorders and has_turn)
+        return await transcript.request(action, session, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
 
     # ── reading ──
 
@@ -164,17 +165,9 @@ class Route:
         if self._own.transcript.has_begun and self._own.drop_queries():
             self._own.begin_step(self._step.data)
 
-    async def _read(self) -> Result:
+    async def _read_latest(self, *, needs_pin: bool) -> Result:
         own = self._own
-        if own.status == IDLE and self._may_end and not (self._needs_pin or self._needs_turn or self._takes_locks):
-            return await self._read_alone()
-        if not own.state.role or own.transcript.sharing == requests.EXCLUSIVE:
-            return await self._run_with_turn()
-        if not self._reads_latest or self._step.last_kind == ToServer.FLUSH:
-            return await self._read_on_pin()
-        if self._takes_locks:
-            return Reply(requests.WRITES), None
-        if self._needs_pin or self._needs_turn:
+        if needs_pin:
             self._drop_queries()
             result = await self._read_on_pin()
             if not result[0].facts.get("is_strict"):
@@ -182,17 +175,7 @@ class Route:
                 own.unpin()
         else:
             result = await self._query((await self._request(READ))._replace(pin=requests.LATEST))
-        return (Reply(requests.WRITES), None) if self._depends_on_state(result[0]) else result
-
-    def _depends_on_state(self, reply: Reply) -> bool:
-        """Only the rounds can repeat a step at its old place, such as one that opens a cursor."""
-        facts = reply.facts
-        if reply.status not in (IN_BLOCK, ABORTED) or facts["is_strict"]:
-            return False
-        if reply.status == ABORTED and not (self._known.has_savepoints or self._step.savepoints):
-            return False
-        is_dropped = self._step.is_plain(reply) or self._step.sole_beginning(reply)
-        return bool(facts["has_locks"] or facts["has_cursors"] or (facts["has_read"] and not is_dropped))
+        return (Reply(requests.WRITES), None) if depends_on_state(self._step, self._known, result[0]) else result
 
     async def _read_alone(self) -> Result:
         statements = self._step.executed
@@ -207,20 +190,16 @@ class Route:
                 await pins.await_gap()
             with pins.query():
                 reply, output = await (batches.execute(request, form) if form else cell.execute(request))
-        self._known.is_strict |= reply.status == requests.NEEDS_PIN
-        self._needs_pin |= reply.status == requests.NEEDS_TURN
         return reply, output
 
     async def _read_on_pin(self) -> Result:
-        own, known, statements = self._own, self._known, self._step.executed
-        is_passing = (
-            own.pin is None and all(one.head[0] in _WITHOUT_SNAPSHOT for one in statements) and bool(statements)
-        )
-        if self._takes_locks and not known.is_strict and not own.has_turn:
+        own, known = self._own, self._known
+        is_passing = own.pin is None and self._demand.takes_no_snapshot
+        if self._demand.takes_locks and not known.is_strict and not own.has_turn:
             own.note_write()
             await own.save_session()
-            own.leave_pin()  # What follows the lock must see what its last holder has written.
-        if self._takes_locks or own.pin is None:
+            own.unpin()  # What follows the lock must see what its last holder has written.
+        if self._demand.takes_locks or own.pin is None:
             if reply := await self._take_pin(is_passing=is_passing):
                 return reply, None
             is_passing |= self._turn.is_exclusive and not own.has_turn
@@ -231,84 +210,69 @@ class Route:
         reply, output = await self._shared.cell.execute(request)
         if is_passing:
             own.unpin()
-        if not self._takes_locks and (reply.status == requests.LOCKED or _takes_lock(reply)):
-            self._takes_locks = True
+        if not self._demand.takes_locks and (reply.status == requests.LOCKED or _takes_lock(reply)):
+            self._demand.takes_locks = True
             return _AGAIN
         return reply, output
 
     async def _take_pin(self, *, is_passing: bool) -> Reply | None:
         """A transaction that may write later also takes the turn, unless it would wait for a slow one (C9)."""
         own, turn, known = self._own, self._turn, self._known
-        may_write = not (is_passing or self._may_end or self._reads_latest or (known.is_read_only and known.is_strict))
-        if may_write and not known.form:
-            known.form = next((one.form for one in self._step.executed if one.form), 1)
-        passes_all = is_passing or self._sees_sessions
-        insists = self._takes_locks or self._needs_turn or (may_write and own.is_patient and not passes_all)
+        may_write = not (
+            is_passing or self._demand.may_end or self._reads_latest or (known.is_read_only and known.is_strict)
+        )
+        if may_write:
+            own.note_query(self._step)
+        passes_all = is_passing or self._demand.sees_sessions
+        insists = (
+            self._demand.takes_locks or self._demand.needs_turn or (may_write and own.is_patient and not passes_all)
+        )
 
         def may_pass() -> bool:
             return not insists and (passes_all or not turn.is_exclusive) and (turn.is_slow or not may_write)
 
-        own.keeps_turn, had_turn = self._takes_locks, own.has_turn
+        own.keeps_turn, had_turn = self._demand.takes_locks, own.has_turn
         while True:
             if (may_write or not may_pass()) and (reply := await self._await(turn.take(own), may_pass)):
                 return reply
-            own.pin = own.pin or await self._shared.pins.enter(own)
+            await own.take_pin()
             if own.has_turn or passes_all or not turn.is_exclusive:
                 break
             own.unpin()
-        if not (may_write or self._takes_locks or had_turn):
+        if not (may_write or self._demand.takes_locks or had_turn):
             turn.release(own)
         return None
 
     # ── writing ──
 
-    async def _write(self) -> Result:
-        own, known = self._own, self._known
+    async def _stop_reading(self) -> None:
+        own, known, demand = self._own, self._known, self._demand
         if self._reads_latest and not own.transcript.writes:
             self._drop_queries()
         elif own.transcript.has_begun and not own.transcript.writes:
-            known.avoids_rounds = True
-        own.note_write()
-        await own.save_session()
-        own.leave_pin()
-        known.is_exclusive |= self._reorders or any(one.is_exclusive for one in self._step.executed)
-        if self._fits_round():
-            return await self._run_in_round()
-        known.avoids_rounds = True
-        return await (self._leave_rounds() if own.may_be_member else self._run_with_turn())
-
-    def _fits_round(self) -> bool:
-        """Without concurrent writers, only whole transactions share a round, and only if they would have to wait."""
-        own, known, step, transcript = self._own, self._known, self._step, self._own.transcript
-        if not own.is_concurrent and (self._has_block or not own.state.role or self._turn.holder is None):
-            return False
-        if known.avoids_rounds or known.is_exclusive or known.is_strict or own.has_turn or transcript.is_staged:
-            return False
-        return (
-            own.status in rounds.EXECUTED
-            and step.last_kind != ToServer.FLUSH
-            and len(step.data) <= self._limits.round_bytes_max
-            and (
-                self._only_ends
-                or (
-                    transcript.size <= self._limits.member_bytes_max
-                    and len(transcript.reservations) < self._limits.reservations_max
-                )
-            )
-            and not any(one.awaits_data for one in step.executed)
-        )
+            known.require(Need.TURN)
+        if not own.transcript.writes:
+            own.note_write()
+            await own.save_session()
+            own.unpin()
+        if demand.reorders or any(one.is_exclusive for one in self._step.executed):
+            known.require(Need.ALL)
+        demand.writes |= not demand.reorders
+        demand.has_stopped_reading = True
 
     async def _run_in_round(self) -> Result:
         own, step, transcript = self._own, self._step, self._own.transcript
         is_next = transcript.step_offset == transcript.round_bytes
-        rolls_back = self._only_ends and (own.status == ABORTED or step.executed[0].head[0] in (b"rollback", b"abort"))
-        may_commit, session = self._may_end and not rolls_back, b"" if own.may_be_member else own.state.encoded
-        flags = may_commit, may_commit and self._only_ends and is_next, step.is_bare or not is_next
+        rolls_back = self._demand.only_ends and (
+            own.status == ABORTED or step.executed[0].head[0] in (b"rollback", b"abort")
+        )
+        may_commit, session = self._demand.may_end and not rolls_back, b"" if own.may_be_member else own.state.encoded
+        flags = may_commit, may_commit and self._demand.only_ends and is_next, step.is_bare or not is_next
 
         def build() -> rounds.RoundStep:
             if entry.blocked_since_s < math.inf or own.seen_locks != self._shared.locks.version:
                 own.renew_step(step.data)
-            own.may_be_member = True
+            self._known.join_round()
             return rounds.RoundStep(
                 transcript.key, os.urandom(8), *flags, entry.names_holders, b"", session, transcript.for_round()
             )
@@ -320,15 +284,15 @@ class Route:
             may_commit,
         )
         entry.work = hash(frozenset(one.work for one in step.executed))
-        entry.ends = self._only_ends or not self._has_block
+        entry.ends = self._demand.only_ends or not self._demand.has_block
         try:
             reply = await self._submit(entry)
         finally:
-            own.may_be_member = self._shared.rounds.may_have(entry)
+            if not self._shared.rounds.may_have(entry):
+                self._known.end_membership()
         transcript.writes |= own.may_be_member
         if reply.status == requests.FAILED:
             raise self._wait.interruption or decode_error(reply.output[HEAD.size :])
-        self._known.avoids_rounds |= reply.status == requests.NEEDS_TURN
         if reply.status == requests.STALE:
             await self._lose_place()
         return reply, None
@@ -336,10 +300,15 @@ class Route:
     async def _leave_rounds(self) -> Result:
         """Keep the transaction's locks until it is the only member, and then take the turn before anyone else (C6)."""
         own = self._own
-        if self._known.is_exclusive:
+        self._known.require(Need.TURN)
+        if self._known.need is Need.ALL:
             await self._await_readers(math.inf)
         own.awaited_lock = "transactionid"
-        if not own.may_be_member or (await self._submit(self._new_entry())).status == requests.STALE:
+        if (
+            not own.may_be_member
+            or (await self._submit(self._new_entry())).status == requests.STALE
+            or not own.may_be_member
+        ):
             await self._lose_place()
             return _AGAIN
         given = self._turn.take(own, is_first=True)
@@ -348,12 +317,15 @@ class Route:
             await given
             await own.await_rollback()
         finally:
-            self._known.is_lost |= own.has_locks and not own.has_turn
+            if own.has_turn and self._known.phase is Phase.LEAVING_ROUNDS:
+                self._known.use_turn(has_turn=True, is_exclusive=False)
+            else:
+                self._known.displace()
         return _AGAIN
 
     async def _lose_place(self) -> None:
         self._own.release()
-        self._own.lose_place(has_lost_values=False)
+        self._known.require(Need.TURN)
         await self._own.await_rollback()
 
     def _new_entry(self) -> Entry:
@@ -369,14 +341,15 @@ class Route:
             self._entry = None
             self._shared.rounds.withdraw(entry)
 
-    async def _run_with_turn(self) -> Result:
+    async def _run_with_turn(self, *, is_exclusive: bool) -> Result:
         own, turn, known = self._own, self._turn, self._known
         assert own.has_turn or not known.has_locks, "T4: explicit locks keep the turn"
+        known.require(Need.TURN)
         patience_s = self._limits.patience_s
         while True:
             if reply := await self._await(turn.take(own)):
                 return reply, None
-            if turn.is_exclusive or (own.state.role and not known.is_exclusive):
+            if turn.is_exclusive or not is_exclusive:
                 break
             turn.is_exclusive = True
             try:
@@ -390,13 +363,14 @@ class Route:
             await self._await_readers(math.inf)
             await own.await_rollback()
             patience_s *= 2  # New readers cannot starve it.
+        known.use_turn(has_turn=own.has_turn, is_exclusive=turn.is_exclusive)
         if turn.is_exclusive:
             own.transcript.sharing = requests.EXCLUSIVE
         for one in self._step.executed:
             turn.locked |= one.locked
-        if self._writes and not own.transcript.writes:
+        if self._demand.writes and not own.transcript.writes:
             own.transcript.writes, own.transcript.attempt = True, os.urandom(8)
-        action = READ if not self._writes else COMMIT if self._may_end else TRY
+        action = READ if not self._demand.writes else COMMIT if self._demand.may_end else TRY
         request = await self._request(action, has_turn=True)
         self._is_committing = action == COMMIT
         return await self._shared.pins.execute(request)
@@ -406,7 +380,7 @@ class Route:
     async def _await(self, given: asyncio.Future[None], may_pass: Callable[[], bool] | None = None) -> Reply | None:
         """Wait for the turn or the rounds. Return the reply to a step that needs neither after all (T8)."""
         own, turn, wait = self._own, self._turn, self._wait
-        must_wait, is_probed, own.awaited_lock = not given.done(), not own.state.role, "transactionid"
+        must_wait, is_probed, own.awaited_lock = not given.done(), not own.state.image.has_probes, "transactionid"
         try:
             while not given.done() and not (may_pass and may_pass()):
                 if (await asyncio.wait([given], timeout=self._limits.check_s))[0] or (may_pass and may_pass()):
@@ -432,7 +406,7 @@ class Route:
 
     async def _await_readers(self, limit_s: float) -> bool:
         """Return whether the readers of this moment have ended within the limit."""
-        pins, started_s, is_probed = self._shared.pins, self._shared.now_s(), not self._own.state.role
+        pins, started_s, is_probed = self._shared.pins, self._shared.now_s(), not self._own.state.image.has_probes
         awaited, self._own.awaited_lock = pins.users(), "relation"
         while awaited:
             if (waited_s := self._shared.now_s() - started_s) > limit_s:

@@ -14,7 +14,6 @@ from exec_wrapper.protocol.sql.requests import (
     PROBE,
     READ,
     Reply,
-    Timeouts,
 )
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import (
@@ -97,7 +96,7 @@ class Session:
         """Release everything."""
         if self._is_committing:  # A replay could follow the commit.
             self.transaction.transcript.forget_answered()
-        self.transaction.known.has_changed_session = False
+        self.transaction.known.forget_session()
         self._end_transaction()
         self.timers.end_idle()
         self._locks.release(self._process_id, of_transaction=False)
@@ -125,7 +124,9 @@ class Session:
 
     async def greet(self) -> bytes:
         """Return the ParameterStatus messages."""
-        reply = await run_apart(self.transaction, message(requests.GREET) + _SYNC, PROBE if self._state.role else READ)
+        reply = await run_apart(
+            self.transaction, message(requests.GREET) + _SYNC, PROBE if self._state.image.has_probes else READ
+        )
         self._state.record(reply.facts)
         return reply.output
 
@@ -185,9 +186,7 @@ class Session:
                 return Reply(), [shared]
             if self.transaction.is_concurrent and self.status in (IN_BLOCK, ABORTED):
                 step.replace_flush()
-            if not (self.transaction.known.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
-                self.transaction.known.is_read_only |= any(one.is_read_only for one in step.executed)
-            self.transaction.known.is_strict |= any(one.is_strict for one in step.executed)
+            self.transaction.known.begin_step(step)
             self._maybe_fix_modes(step)
             self.transaction.begin_step(step.data)
             if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):
@@ -215,7 +214,7 @@ class Session:
         if own.known.has_plain_query and self.status == IN_BLOCK and step.sets_modes:
             own.begin_step(message(ToServer.QUERY, b"SELECT\0"))
             own.transcript.end_step()
-            own.known.has_plain_query = False
+            own.known.note_kept_query()
 
     def _join_batch(self, step: Step) -> asyncio.Future[bytes | None] | None:
         if self.status != IDLE or len(step.executed) != 1 or step.last_kind == ToServer.FLUSH or step.inspected:
@@ -229,7 +228,8 @@ class Session:
         head = local_replies.sole_statement(step)
         if head[0] and self.status == IDLE and step.executed[0].is_valid_begin:
             self.transaction.transcript.end_step()
-            self.transaction.status, self.transaction.known.is_in_block = IN_BLOCK, True
+            self.transaction.status = IN_BLOCK
+            self.transaction.known.note_block()
             return local_replies.answer(step, b"BEGIN" if head[0] == b"begin" else b"START TRANSACTION")
         if self.status in (IN_BLOCK, ABORTED) and not (self.transaction.has_turn or self.transaction.may_be_member):
             tag, transcript = self._ending(step), self.transaction.transcript
@@ -255,7 +255,8 @@ class Session:
         savepoints = step.savepoints
         if savepoints and self.status != requests.COPYING and spool is None and _has_failed_at_once(reply):
             savepoints = []
-        self.transaction.known.has_savepoints |= bool(savepoints)
+        if savepoints:
+            self.transaction.known.note_savepoint()
         if savepoints and ("failed_at" in facts or requests.COPYING in (self.status, reply.status)):
             savepoints = []  # It is unknown which of them have run.
             self._locks.forget_savepoints(self._process_id)
@@ -281,23 +282,10 @@ class Session:
         ) if "warning" in facts else output
 
     def _record_open(self, step: Step, reply: Reply) -> None:
-        facts, known, transcript, statements = (
-            reply.facts,
-            self.transaction.known,
-            self.transaction.transcript,
-            step.executed,
-        )
-        self.transaction.status, transcript.has_begun, is_stateful = reply.status, True, "is_stateful" in facts
-        known.is_in_block |= reply.status in (IN_BLOCK, ABORTED) or any(one.begins for one in statements)
-        known.has_changed_session |= is_stateful
-        if "timeouts" in facts:
-            known.timeouts, known.has_locks = Timeouts(*facts["timeouts"]), facts["has_locks"]
-        else:
-            known.has_locks |= any(one.may_lock for one in statements)
-            known.keeps_queries |= is_stateful and any(one.head[0] != b"set" for one in statements)
+        facts, known, transcript = reply.facts, self.transaction.known, self.transaction.transcript
+        self.transaction.status, transcript.has_begun = reply.status, True
+        known.record(step, reply, has_written=transcript.writes)
         self.transaction.note_progress()
-        known.is_strict, known.has_cursors = facts.get("is_strict", False), facts.get("has_cursors", False)
-        known.has_read |= facts.get("has_read", False)
         if known.is_strict or reply.status not in (IN_BLOCK, ABORTED):
             transcript.essential = None
         if self.transaction.may_be_member:
@@ -305,13 +293,16 @@ class Session:
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
         else:
             is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)
-            known.has_plain_query = known.has_plain_query or (not transcript.writes and step.has_query)
             transcript.end_step(reply.digest, is_essential=is_essential, beginning=beginning)
             if beginning and self.transaction.is_concurrent and self.transaction.pin is None:
                 self.transaction.drop_queries()
         if reply.status == requests.COPYING:
             self.transaction.begin_step(b"")
-        elif self.transaction.is_over and self._state.role and not (self.transaction.has_turn and transcript.writes):
+        elif (
+            self.transaction.is_over
+            and self._state.image.has_readers
+            and not (self.transaction.has_turn and transcript.writes)
+        ):
             self._end_transaction()
             self._abort(CANCELED())
         elif self.transaction.is_over:
@@ -353,7 +344,8 @@ class Session:
         """Append a step that fails. The cell executes it with the next one."""
         self.transaction.begin_step(message(ToServer.QUERY, b"BEGIN; %s\0" % error.statement()))
         self.transaction.transcript.end_step()
-        self.transaction.status, self.transaction.known.is_in_block = ABORTED, True
+        self.transaction.status = ABORTED
+        self.transaction.known.note_block()
         self._locks.note_error(self._process_id)
 
     def _end_transaction(self) -> None:

@@ -2,11 +2,27 @@
 
 import json
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql.extras import with_inputs
 from exec_wrapper.protocol.sql.requests import OPTIONS, SESSION_BYTES_MAX, Options, Reservation, Timeouts
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
+
+
+class Image(NamedTuple):
+    """What the cell's image supports, as its reply to a login shows. The defaults are those of release 0.3.0."""
+
+    has_readers: bool = False
+    """It has pins and rounds. Otherwise every transaction block runs exclusively."""
+    has_probes: bool = False
+    """See T8."""
+    saves_rollbacks: bool = False
+    """A rollback keeps sequence values and PREPARE statements (T5)."""
+
+
+def image_of(role: int) -> Image:
+    """Release 0.3.0 does not report the role."""
+    return Image(has_readers=bool(role), has_probes=bool(role), saves_rollbacks=bool(role))
 
 
 class SessionState:
@@ -16,6 +32,7 @@ class SessionState:
         """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""
         assert OPTIONS not in parameters, "T6: no client chooses the role of its session"
         self._locks, self._process_id, self.role = locks, process_id, role
+        self.image = image_of(role)
         self._parameters = dict(sorted(parameters.items()))
         self._setup: list[object] = []
         self._sequences: dict[str, object] = {}

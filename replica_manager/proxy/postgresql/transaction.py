@@ -3,7 +3,6 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql import requests
@@ -12,9 +11,12 @@ from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.limits import Limits
+from replica_manager.proxy.postgresql.phases import Known, Phase
 from replica_manager.proxy.postgresql.pins import Pin, Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
+from replica_manager.proxy.postgresql.routing import Situation
 from replica_manager.proxy.postgresql.session_state import SessionState
+from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transcript import Transcript
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Rollback, Turn
 
@@ -36,34 +38,6 @@ class Shared(NamedTuple):
     """The clock of the event loop."""
 
 
-@dataclass(slots=True)
-class Known:
-    """What the proxy knows about a transaction besides its transcript."""
-
-    timeouts: Timeouts | None = None
-    is_in_block: bool = False
-    has_savepoints: bool = False
-    has_locks: bool = False
-    has_cursors: bool = False
-    has_read: bool = False
-    has_plain_query: bool = False
-    """A replay may lack a query that has taken a snapshot."""
-    has_changed_session: bool = False
-    keeps_queries: bool = False
-    """An image of release 0.3.0 reports only the first call of a function that changes the session."""
-    is_strict: bool = False
-    """It is above READ COMMITTED."""
-    is_read_only: bool = False
-    avoids_rounds: bool = False
-    is_exclusive: bool = False
-    is_lost: bool = False
-    """It has lost explicit locks or sequence values, so it can only fail."""
-    form: int = 0
-    """Of its first query, until it writes."""
-    hindered_s: float = 0.0
-    """How long its client has been idle while others were waiting, or after they had passed it."""
-
-
 class Transaction:
     """Serves one transaction after the other. It is a `Holder`, a `Reader` and a `Writer`."""
 
@@ -79,18 +53,22 @@ class Transaction:
     ) -> None:
         self.shared, self.state, self.process_id = shared, state, process_id
         self.cancel_step, self._end_session = cancel_step, end_session
+        self.is_concurrent = shared.has_concurrent_writers and state.image.has_readers
+        """Whether READ COMMITTED means what it means in PostgreSQL."""
         self.status, self.known, self.transcript = IDLE, Known(), self._new_transcript(b"", b"")
         self.seen_locks = -1
         """The version of the advisory locks in the context of the last step."""
         self.pin: Pin | None = None
         self.pinned_bytes = requests.NEVER
-        self.may_be_member = False
-        """Whether it may be open in the rounds."""
         self.keeps_turn = False
         """The running step may take an advisory lock."""
         self.idle_since_s: float | None = None
         self.awaited_lock = ""
         """The `wait_event` of a step that waits for another session."""
+        self._form = 0
+        """Of its first query, until it writes."""
+        self._hindered_s = 0.0
+        """How long its client has been idle while others were waiting, or after they had passed it."""
         self._writing_forms: list[int] = []
         self._rolled_back: asyncio.Event | None = None
         self._left_by_rollback: dict[str, Any] = {}
@@ -102,9 +80,26 @@ class Transaction:
         return self.known.timeouts or self.state.timeouts
 
     @property
-    def is_concurrent(self) -> bool:
-        """Whether READ COMMITTED means what it means in PostgreSQL. An image of release 0.3.0 has no rounds."""
-        return self.shared.has_concurrent_writers and bool(self.state.role)
+    def may_be_member(self) -> bool:
+        """Whether it may be open in the rounds."""
+        return self.known.phase is Phase.IN_ROUND
+
+    @property
+    def situation(self) -> Situation:
+        """For `choose_way`."""
+        transcript, holder = self.transcript, self.shared.turn.holder
+        return Situation(
+            self.state.image,
+            self.is_concurrent,
+            self.status,
+            has_turn=holder is self,
+            is_turn_free=holder is None,
+            was_exclusive=transcript.sharing == requests.EXCLUSIVE,
+            can_drop_queries=transcript.essential is not None,
+            is_staged=transcript.is_staged,
+            transcript_bytes=transcript.size,
+            reservation_count=len(transcript.reservations),
+        )
 
     @property
     def is_over(self) -> bool:
@@ -151,7 +146,7 @@ class Transaction:
         if old.essential is None:
             return False
         self.unpin()
-        self.known.is_exclusive &= old.sharing != requests.EXCLUSIVE
+        self.known.drop_queries(was_exclusive=old.sharing == requests.EXCLUSIVE)
         self.restart(bytes(old.essential), b"" if old.is_staged else old.key)
         return True
 
@@ -163,7 +158,7 @@ class Transaction:
 
     def _new_transcript(self, steps: bytes, key: bytes) -> Transcript:
         transcript = Transcript(self.shared.cell, steps, key)
-        transcript.sharing = requests.BESIDE_READERS if self.state.role else requests.EXCLUSIVE
+        transcript.sharing = requests.BESIDE_READERS if self.state.image.has_readers else requests.EXCLUSIVE
         return transcript
 
     # ── giving way ──
@@ -182,22 +177,26 @@ class Transaction:
     def is_patient(self) -> bool:
         """Whether it waits for the turn and keeps it like a writer, although it has only read (C9)."""
         keeps_until_idle = self.shared.readers_keep_turn or self.shared.idle_s <= self.shared.limits.patience_s
-        return (keeps_until_idle and not self.is_concurrent) or self.known.form in self._writing_forms
+        return (keeps_until_idle and not self.is_concurrent) or self._form in self._writing_forms
+
+    def note_query(self, step: Step) -> None:
+        """The transaction reads, and may write later."""
+        self._form = self._form or next((one.form for one in step.executed if one.form), 1)
 
     def note_write(self) -> None:
         """Expect the session's next transaction with the same first query to write too, such as a retry."""
-        if self.known.form:
-            self._writing_forms = [*self._writing_forms, self.known.form][-self.shared.limits.writing_forms_max :]
-            self.known.form = 0
+        if self._form:
+            self._writing_forms = [*self._writing_forms, self._form][-self.shared.limits.writing_forms_max :]
+            self._form = 0
 
     def maybe_unpin(self, *, is_awaited: bool) -> None:
         """See `Reader`."""
         known = self.known
         moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
         if is_awaited and self.awaited_lock == "transactionid":  # The holder of the turn may be the one that waits.
-            known.hindered_s += self.shared.limits.check_s
-            if known.hindered_s >= self.shared.idle_s:
-                self.leave_pin()
+            self._hindered_s += self.shared.limits.check_s
+            if self._hindered_s >= self.shared.idle_s:
+                self.unpin()
         elif (is_awaited or moves_on) and self._has_hindered_too_long():
             self.give_way()
             self.unpin()
@@ -207,16 +206,16 @@ class Transaction:
         known, idle_s, limit_s = self.known, self.idle_s, self.shared.idle_s
         if idle_s < self.shared.limits.check_s / 2:
             return False
-        known.hindered_s += self.shared.limits.check_s
+        self._hindered_s += self.shared.limits.check_s
         if not known.has_locks:
-            counted_s = idle_s if self.transcript.essential is None else max(idle_s, known.hindered_s)
+            counted_s = idle_s if self.transcript.essential is None else max(idle_s, self._hindered_s)
             if counted_s >= limit_s or self.is_over:
-                known.hindered_s = limit_s
+                self._hindered_s = limit_s
                 return True
-        elif self.awaited_lock and known.hindered_s >= limit_s:
+        elif self.awaited_lock and self._hindered_s >= limit_s:
             text = "deadlock assumed: others wait for this transaction; take advisory locks before all other locks"
             self.cancel_step(SqlError("40P01", text))
-        elif known.hindered_s >= (limit_s := self.shared.limits.locked_idle_factor * limit_s):
+        elif self._hindered_s >= (limit_s := self.shared.limits.locked_idle_factor * limit_s):
             text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
             self._end_session(SqlError("25P03", text))
         return False
@@ -224,7 +223,7 @@ class Transaction:
     def note_progress(self) -> None:
         """The client has sent or read data, so it has not abandoned its locks."""
         if self.known.has_locks:
-            self.known.hindered_s = 0
+            self._hindered_s = 0
 
     def give_way(self) -> None:
         """Let others write. A replay then checks the results on which the transaction still depends."""
@@ -234,34 +233,42 @@ class Transaction:
 
     def lose_place(self, *, has_lost_values: bool) -> None:
         """See `Writer`."""
-        self.known.is_lost |= has_lost_values or self.known.has_locks
-        self.known.avoids_rounds, self.may_be_member = True, False
+        self.known.displace()
+        if has_lost_values:
+            self.known.lose()
+
+    async def take_pin(self) -> None:
+        """Keep the latest state for the next steps, unless it has a pin."""
+        if self.pin is None:
+            self.pin = await self.shared.pins.enter(self)
+            self.known.enter_pin(has_written=self.transcript.writes)
 
     def unpin(self) -> None:
         """Let the next step see the latest state."""
         if self.pin is not None:
             self.shared.pins.leave(self)
             self.pin, self.pinned_bytes = None, requests.NEVER
+        if not self.transcript.writes:
+            self.known.leave_pin()
 
     async def save_session(self) -> None:
-        """Call this before `leave_pin`. PREPARE must outlast a conflict, after which no replay could reach it."""
+        """Call this before `unpin`. PREPARE must outlast a conflict, after which no replay could reach it."""
         if self.pin and self.known.has_changed_session and (self.pin.is_passed or not self.has_turn):
             self.release()
             await self.await_rollback()
 
-    def leave_pin(self) -> None:
-        """A reader's table locks end with its pin. The replay takes them again, and checks all results."""
-        self.unpin()
-        self.known.has_locks &= self.transcript.writes
-
     def release(self, *, keeps_locks: bool = False) -> None:
         """Leave the rounds or pass the turn on. The cell first keeps sequence values and PREPARE statements (T5)."""
         transcript, turn = self.transcript, self.shared.turn
-        if self.may_be_member:
-            self.known.avoids_rounds, self.may_be_member = True, False
+        was_member = self.may_be_member
+        if keeps_locks:
+            self.known.leave_rounds()
+        else:
+            self.known.displace()
+        if was_member:
             self._roll_back(self.shared.rounds.leave(self, transcript.key, keeps_locks=keeps_locks), None)
             return
-        leaves_traces = self.state.role and (transcript.writes or self.known.has_changed_session)
+        leaves_traces = self.state.image.saves_rollbacks and (transcript.writes or self.known.has_changed_session)
         if not leaves_traces or (rollback := transcript.take_rollback()) is None:
             turn.release(self)
             return
@@ -293,7 +300,8 @@ class Transaction:
         async def finish() -> None:
             try:
                 reply = await sent
-                known.is_lost |= reply.facts.get("is_lost", False)
+                if reply.facts.get("is_lost"):
+                    known.lose()
                 self._left_by_rollback = reply.facts if reply.status == IDLE else {}
             except SqlError as error:
                 if error.code != "40001":  # The transaction itself gets that error.
@@ -317,20 +325,22 @@ class Transaction:
 
     def release_locks(self) -> None:
         """Release the advisory locks that end with the transaction."""
-        self.known.has_locks = False
+        self.known.release_locks()
         self.shared.locks.release(self.process_id, of_transaction=True)
 
     def note_end(self) -> None:
         """The replicas have ended the transaction. `end` must follow."""
         self.transcript.forget_answered()
-        self.may_be_member, self._rolled_back, self._left_by_rollback = False, None, {}
+        self.known.end_membership()
+        self._rolled_back, self._left_by_rollback = None, {}
 
     def end(self) -> None:
         """Roll back whatever is open, and prepare for the next transaction."""
-        if self.known.form in self._writing_forms:
-            self._writing_forms = [one for one in self._writing_forms if one != self.known.form]
+        if self._form in self._writing_forms:
+            self._writing_forms = [one for one in self._writing_forms if one != self._form]
         self.release_locks()
         self.release()
         self.unpin()
         self.restart()
         self.status, self.known = IDLE, Known()
+        self._form, self._hindered_s = 0, 0.0

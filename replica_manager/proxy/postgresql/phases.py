@@ -1,0 +1,191 @@
+"""The phases of a transaction, and every change of what the proxy knows about it. No I/O.
+
+See docs/internals/rules/postgresql-concurrency.md. Only the methods of `Known` write its fields.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, IntEnum, auto
+
+from exec_wrapper.protocol.sql.requests import ABORTED, IN_BLOCK, Reply, Timeouts
+from replica_manager.proxy.postgresql.steps import Step
+
+
+class Phase(Enum):
+    """Where the replicas keep a transaction open. A reader may also have the turn, but depends on it for nothing."""
+
+    UNPLACED = auto()
+    """It is new, reads the latest state, or has given way."""
+    ON_PIN = auto()
+    IN_ROUND = auto()
+    """It is a member of the rounds, or may become one in the running round."""
+    LEAVING_ROUNDS = auto()
+    """It was their last member, and gets the turn before anyone else."""
+    WITH_TURN = auto()
+    EXCLUSIVE = auto()
+    LOST = auto()
+    """It has lost locks or sequence values, so it can only fail."""
+
+
+class Need(IntEnum):
+    """The least that a transaction needs in order to write."""
+
+    ROUND = auto()
+    TURN = auto()
+    ALL = auto()
+
+
+_FOLLOWING = {
+    Phase.UNPLACED: (Phase.ON_PIN, Phase.IN_ROUND, Phase.WITH_TURN, Phase.EXCLUSIVE),
+    Phase.ON_PIN: (Phase.UNPLACED,),
+    Phase.IN_ROUND: (Phase.UNPLACED, Phase.LEAVING_ROUNDS),
+    Phase.LEAVING_ROUNDS: (Phase.UNPLACED, Phase.WITH_TURN),
+    Phase.WITH_TURN: (Phase.UNPLACED, Phase.EXCLUSIVE),
+    Phase.EXCLUSIVE: (Phase.UNPLACED,),
+    Phase.LOST: (),
+}
+"""A transaction can also end or be lost in any phase."""
+_WRITING = (Phase.IN_ROUND, Phase.LEAVING_ROUNDS, Phase.WITH_TURN, Phase.EXCLUSIVE)
+
+
+@dataclass(slots=True)
+class Known:
+    """What the proxy knows about a transaction besides its transcript."""
+
+    phase: Phase = Phase.UNPLACED
+    need: Need = Need.ROUND
+    timeouts: Timeouts | None = None
+    is_in_block: bool = False
+    has_savepoints: bool = False
+    has_locks: bool = False
+    """It has explicit locks in the replicas."""
+    has_cursors: bool = False
+    has_read: bool = False
+    has_plain_query: bool = False
+    """A replay may lack a query that has taken a snapshot."""
+    has_changed_session: bool = False
+    keeps_queries: bool = False
+    """An image of release 0.3.0 reports only the first call of a function that changes the session."""
+    is_strict: bool = False
+    """It is above READ COMMITTED."""
+    has_snapshot: bool = False
+    """It has read a table above READ COMMITTED."""
+    is_read_only: bool = False
+
+    # ── phases ──
+
+    def _move(self, phase: Phase) -> None:
+        assert phase is self.phase or phase in _FOLLOWING[self.phase], f"C6: {phase} cannot follow {self.phase}"
+        self.phase = phase
+
+    def enter_pin(self, *, has_written: bool) -> None:
+        """Its queries see one state from now on."""
+        assert not has_written, "C8: only a reader has a pin"
+        self._move(Phase.ON_PIN)
+
+    def leave_pin(self) -> None:
+        """A reader's locks in the replicas end with its pin. A replay takes them again."""
+        if self.phase is Phase.ON_PIN:
+            self._move(Phase.UNPLACED)
+        self.has_locks = False
+
+    def join_round(self) -> None:
+        """A round carries one of its steps."""
+        assert self.need is Need.ROUND, "C6: what cannot be rebuilt needs the turn"
+        assert not self.is_strict, "C6: a write above READ COMMITTED needs the turn"
+        self._move(Phase.IN_ROUND)
+
+    def end_membership(self) -> None:
+        """A round has ended the transaction, or has refused its first step."""
+        if self.phase is Phase.IN_ROUND:
+            self._move(Phase.UNPLACED)
+
+    def leave_rounds(self) -> None:
+        """The rounds roll it back, but nobody can take its locks before it is replayed."""
+        assert self.need > Need.ROUND, "C6: a member leaves only for the turn"
+        self._move(Phase.LEAVING_ROUNDS)
+
+    def use_turn(self, *, has_turn: bool, is_exclusive: bool) -> None:
+        """Its steps run as those of the only writer."""
+        assert has_turn, "T2: only the transaction with the turn writes"
+        self._move(Phase.EXCLUSIVE if is_exclusive else Phase.WITH_TURN)
+
+    def displace(self) -> None:
+        """Others may write from now on. They could take its explicit locks, so it is lost if it has any (T4)."""
+        if self.phase is Phase.IN_ROUND:
+            self.require(Need.TURN)  # Only there is a replay checked.
+        if self.phase in _WRITING and self.has_locks:
+            self.lose()
+        elif self.phase in _WRITING:
+            self._move(Phase.UNPLACED)
+
+    def lose(self) -> None:
+        """Its next statement fails."""
+        self.phase = Phase.LOST
+
+    def drop_queries(self, *, was_exclusive: bool) -> None:
+        """It begins again as a reader, with only the steps that have had an effect."""
+        assert self.phase is not Phase.IN_ROUND, "C2: the records of a member never change"
+        assert not self.has_snapshot, "T3: above READ COMMITTED, every result stays checked"
+        self.displace()
+        if was_exclusive:
+            self.need = min(self.need, Need.TURN)
+
+    # ── needs ──
+
+    def require(self, need: Need) -> None:
+        """A statement or a replica has shown that less does not suffice."""
+        self.need = max(self.need, need)
+
+    def withdraw_need(self, former: Need, *, has_written: bool, was_exclusive: bool) -> None:
+        """A step has failed without a result. After ROLLBACK TO, nothing needs what it has waited for."""
+        if not (was_exclusive and self.need is Need.ALL):
+            self.need = min(former if self.phase is Phase.IN_ROUND or not has_written else self.need, Need.TURN)
+
+    # ── facts ──
+
+    def begin_step(self, step: Step) -> None:
+        """Take the modes that a step declares."""
+        if not (self.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
+            self.is_read_only |= any(one.is_read_only for one in step.executed)
+        self.is_strict |= any(one.is_strict for one in step.executed)
+
+    def record(self, step: Step, reply: Reply, *, has_written: bool) -> None:
+        """Take the reply to a step that leaves the transaction open."""
+        facts, statements = reply.facts, step.executed
+        self.is_in_block |= reply.status in (IN_BLOCK, ABORTED) or any(one.begins for one in statements)
+        self.has_changed_session |= "is_stateful" in facts
+        if "timeouts" in facts:
+            self.timeouts = Timeouts(*facts["timeouts"])
+            self.has_locks = facts["has_locks"]
+        else:
+            self.has_locks |= any(one.may_lock for one in statements)
+            self.keeps_queries |= "is_stateful" in facts and any(one.head[0] != b"set" for one in statements)
+        self.is_strict = facts.get("is_strict", False)
+        self.has_cursors = facts.get("has_cursors", False)
+        self.has_read |= facts.get("has_read", False)
+        self.has_snapshot |= self.is_strict and self.has_read
+        self.has_plain_query = self.has_plain_query or (not has_written and step.has_query)
+
+    def note_block(self) -> None:
+        """The proxy has answered a BEGIN, or has aborted the transaction."""
+        self.is_in_block = True
+
+    def note_savepoint(self) -> None:
+        """An error no longer ends the transaction."""
+        self.has_savepoints = True
+
+    def note_strict(self) -> None:
+        """A replica has found it above READ COMMITTED."""
+        self.is_strict = True
+
+    def note_kept_query(self) -> None:
+        """Every replay now has a query that takes a snapshot."""
+        self.has_plain_query = False
+
+    def release_locks(self) -> None:
+        """The transaction has ended, or only a rollback can follow."""
+        self.has_locks = False
+
+    def forget_session(self) -> None:
+        """The client has left, so no change of its session needs saving."""
+        self.has_changed_session = False

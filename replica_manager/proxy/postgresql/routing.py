@@ -1,0 +1,160 @@
+"""Chooses the cheapest way to execute a step. No I/O: `route` carries the choice out.
+
+The statement's text gives the first choice. A replica refuses a step that needs more (T2, C6), and the choice is made
+again.
+"""
+
+import re
+from enum import Enum, auto
+from typing import NamedTuple
+
+from exec_wrapper.protocol.sql import requests, rounds
+from exec_wrapper.protocol.sql.kinds import ToServer
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply
+from exec_wrapper.protocol.sql.statements import WORD
+from replica_manager.proxy.postgresql.limits import Limits
+from replica_manager.proxy.postgresql.phases import Known, Need, Phase
+from replica_manager.proxy.postgresql.session_state import Image
+from replica_manager.proxy.postgresql.steps import Step
+
+_MAY_TAKE_ADVISORY_LOCK = re.compile(rb"_advisory_(?:xact_)?lock\w*\(")
+"""Only a hint, which saves time."""
+_WITHOUT_SNAPSHOT = frozenset(b"begin start commit end rollback abort savepoint release set reset show".split())
+
+
+class Way(Enum):
+    """What to do with a step, from the cheapest."""
+
+    FAIL = auto()
+    ALONE = auto()
+    LATEST = auto()
+    BRIEF_PIN = auto()
+    """On a pin that ends with the step, so that the next one sees later commits."""
+    PIN = auto()
+    STOP_READING = auto()
+    """Give up what the transaction has as a reader, and choose again."""
+    ROUND = auto()
+    LEAVE_ROUNDS = auto()
+    """Get the turn as the last member, and choose again."""
+    TURN = auto()
+    EXCLUSIVE = auto()
+
+
+class Situation(NamedTuple):
+    """What a choice depends on besides the step and `Known`."""
+
+    image: Image
+    is_concurrent: bool
+    status: bytes
+    has_turn: bool
+    is_turn_free: bool
+    was_exclusive: bool
+    """Its transcript has run exclusively."""
+    can_drop_queries: bool
+    is_staged: bool
+    transcript_bytes: int
+    reservation_count: int
+
+
+class Demand:
+    """What a step needs, as far as its text and the refusals of the replicas have shown."""
+
+    def __init__(self, step: Step, known: Known, locked: set[bytes], *, has_written: bool, only_ends: bool) -> None:
+        """`locked` is `Turn.locked`."""
+        statements = step.executed
+        self.step = step
+        self.only_ends = only_ends
+        self.has_block = known.is_in_block or any(one.begins for one in statements)
+        self.may_end = step.last_kind != ToServer.FLUSH and (
+            not self.has_block or bool(statements and statements[-1].ends)
+        )
+        self.writes = has_written or any(one.may_write for one in statements)
+        self.takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
+        self.needs_pin = self.needs_turn = self.has_stopped_reading = False
+        self.reorders = False
+        """The replicas have differed on it."""
+        if locked and not (self.writes or self.sees_sessions):
+            self.needs_turn = not locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
+
+    @property
+    def sees_sessions(self) -> bool:
+        """Whether all its queries are about sessions. It then passes the transaction that it may be meant to end."""
+        return {one.sees_sessions for one in self.step.executed if one.head[0] not in _WITHOUT_SNAPSHOT} == {True}
+
+    @property
+    def takes_no_snapshot(self) -> bool:
+        """Whether it has only commands such as SET."""
+        return bool(self.step.executed) and all(one.head[0] in _WITHOUT_SNAPSHOT for one in self.step.executed)
+
+
+def choose_way(demand: Demand, known: Known, situation: Situation, limits: Limits) -> Way:
+    """Return what to do next with a step."""
+    if known.phase is Phase.LOST:
+        return Way.FAIL
+    if not (demand.writes or demand.reorders):
+        return _way_to_read(demand, known, situation)
+    if not demand.has_stopped_reading:
+        return Way.STOP_READING
+    if _fits_round(demand, known, situation, limits):
+        return Way.ROUND
+    if known.phase is Phase.IN_ROUND:
+        return Way.LEAVE_ROUNDS
+    return Way.TURN if situation.image.has_readers and known.need < Need.ALL else Way.EXCLUSIVE
+
+
+def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
+    needs_place = demand.needs_pin or demand.needs_turn
+    if situation.status == IDLE and demand.may_end and not (needs_place or demand.takes_locks):
+        return Way.ALONE
+    if not situation.image.has_readers or situation.was_exclusive:
+        return Way.EXCLUSIVE
+    if not situation.is_concurrent or known.is_strict:
+        return Way.PIN
+    if demand.step.last_kind == ToServer.FLUSH or not situation.can_drop_queries:
+        return Way.PIN
+    if demand.takes_locks:
+        return Way.STOP_READING
+    return Way.BRIEF_PIN if needs_place else Way.LATEST
+
+
+def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limits) -> bool:
+    """Without concurrent writers, only whole transactions share a round, and only if they would have to wait."""
+    step = demand.step
+    if not situation.is_concurrent and (demand.has_block or not situation.image.has_readers or situation.is_turn_free):
+        return False
+    if known.need > Need.ROUND or known.is_strict or situation.has_turn or situation.is_staged:
+        return False
+    is_small = situation.transcript_bytes <= limits.member_bytes_max and (
+        situation.reservation_count < limits.reservations_max
+    )
+    return (
+        situation.status in rounds.EXECUTED
+        and step.last_kind != ToServer.FLUSH
+        and (demand.only_ends or (is_small and len(step.data) <= limits.round_bytes_max))
+        and not any(one.awaits_data for one in step.executed)
+    )
+
+
+def record_refusal(demand: Demand, known: Known, way: Way, status: bytes) -> None:
+    """Learn from a reply without effect, so that the next choice differs."""
+    demand.writes |= status == requests.WRITES
+    demand.has_stopped_reading = False
+    if status == requests.NEEDS_ALL:
+        known.require(Need.ALL)
+    elif status == requests.NEEDS_PIN:
+        known.note_strict()
+    elif status == requests.NEEDS_TURN and way is Way.ROUND:
+        known.require(Need.TURN)
+    elif status == requests.NEEDS_TURN:
+        demand.needs_pin = True
+
+
+def depends_on_state(step: Step, known: Known, reply: Reply) -> bool:
+    """Return whether a read of the latest state must be a write. Only rounds can repeat a step at its old place."""
+    facts = reply.facts
+    if reply.status not in (IN_BLOCK, ABORTED) or facts["is_strict"]:
+        return False
+    if reply.status == ABORTED and not (known.has_savepoints or step.savepoints):
+        return False
+    is_dropped = step.is_plain(reply) or step.sole_beginning(reply)
+    return bool(facts["has_locks"] or facts["has_cursors"] or (facts["has_read"] and not is_dropped))
