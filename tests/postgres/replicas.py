@@ -20,6 +20,7 @@ import psycopg
 
 from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.protocol.description import Command, Description
 from exec_wrapper.protocol.sql import extras, requests
@@ -105,7 +106,7 @@ class Replicas:
         self.before_request = lambda _request: None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
-        self._fronts = []
+        self._fronts, self.limits = [], Limits()
         (root / "front_key.pub").write_bytes(public_half(KEY))
         (root / "password").write_text(PASSWORD)
         self.descriptions = [_describe(root, number, shim) for number in range(3)]
@@ -120,6 +121,7 @@ class Replicas:
 
     def _open(self, description: Description) -> SqlAdapter:
         adapter = SqlAdapter(description)
+        adapter.use_limits(self.limits)
         self._lanes[adapter] = _Lanes(adapter, self._threads)
         return adapter
 
@@ -177,8 +179,14 @@ class Replicas:
         """Return to the empty database."""
         self.rebuilds, self.distrusts_next_read = REBUILDS, False
         self.do(lambda: [lanes.drain() for lanes in self._lanes.values()])
+        self.use_limits(Limits())
         self.do(lambda: [one.set_state(1, 1, iter(self._initial)) for one in self.adapters])
         self.differences, self.log, self.before_request = [], [], lambda _request: None
+
+    def use_limits(self, limits: Limits) -> None:
+        """They last until `reset`."""
+        self.limits = limits
+        self.do(lambda: [one.use_limits(limits) for one in self.adapters])
 
     def rotate(self, _request=None) -> None:
         """Activate the passive replica, which has no open transaction, in place of an active one."""

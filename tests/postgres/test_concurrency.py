@@ -8,7 +8,8 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapter_contract import make_context
-from exec_wrapper.adapters.sql import engine, postgresql_window
+from exec_wrapper.adapters.sql import postgresql_window
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import ORDERED_ROUND, ROUND
@@ -149,9 +150,8 @@ def test_a_crash_in_the_middle_of_a_rebuild_loses_nothing(replicas, sessions, mo
 
 
 @pytest.mark.parametrize("concurrent_writers", [pytest.param(False, marks=long), True])
-def test_a_full_window_stops_writers_and_is_then_removed(replicas, sessions, threads, monkeypatch, concurrent_writers):
-    monkeypatch.setattr(postgresql_window, "WINDOW_BYTES_MAX", 2000)
-    monkeypatch.setattr(postgresql_window, "_REMOVED_BYTES_MAX", 500)
+def test_a_full_window_stops_writers_and_is_then_removed(replicas, sessions, threads, concurrent_writers):
+    replicas.use_limits(Limits(window_bytes_max=2000, removed_bytes_max=500))
     (reader, writer, other), window = sessions(3, 600, concurrent_writers), replicas.adapters[0]._store.window
     run(reader, READER + " READ ONLY", ALL)
     while not replicas.do(lambda: window.is_full):
@@ -325,10 +325,8 @@ def test_a_result_is_checked_if_its_transaction_was_read_only_just_under_a_savep
 @pytest.mark.parametrize(
     ("concurrent_writers", "first"), [(True, BUMP(1)), (False, BUMP(1)), (False, ALL)], ids=["round", "turn", "pin"]
 )
-def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
-    replicas, sessions, monkeypatch, concurrent_writers, first
-):
-    monkeypatch.setattr(engine, "_CANCEL_GRACE_S", 600)
+def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(replicas, sessions, concurrent_writers, first):
+    replicas.use_limits(Limits(cancel_grace_s=600))
     [session] = sessions(1, concurrent_writers=concurrent_writers)
     run(session, "BEGIN", first)
     before = value(session, ALL)
@@ -349,7 +347,7 @@ def test_replicas_agree_on_a_cancellation_that_comes_too_late_for_one(
 
 @pytest.mark.long
 def test_a_round_that_only_one_replica_has_canceled_is_ordered_and_takes_effect_once(replicas, sessions, monkeypatch):
-    monkeypatch.setattr(engine, "_CANCEL_GRACE_S", 600)
+    replicas.use_limits(Limits(cancel_grace_s=600))
     [session], late = sessions(1, concurrent_writers=True), replicas.adapters[1]._engine
     run(session, "BEGIN", BUMP(1), BUMP(1))
     expected = value(session, ALL)

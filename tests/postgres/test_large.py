@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from exec_wrapper.adapter_contract import state_parts
-from exec_wrapper.adapters.sql import row_order
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.server import sql_server
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.sql import requests
@@ -26,8 +26,8 @@ def load(db):
             copy.write_row(row)
 
 
-def test_data_goes_in_and_out_in_parts_and_a_new_column_copies_no_row(replicas, db, monkeypatch):
-    monkeypatch.setattr(row_order, "RUN_BYTES", 1_000_000)
+def test_data_goes_in_and_out_in_parts_and_a_new_column_copies_no_row(replicas, db):
+    replicas.use_limits(Limits(sorted_bytes_max=1_000_000))
     load(db)
     assert [request.part for request, _ in replicas.log if request.part] == [1, 2, 3]
     replicas.before_request = replicas.rotate

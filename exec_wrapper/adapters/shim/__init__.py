@@ -96,6 +96,8 @@ class SqlFields(ctypes.Structure):
         ("holders", _Ids),
         ("sequences", _Ids),
         ("unshared_tables", _Ids),
+        ("shared_bytes_max", c_uint32),
+        ("notification_bytes_max", c_uint32),
     )
 
     def begin_transaction(self) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Callable, ContextManager, Iterator, Optional, 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.sql.authentication import request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.readers import Detach
 from exec_wrapper.adapters.sql.rebuild import RebuildFailed
 from exec_wrapper.adapters.sql.results import Repeat, failure
@@ -19,7 +20,7 @@ from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
 from exec_wrapper.protocol.sql import extras, requests
-from exec_wrapper.protocol.sql.requests import HOLD, PAGE_BYTES, PART_BYTES, Reply, Request
+from exec_wrapper.protocol.sql.requests import HOLD, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from exec_wrapper.protocol.wire import UNVOTED_PREFIX
@@ -59,6 +60,11 @@ class SqlAdapter(GenericAdapter):
         self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
         self._roles = Roles(self._store)
         self._engine = Engine(description, self._store, self._roles)
+
+    def use_limits(self, limits: Limits) -> None:
+        """Replace the internal limits, while no transaction is open."""
+        self._settle()
+        vars(self._store.limits).update(vars(limits))
 
     def close(self) -> None:
         """See `GenericAdapter`."""
@@ -143,7 +149,9 @@ class SqlAdapter(GenericAdapter):
             result = self._engine.run(request, is_alone, context.timestamp_us, detach)
             if not request.has_turn:
                 return result.reply(request.page)
-            if action == requests.COMMIT and (result.output.size > PAGE_BYTES or request.part or request.page):
+            if action == requests.COMMIT and (
+                result.output.size > store.limits.page_bytes or request.part or request.page
+            ):
                 store.postpone()  # After the commit, a replica could not produce the further pages.
             reply = result.reply(request.page)
             return self._commit_in_parts(request, reply, context) if store.ahead or request.part else reply
@@ -151,17 +159,17 @@ class SqlAdapter(GenericAdapter):
 
     def _commit_in_parts(self, request: Request, reply: Reply, context: RequestContext) -> Reply:
         """Take the hold, stage one part of the update, or apply it."""
-        store, update = self._store, self._store.ahead
+        store, update, part_bytes = self._store, self._store.ahead, self._store.limits.part_bytes
         if update is None:
             raise CONFLICT()
         hold = (request.attempt + update.hash.digest() + reply.digest).hex().encode()
-        count = -(-update.size // PART_BYTES)
+        count = -(-update.size // part_bytes)
         if not request.part and not request.page:
             store.stage(HOLD, 0, hold, context.timestamp_us)
         if store.staging.hold != hold or (request.part > count and not store.apply_staged(count)):
             raise CONFLICT()
         if 0 < request.part <= count:
-            part = update.read((request.part - 1) * PART_BYTES, PART_BYTES)
+            part = update.read((request.part - 1) * part_bytes, part_bytes)
             store.stage(HOLD, request.part, requests.pack_part(part), context.timestamp_us)
         return Reply(digest=reply.digest) if request.part else reply._replace(facts={**reply.facts, "parts": count})
 

@@ -14,15 +14,12 @@ from pathlib import Path
 from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedTuple, Optional, Set, Tuple
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
 from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
-WAIT_S = 0.01
-"""How often `on_wait` is called while the server is silent."""
-_EXIT_S = 60
-_UNCHANGED_MAX = 100_000
 _BUFFER_BYTES = 1 << 16
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _SETS_ROLE = "SELECT pg_catalog.set_config('role', "
@@ -66,8 +63,8 @@ class Lane(NamedTuple):
 class Backend:
     """Methods raise `OSError` if the connection breaks. After an exception, it must be closed unless `is_ready`."""
 
-    def __init__(self, lane: Lane, socket_directory: str) -> None:
-        self.lane = lane
+    def __init__(self, lane: Lane, socket_directory: str, limits: Limits) -> None:
+        self.lane, self.limits = lane, limits
         self.session = b""
         self.process_id = self.temporary_schema = 0
         self.custom_settings: Set[str] = set()
@@ -79,7 +76,7 @@ class Backend:
         self._unsent, self._unread = bytearray(), bytearray()
         self._awaited: Deque[Tuple[bytes, bool, bytes]] = deque()
         """Each message without a complete reply: its kind, whether the client gets the reply, and its SQL text."""
-        self._result = Result(frozenset(), frozenset(), True)
+        self._result = Result(self.limits)
         self._is_synced = False
         self._is_skipping = False
         """After an error, the server ignores all messages until a Sync."""
@@ -102,8 +99,12 @@ class Backend:
         if self.temporary_schema and self.temporary_schema not in temporary_schemas:
             raise SESSION_LOST()  # Its statements could otherwise reach permanent tables with the same names.
         self.lane.sql.temporary_schema = self.temporary_schema
+        self.lane.sql.shared_bytes_max = self.limits.shared_bytes_max
+        self.lane.sql.notification_bytes_max = self.limits.notification_bytes_max
         self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(WAIT_S * 1e6)))
+        self._socket.setsockopt(
+            socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(self.limits.poll_s * 1e6))
+        )
         self._socket.connect(self._directory + "/.s.PGSQL.5432")
         pairs = "".join("%s\0%s\0" % pair for pair in parameters.items()).encode(errors="surrogateescape")
         self._unsent += struct.pack(">IHH", len(pairs) + 9, 3, 0) + pairs + b"\0"
@@ -158,7 +159,7 @@ class Backend:
     def close(self) -> None:
         """Return when the server's process has exited, and has thus rolled back its transaction."""
         with self._socket, suppress(OSError):
-            self._socket.settimeout(_EXIT_S)
+            self._socket.settimeout(self.limits.exit_s)
             if self._awaited and self.process_id:
                 os.kill(self.process_id, signal.SIGTERM)
             else:
@@ -199,7 +200,7 @@ class Backend:
             self._context = context
 
     def _ask(self, messages: List[Tuple[bytes, bytes]]) -> bytes:
-        result = self.run(messages, Result(frozenset(), frozenset(), True))
+        result = self.run(messages, Result(self.limits))
         replies = dict(wire.read_messages(result.output.pages()))
         if ToClient.ERROR in replies:
             raise wire.decode_error(replies[ToClient.ERROR])
@@ -266,7 +267,7 @@ class Backend:
 
     def _check_signature(self, expected: str, key: int) -> None:
         if self._inspect() == expected:
-            if len(self._unchanged) < _UNCHANGED_MAX and not self._may_have_redefined:
+            if len(self._unchanged) < self.limits.signatures_max and not self._may_have_redefined:
                 self._unchanged.add(key)
         else:
             self._forward(requests.RAISE, CHANGED_RESULT.statement())
@@ -306,7 +307,7 @@ class Backend:
             try:
                 del self._unsent[: self._socket.send(self._unsent, socket.MSG_DONTWAIT)]
             except BlockingIOError:
-                if select.select([self._socket], [self._socket], [], WAIT_S)[0]:
+                if select.select([self._socket], [self._socket], [], self.limits.poll_s)[0]:
                     self._receive()
                 self.on_wait()
 

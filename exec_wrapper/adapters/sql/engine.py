@@ -27,19 +27,12 @@ from exec_wrapper.protocol.sql.wire import CANCELED, STATEMENT_TIMEOUT, SqlError
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_CHECK_S = 0.025
-"""How often a running step is checked for a cancellation, and for a wait for a lock."""
-_CANCEL_GRACE_S = 1.0
-"""A step that starts after its cancellation runs this long, because another replica may have its result (T7)."""
-_WRITING_WAIT_S = 1.0
-"""A replica that lags may get a step while it executes the one before."""
-
 
 class Engine:
     """Several threads may execute requests at once, if none passes `is_alone`. Detached reads may run at any time."""
 
     def __init__(self, description: Description, store: "SqlStore", roles: Roles) -> None:
-        self._store, self._timeout_s = store, description.request_timeout_ms / 1000
+        self._store, self._limits, self._timeout_s = store, store.limits, description.request_timeout_ms / 1000
         self._pool: Pool = Pool(description, store, roles, lambda: self._readers.evict())
         self._readers = Readers(store, self._pool)
         store.end_readers = self._end_readers
@@ -49,11 +42,13 @@ class Engine:
         self._open: Optional[Transaction] = None
         self._latest: Optional[Tuple[Request, Result]] = None
         """For further pages, and for a request that is repeated in the log."""
-        self._canceled: Deque[bytes] = deque(maxlen=64)
+        self._canceled: Deque[bytes] = deque()
 
     def cancel(self, attempt: bytes) -> None:
         """End the running step of an attempt."""
         self._canceled.append(attempt)
+        if len(self._canceled) > self._limits.cancellations_max:
+            self._canceled.popleft()
 
     def has_result(self, request: Request) -> bool:
         """Return whether `run` would execute nothing."""
@@ -168,7 +163,7 @@ class Engine:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        if not self._writing_lock.acquire(timeout=_WRITING_WAIT_S):
+        if not self._writing_lock.acquire(timeout=self._limits.writing_wait_s):
             raise NotInLane
         try:
             yield
@@ -178,11 +173,11 @@ class Engine:
     def _watch(self, attempt: bytes, on_check: Optional[Watch] = None) -> Watch:
         checked_s = time.monotonic()
         deadline_s = checked_s + self._timeout_s
-        cancelable_s = checked_s + (_CANCEL_GRACE_S if attempt in self._canceled else 0)
+        cancelable_s = checked_s + (self._limits.cancel_grace_s if attempt in self._canceled else 0)
 
         def check(backend: Backend) -> None:
             nonlocal checked_s
-            if time.monotonic() < checked_s + _CHECK_S:
+            if time.monotonic() < checked_s + self._limits.check_s:
                 return
             checked_s = time.monotonic()
             if attempt in self._canceled and checked_s >= cancelable_s:
@@ -283,7 +278,7 @@ class Engine:
         assert result.status == IDLE, "T11: a change is captured only after its transaction has ended"
         store, effects, options = self._store, backend.lane.sql.effects, options_of(request.session)
         backend.lane.sql.effects |= SqlFields.COMMITTED
-        if request.sharing and result.output.size > requests.PAGE_BYTES:  # It would be committed in parts.
+        if request.sharing and result.output.size > self._limits.page_bytes:  # It would be committed in parts.
             raise Repeat(requests.NEEDS_ALL)
         used = sequences.used_by(backend, store)
 
@@ -294,7 +289,7 @@ class Engine:
         last = store.return_cached_values(take, used)
         if options.reserves:
             result.facts["drawn"] = sequences.reserve(store, used, bool(effects & SqlFields.SET_VALUE))
-        if result.may_depend_on_order and result.output.size <= requests.PAGE_BYTES:
+        if result.may_depend_on_order and result.output.size <= self._limits.page_bytes:
             store.include_result(result.output.hash.digest())
         if request.sharing == EXCLUSIVE:
             store.window.end()

@@ -16,8 +16,6 @@ from exec_wrapper.protocol.sql.wire import SqlError
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_IDLE_MAX = 24
-
 
 class Pool:
     """Any thread may use it."""
@@ -44,9 +42,9 @@ class Pool:
                     return backend
             if not self._lanes and not self._idle:
                 self._evict()
-            if not self._lanes or len(self._idle) >= _IDLE_MAX:
+            if not self._lanes or len(self._idle) >= self._store.limits.idle_connections_max:
                 self.close(self._idle.pop(0))
-            backend = Backend(self._lanes.pop(), self._store.socket_directory)
+            backend = Backend(self._lanes.pop(), self._store.socket_directory, self._store.limits)
         try:
             backend.lane.shim.set_access(READ_ONLY)
             backend.lane.sql.begin_transaction()

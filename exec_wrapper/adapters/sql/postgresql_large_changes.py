@@ -17,8 +17,6 @@ from exec_wrapper.stores.postgresql.rows import row_records, sequence_records
 from exec_wrapper.stores.sql_records import batches, spooled
 from exec_wrapper.stores.store import UndoneChange, UnsupportedChange
 
-UNDO_SCANS_MAX = 32
-"""Removing a batch of rows scans a table that has no key. For more batches than this, a rebuild is preferred."""
 _NAMED_CATALOGS = ("pg_proc", "pg_operator", "pg_authid")
 _SIMPLE_CATALOGS = ("pg_attribute", "pg_class", "pg_depend", "pg_index", "pg_sequence", "pg_shdepend", "pg_type")
 _SHORT_ROW_SIZE = 500
@@ -106,7 +104,8 @@ class LargeChanges:
         with self._connection.errors():
             kept = {name.encode(): table for name, table in self._session.tables.items() if table.oid not in new.files}
             scans = [[b"rows", name] for name, table in kept.items() if not table.lookup]
-            if sum(unpack_fields(record)[:2] in scans for record in read_fields(update.pages())) > UNDO_SCANS_MAX:
+            scan_count = sum(unpack_fields(record)[:2] in scans for record in read_fields(update.pages()))
+            if scan_count > self._session.limits.undo_scans_max:
                 return False
             inverse = (
                 pack_fields([opposite, name, *rows])

@@ -56,7 +56,7 @@ class SqlRowCapture(RowCapture[SqlSession]):
             self.apply(super().change_records(effects)[0])
             return
         with self._connection.errors(), session.transaction(), session.suspended(name for name, *_ in effects):
-            session.query("SET LOCAL lock_timeout = '1s'")
+            session.query("SET LOCAL lock_timeout = %d" % max(1, 1000 * session.limits.redo_wait_s))
             for name, gone, new in sorted(effects, key=lambda effect: session.tables[effect[0]].calls_functions):
                 session.replace_beside_locks(name, gone, new)
                 self._connection.history.add(session.tables[name].oid, False, gone)

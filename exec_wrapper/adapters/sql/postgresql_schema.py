@@ -33,7 +33,6 @@ from exec_wrapper.stores.postgresql.rows import row_records
 from exec_wrapper.stores.sql_records import spooled
 from exec_wrapper.stores.store import StoreError
 
-REORDERED_BYTES_MAX = 64 * 1024 * 1024
 _IS_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
 _OF_RELATIONS = (
     *("pg_attrdef", "pg_attribute", "pg_class", "pg_constraint", "pg_depend", "pg_description", "pg_index"),
@@ -216,7 +215,8 @@ class Schema:
             for name, table in list(self._session.tables.items()):
                 if table.oid < FIRST_OID or not words.issuperset(WORD.findall(name.encode().lower())[1:]):
                     continue
-                if self._session.query("SELECT real_pg_table_size(%d)" % table.oid)[0][0] <= REORDERED_BYTES_MAX:
+                size = self._session.query("SELECT real_pg_table_size(%d)" % table.oid)[0][0]
+                if size <= self._session.limits.reordered_bytes_max:
                     with spooled(row_records(b"rows", name, self._session.read_rows(name))) as rows:
                         emptying = emptying_records(self._session.files(name))
                         self.replace(chain(emptying, rows))

@@ -12,6 +12,7 @@ import psycopg2
 from exec_wrapper.adapters.sql.catalog_mirror import CatalogMirror, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID, LOCAL_COLUMNS, Catalogs, Rows, Unbuilt
 from exec_wrapper.adapters.sql.dependents import Dependents
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.view_order import ViewOrder, view_order
 from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.stores.postgresql.catalog import PARTS, Catalog, SequenceInfo, Table, read_tables
@@ -24,8 +25,8 @@ Log = Dict[str, Tuple[List[bytes], List[bytes]]]
 Logged = Dict[int, Tuple[Optional[int], bool]]
 """The tables in the log, each with its TOAST table (None if dropped) and whether other objects affect its text."""
 _OWN_TABLES = "spare_capture.changed_rows, spare_capture.history"
-_VACUUM_ROWS_MIN, _VACUUM_SHARE, _VACUUM_ALL_ROWS = 1000, 0.2, 200_000
-"""A table is vacuumed after as many changes as autovacuum would wait for, and the whole database now and then."""
+_VACUUM_SHARE = 0.2
+"""As `autovacuum_vacuum_scale_factor`."""
 # See `sequence_value` in preload/catalogs.c.
 _SEQUENCE_VALUES = "SELECT ARRAY(SELECT pg_tablespace_location(unnest($1::oid[])))"
 _ALL_RELATIONS = "SELECT oid FROM pg_class WHERE oid >= %d" % FIRST_OID
@@ -159,11 +160,11 @@ class SqlSession(Session):
     )
 
     def __init__(
-        self, socket_directory: str, database: str, password: str, end_readers: Callable[[], None] = lambda: None
+        self, socket_directory: str, database: str, password: str, end_readers: Callable[[], None], limits: Limits
     ) -> None:
         """`password` is for the owner of a new database."""
         super().__init__(socket_directory, database)
-        self._end_readers = end_readers
+        self._end_readers, self.limits = end_readers, limits
         if self.install():
             self.query('ALTER ROLE "%s" CREATEROLE PASSWORD %%s' % database, [password])
         self.query("SET plan_cache_mode = force_generic_plan;" + _ADD_WRITER)
@@ -184,7 +185,7 @@ class SqlSession(Session):
         """Those whose rows may cease to read back when a function, an operator or a role changes."""
         self._unpopulated: Set[str] = set()
         self._changes: Counter[str] = Counter()
-        self._due: Dict[str, float] = {"": _VACUUM_ALL_ROWS}
+        self._row_counts: Dict[str, float] = {}
 
     def look_up(self, statement: str, *arguments: Any) -> List[Tuple[Any, ...]]:
         """Execute a statement on the system catalogs or the store's own tables, with a lasting plan that uses indexes.
@@ -536,13 +537,17 @@ class SqlSession(Session):
 
     def maintain(self) -> None:
         """Between transactions, vacuum and analyze what is due. Replicas with the same history do so together."""
-        for name in [name for name, count in self._changes.items() if count >= self._due.get(name, _VACUUM_ROWS_MIN)]:
+        for name in [name for name, count in self._changes.items() if count >= self._due(name)]:
             del self._changes[name]
             self._vacuum(name)
             if name in self.tables:
                 self.analyze(name)
                 rows = self.query("SELECT reltuples FROM pg_class WHERE oid = %d" % self.tables[name].oid)[0][0]
-                self._due[name] = _VACUUM_ROWS_MIN + _VACUUM_SHARE * rows
+                self._row_counts[name] = rows
+
+    def _due(self, name: str) -> float:
+        share = _VACUUM_SHARE * self._row_counts.get(name, 0)
+        return self.limits.vacuum_rows_min + share if name else self.limits.vacuum_all_rows
 
     def _vacuum(self, name: str) -> None:
         horizon = self.query(_HORIZON)

@@ -15,8 +15,6 @@ from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
 from exec_wrapper.stores.store import Change
 
-STAGED_S_MAX = 24 * 3600
-"""After this time without a new part, a transcript counts as abandoned by a proxy that has crashed."""
 _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
         SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
@@ -42,7 +40,8 @@ class Staging:
 
     def plan_removal(self, key: bytes, timestamp_us: int) -> Change:
         """Return a change that removes as many parts of `key`, and abandoned ones, as fit into one update."""
-        arguments = [key.hex(), timestamp_us // 1_000_000 - STAGED_S_MAX, WINDOW.hex(), PART_BYTES * 3 // 2]
+        abandoned_s = timestamp_us // 1_000_000 - self._session.limits.staged_s_max
+        arguments = [key.hex(), abandoned_s, WINDOW.hex(), PART_BYTES * 3 // 2]
         with self._connection.errors():
             return self._change([row.encode() for (row,) in self._session.query(_UNSTAGED, arguments)], [])
 

@@ -35,6 +35,7 @@ from typing import (
 
 from exec_wrapper.adapters.sql.catalog_mirror import FINGERPRINT_PREFIX, NO_DIFFERENCE, Difference
 from exec_wrapper.adapters.sql.definitions import FIRST_OID
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
 from exec_wrapper.adapters.sql.postgresql_outline import Outline
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
@@ -75,13 +76,13 @@ class SqlStore(BaseStore[SqlSession]):
 
     def __init__(self, name: str, options: Mapping[str, Any]) -> None:
         super().__init__(name, options["socket_directory"], options["database"], options["user"])
-        self._options = options
+        self._options, self.limits = options, Limits()
         self._rows = SqlRowCapture(self._connection)
         self.staging = Staging(self._connection, self._rows)
         self.schema = Schema(self._connection, self._rows, self.staging, options)
         self._large_changes = LargeChanges(self._connection, self._rows, self.schema)
         self.window, self.snapshots = self.staging.window, Snapshots(self.socket_directory, self.database)
-        self.unvoted, self._outline = Unvoted(self._measure), Outline(self._connection, -1)
+        self.unvoted, self._outline = Unvoted(self._measure, self.limits), Outline(self._connection, -1)
         self.end_readers: Callable[[], None] = lambda: None
         """Is called before the store takes a lock that conflicts with those of queries."""
         self._included: Dict[str, str] = {}
@@ -143,7 +144,7 @@ class SqlStore(BaseStore[SqlSession]):
         if merge is not self._merge:
             self.apply(b"")
         self._deferred_bytes += len(update)
-        if self._deferred_bytes > PART_BYTES or merge is None:
+        if self._deferred_bytes > self.limits.merged_bytes_max or merge is None:
             self.apply(update)
         else:
             self._deferred += records
@@ -271,7 +272,7 @@ class SqlStore(BaseStore[SqlSession]):
                 unsorted = list(self._large_changes.unsorted_views(difference, orders))
                 unwatched.update(session.tables[name].oid for name in unsorted)
             has_only_rows = difference.is_empty and not unwatched
-            log = session.take_log(self._history.number, PART_BYTES) if has_only_rows else None
+            log = session.take_log(self._history.number, self.limits.part_bytes) if has_only_rows else None
             values, self._included = {**self._included, **session.sequences(names)}, {}
             moved = sorted(name for name, value in values.items() if before.get(name) != value)
             self._rows.sequences = values if used is None else {**kept, **values} if moved else kept
@@ -422,7 +423,9 @@ class SqlStore(BaseStore[SqlSession]):
         """
         self._connection.close()
         password = read_secret(self._options, "password").decode()
-        self._connection.open(SqlSession(self.socket_directory, self.database, password, lambda: self.end_readers()))
+        self._connection.open(
+            SqlSession(self.socket_directory, self.database, password, lambda: self.end_readers(), self.limits)
+        )
         self.schema.reset()
 
     def _start_capture(self) -> None:
@@ -448,7 +451,7 @@ class SqlStore(BaseStore[SqlSession]):
         update, can_undo = self._large_changes.capture(difference, sequences, moved, unwatched, unsorted)
         if can_undo:
             self._former = difference, sequences
-        if update.size > PART_BYTES:
+        if update.size > self.limits.part_bytes:
             self.ahead = update
         else:
             self._prepared, self.ahead = Change(update.read(0, update.size), None), None

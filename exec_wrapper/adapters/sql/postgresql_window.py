@@ -9,16 +9,13 @@ from base64 import b64decode, b64encode
 from typing import Any, Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
 
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
-from exec_wrapper.protocol.sql.requests import PART_BYTES, WINDOW, pack_part, unpack_part
+from exec_wrapper.protocol.sql.requests import WINDOW, pack_part, unpack_part
 from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
 from exec_wrapper.stores.postgresql.rows import row_records
 from exec_wrapper.stores.store import Change
 
-WINDOW_BYTES_MAX = 64 * 1024 * 1024
-_REMOVED_BYTES_MAX = PART_BYTES // 8
-"""Parts that nothing needs any more leave in portions, because an update has the text of the rows that it removes."""
 _LAST = """
     SELECT (SELECT min(start) FROM spare_capture.staged WHERE key = $1), start + length(data), split_part(data, '.', 1)
     FROM spare_capture.staged WHERE key = $1 ORDER BY start DESC LIMIT 1
@@ -87,7 +84,7 @@ class Window:
     def is_full(self) -> bool:
         """Whether further writers must wait for the oldest pin or transaction."""
         _, end, head = self._extent
-        return end - min(head.starts, default=end) > WINDOW_BYTES_MAX
+        return end - min(head.starts, default=end) > self._connection.session.limits.window_bytes_max
 
     @property
     def has_unused_parts(self) -> bool:
@@ -102,7 +99,7 @@ class Window:
             start = end = timestamp_us
         places = {key: old.writers.get(key, end) for key in writers}
         head = Head({pin: old.pins.get(pin, end) for pin in pins}, places, base if places else NO_BASE.hex())
-        kept_from = min([*head.starts, end, start + _REMOVED_BYTES_MAX])
+        kept_from = min([*head.starts, end, start + self._connection.session.limits.removed_bytes_max])
         is_needed = head.starts or (kept_from < end and head != old)
         if not is_needed and start == end:
             return Change(b"", b"")
@@ -123,9 +120,9 @@ class Window:
 
     def parts(self, first: int, is_backward: bool) -> Iterator[Tuple[int, Part]]:
         """Yield the parts from `first` on, each with its start."""
-        direction = -1 if is_backward else 1
-        for low in range(first, self._extent.end, PART_BYTES)[::direction]:
-            for start, data in self._execute(_RANGE, low, low + PART_BYTES)[::direction]:
+        direction, size = -1 if is_backward else 1, self._connection.session.limits.part_bytes
+        for low in range(first, self._extent.end, size)[::direction]:
+            for start, data in self._execute(_RANGE, low, low + size)[::direction]:
                 yield start, Part(*unpack_fields(unpack_part(data.partition(".")[2].encode())))
 
     @property

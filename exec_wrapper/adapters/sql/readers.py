@@ -4,12 +4,12 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable, Dict, Iterable, Optional, Set, Tuple
 
-from exec_wrapper.adapters.sql.backend import WAIT_S, Backend
+from exec_wrapper.adapters.sql.backend import Backend
 from exec_wrapper.adapters.sql.pool import Pool
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.adapters.sql.transaction import NotInLane, Transaction, Watch
 from exec_wrapper.protocol.sql import requests
-from exec_wrapper.protocol.sql.requests import IDLE, LATEST, NO_PIN, PAGE_BYTES, Request
+from exec_wrapper.protocol.sql.requests import IDLE, LATEST, NO_PIN, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshot
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_KEPT_MAX = 32
 Detach = Optional[Callable[[], bool]]
 """Asks that other requests need not wait for this one. If that is granted, the caller may no longer use the store."""
 
@@ -40,7 +39,7 @@ class Readers:
     """Keeps the latest transactions open for their next steps. That is only a cache."""
 
     def __init__(self, store: "SqlStore", pool: Pool) -> None:
-        self._store, self._pool, self._snapshots = store, pool, store.snapshots
+        self._store, self._pool, self._snapshots, self._limits = store, pool, store.snapshots, store.limits
         self.pinned: Dict[str, Snapshot] = {}
         """The snapshots of the window's pins, as far as this replica has them."""
         self._kept: Dict[bytes, _Reader] = {}
@@ -60,7 +59,7 @@ class Readers:
                     return latest[1]
                 raise NotInLane
         reader = self._claim(request)
-        is_kept, detach_s = False, time.monotonic() + WAIT_S
+        is_kept, detach_s = False, time.monotonic() + self._limits.detach_s
 
         def check(backend: Backend) -> None:
             nonlocal detach_s
@@ -72,13 +71,13 @@ class Readers:
                     reader.snapshot = self._snapshots.take()
                     reader.snapshot.impose(backend.lane.sql)
                 reader.is_detached = True  # Another request may run before `detach` returns.
-                reader.is_detached, detach_s = detach(), time.monotonic() + WAIT_S
+                reader.is_detached, detach_s = detach(), time.monotonic() + self._limits.detach_s
 
         try:
             if reader.latest is None or reader.latest[0] != whole:
                 reader.latest = whole, self._execute(reader, request, check, allows_sequences)
             result = reader.latest[1]
-            is_kept = result.status != IDLE or result.output.size > (request.page + 1) * PAGE_BYTES
+            is_kept = result.status != IDLE or result.output.size > (request.page + 1) * self._limits.page_bytes
             return result
         finally:
             self._finish(reader, is_kept)
@@ -120,7 +119,7 @@ class Readers:
         return result
 
     def _claim(self, request: Request) -> _Reader:
-        if len(self._kept) > _KEPT_MAX:
+        if len(self._kept) > self._limits.kept_readers_max:
             self._drop(list(self._kept)[:1])
         with self._changed:
             if self._kept.get(request.key) in self._running:
@@ -237,7 +236,7 @@ def _check_single(request: Request, result: Result, backend: Backend) -> None:
     """Without a pin, no later request can continue a read."""
     is_batch = request.action == requests.BATCH
     if request.action == requests.PROBE:
-        needs_turn = result.status == requests.UNSYNCED or result.output.size > PAGE_BYTES
+        needs_turn = result.status == requests.UNSYNCED or result.output.size > backend.limits.page_bytes
     else:
         needs_turn = result.status != IDLE or (is_batch and bool(result.facts or backend.lane.sql.effects))
     if needs_turn:

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Callable, List
 
 from exec_wrapper.adapters.sql.readers import Readers
 from exec_wrapper.adapters.sql.writers import Writers
-from exec_wrapper.protocol.sql.requests import PART_BYTES
 from exec_wrapper.protocol.sql.rounds import read_steps
 from exec_wrapper.stores.store import StoreError
 
@@ -22,14 +21,14 @@ class RebuildFailed(StoreError):
 class _Updates:
     """Gathers consecutive updates, so that a row which many of them change is written once."""
 
-    def __init__(self, write: Callable[[List[bytes]], None]) -> None:
-        self._write, self._size = write, 0
+    def __init__(self, write: Callable[[List[bytes]], None], bytes_max: int) -> None:
+        self._write, self._size, self._bytes_max = write, 0, bytes_max
         self._gathered: List[bytes] = []
 
     def add(self, update: bytes) -> None:
         self._gathered.append(update)
         self._size += len(update)
-        if self._size > PART_BYTES:
+        if self._size > self._bytes_max:
             self.flush()
 
     def flush(self) -> None:
@@ -43,7 +42,7 @@ class Rebuild:
 
     def __init__(self, store: "SqlStore", readers: Readers, writers: Writers) -> None:
         self._store, self._readers, self._writers, self._head = store, readers, writers, store.window.head
-        self._redone, self._is_stale = _Updates(self._redo), False
+        self._redone, self._is_stale = _Updates(self._redo, store.limits.merged_bytes_max), False
 
     def run(self) -> None:
         """Afterwards the replica has every pin, and its writers are those of the window, or stale."""
@@ -53,7 +52,9 @@ class Rebuild:
         if (first := min([*missing, *self._head.writers.values()], default=None)) is None:
             return
         try:
-            undone = _Updates(lambda updates: store.repeat_rows(updates, is_backward=True))
+            undone = _Updates(
+                lambda updates: store.repeat_rows(updates, is_backward=True), store.limits.merged_bytes_max
+            )
             for _, part in store.window.parts(first, is_backward=True):
                 undone.add(part.update)
             undone.flush()

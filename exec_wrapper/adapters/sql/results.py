@@ -7,9 +7,10 @@ from itertools import chain
 from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.sql import reports, row_order
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, ToClient
-from exec_wrapper.protocol.sql.requests import PAGE_BYTES, Reply
+from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SESSION_TOO_LARGE, SqlError
 
@@ -36,10 +37,14 @@ class Result:
     """The result of one step."""
 
     def __init__(
-        self, ordered_views: FrozenSet[bytes], local_columns: FrozenSet[int], has_turn: bool, is_in_round: bool = False
+        self,
+        limits: Limits,
+        local_columns: FrozenSet[int] = frozenset(),
+        has_turn: bool = True,
+        is_in_round: bool = False,
     ) -> None:
-        """See `Schema` for `local_columns`. `ordered_views` has no effect."""
-        self.status = requests.UNSYNCED
+        """See `Schema` for `local_columns`."""
+        self.status, self._limits = requests.UNSYNCED, limits
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
         self.reports = reports.Reports()
@@ -47,7 +52,11 @@ class Result:
         self.ends: List[int] = []
         """The size of the output at each ReadyForQuery."""
         self.may_depend_on_order = False
-        self._order, self._local_columns, self._has_turn = row_order.OrderReports(), local_columns, has_turn
+        self._order, self._local_columns, self._has_turn = (
+            row_order.OrderReports(limits.sorted_bytes_max),
+            local_columns,
+            has_turn,
+        )
         self.awaited, self._is_in_round = "", is_in_round
         """In a round: the advisory lock at which the shim has stopped the step."""
         self._first_row = b""
@@ -60,13 +69,13 @@ class Result:
         """Return one page."""
         if (
             self.facts
-            and sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > requests.SESSION_BYTES_MAX
+            and sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > self._limits.session_bytes_max
         ):
             raise SESSION_TOO_LARGE()
-        if self.output.size > PAGE_BYTES:
+        if self.output.size > self._limits.page_bytes:
             self._require_turn()
-            self.facts["pages"] = -(-self.output.size // PAGE_BYTES)
-        output = self.output.read(page * PAGE_BYTES, PAGE_BYTES)
+            self.facts["pages"] = -(-self.output.size // self._limits.page_bytes)
+        output = self.output.read(page * self._limits.page_bytes, self._limits.page_bytes)
         return Reply(self.status, output, self.output.hash.digest(), self.facts)
 
     def add_extras(self) -> Dict[bytes, bytes]:
@@ -97,7 +106,7 @@ class Result:
             return
         self._more_rows, self.may_depend_on_order = self._more_rows or Spool(), True
         self._more_rows.write(message)
-        if self._more_rows.size > PAGE_BYTES:
+        if self._more_rows.size > self._limits.page_bytes:
             self._require_turn()
 
     def end_rows(self, text: bytes, index: int, description: bytes) -> None:

@@ -16,8 +16,6 @@ from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.statements import name_of, split
 from exec_wrapper.stores.sql_records import spooled
 
-RUN_BYTES = 16 * 1024 * 1024
-"""More rows are sorted in temporary files."""
 REPORT = b"O"
 """Starts the notice that follows a plan's rows: `keep`, `open` or `cursor`, the columns of ORDER BY, and `:portal`."""
 _INTEGERS = (20, 21, 23, 26)
@@ -28,7 +26,9 @@ _split = lru_cache(1)(split)
 class OrderReports:
     """What the server has reported about the statements of one step."""
 
-    def __init__(self) -> None:
+    def __init__(self, run_bytes: int) -> None:
+        """More than `run_bytes` of rows are sorted in temporary files."""
+        self._run_bytes = run_bytes
         self.current = b""
         """The report on the running statement. It has none if it runs no plan."""
         self._cursors: Dict[bytes, bytes] = {}
@@ -45,36 +45,40 @@ class OrderReports:
         if not description or b"declare" in text.lower():
             tokens = next((one.tokens for one in _split(text)[index : index + 1]), [b""])
             if not description:
-                return _sort_copy(rows, tokens) if tokens[0] == b"copy" and report in (b"", b"open") else rows
+                return (
+                    _sort_copy(rows, tokens, self._run_bytes)
+                    if tokens[0] == b"copy" and report in (b"", b"open")
+                    else rows
+                )
             if tokens[0] == b"declare":  # All that is left of a cursor WITH HOLD. Any other could still move back.
                 report = self._cursors.get(name_of(tokens[1]), b"").replace(b"cursor", b"open")
         if not report.startswith(b"open"):
             return rows
-        return in_canonical_order(rows, description, [*map(int, report.split()[1:])])
+        return in_canonical_order(rows, description, [*map(int, report.split()[1:])], self._run_bytes)
 
 
-def _sort_copy(lines: Iterator[bytes], tokens: List[bytes]) -> Iterator[bytes]:
+def _sort_copy(lines: Iterator[bytes], tokens: List[bytes], run_bytes: int) -> Iterator[bytes]:
     """The header stays first. In binary format, it is part of the first message, and the trailer sorts last."""
     options = [name_of(one).strip(b"'") for one in tokens[-tokens[::-1].index(b"to") :]] + [b""]
     values = [options[at + 1].lower() for at, one in enumerate(options) if one in (b"header", b"&")]  # as in U&"..."
     yield from islice(lines, any(one not in (b"false", b"off", b"0") for one in values))
     first = next(lines)
     size = _BINARY_HEADER_BYTES if first.startswith(b"PGCOPY\n\xff") else 0
-    ordered = in_canonical_order(chain([first[size:]], lines), b"", [])
+    ordered = in_canonical_order(chain([first[size:]], lines), b"", [], run_bytes)
     yield first[:size] + next(ordered)
     yield from ordered
 
 
-def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: List[int]) -> Iterator[bytes]:
+def in_canonical_order(rows: Iterable[bytes], description: bytes, fixed: List[int], run_bytes: int) -> Iterator[bytes]:
     """Sort the rows that are equal in the `fixed` columns. Without a description, they are the lines of COPY."""
     columns = wire.columns(description)
     # A row's bytes start with the length of its first value, which sorts integers well and text badly.
     key = _line_key if not columns else None if columns[0].type in _INTEGERS else _text_key
     if not fixed:
-        yield from _sorted(rows, key)
+        yield from _sorted(rows, key, run_bytes)
         return
     for _, ties in groupby(rows, lambda row: [*map(wire.values(row).__getitem__, fixed)]):
-        yield from _sorted(ties, key)
+        yield from _sorted(ties, key, run_bytes)
 
 
 def _line_key(line: bytes) -> Tuple[int, bytes]:
@@ -85,13 +89,13 @@ def _text_key(row: bytes) -> Tuple[bytes, bytes]:
     return row[6:70], row
 
 
-def _sorted(rows: Iterable[bytes], key: Optional[Callable[[bytes], Any]]) -> Iterator[bytes]:
+def _sorted(rows: Iterable[bytes], key: Optional[Callable[[bytes], Any]], run_bytes: int) -> Iterator[bytes]:
     with ExitStack() as files:
         runs, run, size = [], [], 0
         for row in rows:
             run.append(row)
             size += len(row) + 100
-            if size > RUN_BYTES:
+            if size > run_bytes:
                 runs.append(files.enter_context(spooled(sorted(run, key=key))))
                 run, size = [], 0
         run.sort(key=key)

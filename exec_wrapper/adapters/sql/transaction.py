@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Callable, Iterable, Iterator, Optional, Tuple
 
 from exec_wrapper.adapters.shim import READ_ONLY, READ_WRITE, SqlFields
 from exec_wrapper.adapters.sql import sequences
-from exec_wrapper.adapters.sql.backend import WAIT_S, Backend
+from exec_wrapper.adapters.sql.backend import Backend
 from exec_wrapper.adapters.sql.results import Repeat, Result
 from exec_wrapper.protocol.sql import requests, wire
 from exec_wrapper.protocol.sql.requests import COMMIT, IDLE, PROBE, TRY, Request, options_of
@@ -113,7 +113,7 @@ class Transaction:
         fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
         fields.is_probe = is_probe and offset >= request.staged_bytes + start_of_last_step(request)
         may_lock = request.has_turn or is_probe or request.pin not in (requests.NO_PIN, requests.LATEST)
-        result = Result(frozenset(), store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
+        result = Result(store.limits, store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
         try:
             backend.run(step, result)
             if backend.lane.shim.take_refusal():
@@ -171,7 +171,7 @@ class Transaction:
         self._timed_since_s = (self._timed_since_s or now_s) if limit_ms else 0
         if limit_ms and now_s > self._timed_since_s + limit_ms / 1000:
             raise TRANSACTION_TIMEOUT()
-        if 0 < backend.lane.sql.statement_deadline_ns / 1e9 < now_s - 2 * WAIT_S:
+        if 0 < backend.lane.sql.statement_deadline_ns / 1e9 < now_s - 2 * backend.limits.poll_s:
             raise STATEMENT_TIMEOUT()
 
 

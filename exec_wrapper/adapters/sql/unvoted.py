@@ -3,18 +3,16 @@
 import threading
 from typing import Callable, Dict, Mapping
 
+from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.protocol.sql import extras
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES
-
-PLANS_MAX, PLAN_BYTES_MAX = 1024, 8 * 1024 * 1024
-"""The proxy asks for a plan right after its step, so the oldest ones are dropped."""
 
 
 class Unvoted:
     """Several threads may use this at once."""
 
-    def __init__(self, measure: Callable[[], bytes]) -> None:
-        self._measure, self._lock = measure, threading.Lock()
+    def __init__(self, measure: Callable[[], bytes], limits: Limits) -> None:
+        self._measure, self._limits, self._lock = measure, limits, threading.Lock()
         self._plans: Dict[bytes, bytes] = {}
 
     def keep(self, plans: Mapping[bytes, bytes]) -> None:
@@ -22,7 +20,10 @@ class Unvoted:
         for key, rows in plans.items():
             with self._lock:
                 self._plans[key] = rows
-                while len(self._plans) > PLANS_MAX or sum(map(len, self._plans.values())) > PLAN_BYTES_MAX:
+                while (
+                    len(self._plans) > self._limits.plans_max
+                    or sum(map(len, self._plans.values())) > self._limits.plan_bytes_max
+                ):
                     del self._plans[next(iter(self._plans))]
 
     def look_up(self, key: bytes) -> bytes:

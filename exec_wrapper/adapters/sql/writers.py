@@ -11,15 +11,13 @@ from exec_wrapper.adapters.sql.sequences import Draws
 from exec_wrapper.adapters.sql.transaction import Transaction, Watch
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
-from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, PAGE_BYTES, Reply, Request
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply, Request
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
 from exec_wrapper.protocol.sql.wire import CANCELED, SqlError, message
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_COMMITTED_BYTES_MAX = 256 * 1024
-"""Once the commits of a round have changed this much, further ones are postponed."""
 _SAVE, _RELEASE, _UNDO = (b'%s "spare step";' % one for one in (b"SAVEPOINT", b"RELEASE", b"ROLLBACK TO"))
 _FAIL_OUTSIDE = [(ToServer.QUERY, _UNDO + _RELEASE + CANCELED().statement() + b"\0")]
 """An error must release all locks since the client's last savepoint, and not only those since the hidden one."""
@@ -39,7 +37,7 @@ class Writers:
         """`watch` returns the check for an attempt."""
         self._store, self._pool, self._readers, self._watch = store, pool, readers, watch
         self._open: Dict[bytes, _Writer] = {}
-        self.draws = Draws(store)
+        self._limits, self.draws = store.limits, Draws(store)
         self.base: Optional[bytes] = None
         """The ordered round that the connections reflect, followed by `_records`. None calls for a rebuild."""
         self._records = b""
@@ -100,7 +98,9 @@ class Writers:
         replies, output_bytes = [], 0
         self._has_lock_calls, self._committed_bytes = False, 0
         for index, step in enumerate(steps):
-            if output_bytes > PAGE_BYTES // 2 or (step.may_commit and self._committed_bytes > _COMMITTED_BYTES_MAX):
+            if output_bytes > self._limits.page_bytes // 2 or (
+                step.may_commit and self._committed_bytes > self._limits.committed_bytes_max
+            ):
                 reply = Reply(requests.POSTPONED)
             elif step.session and self._store.window.is_full:
                 reply = Reply(requests.NEEDS_ALL)
@@ -156,7 +156,7 @@ class Writers:
         self.draws.resume()
         try:
             result = self._execute(writer, step, request, watch, is_timed)
-            if result.status not in rounds.EXECUTED or result.output.size > PAGE_BYTES:
+            if result.status not in rounds.EXECUTED or result.output.size > self._limits.page_bytes:
                 raise Repeat(requests.NEEDS_TURN)
         except Repeat as repeat:
             if not backend.is_ready:
@@ -164,7 +164,7 @@ class Writers:
             fields.logged_bytes = logged_bytes
             return self._undo(writer, step, failure(repeat), bool(had_cursors))
         if result.status == ABORTED and writer.has_savepoint:
-            failed = backend.run(_FAIL_OUTSIDE, Result(frozenset(), frozenset(), True))
+            failed = backend.run(_FAIL_OUTSIDE, Result(self._limits))
             result.output.write(failed.messages_of(ToClient.PARAMETER_STATUS))
         writer.status = result.status
         writer.has_savepoint &= result.status == IN_BLOCK
@@ -172,7 +172,7 @@ class Writers:
         if result.status == IDLE:
             self._committed_bytes += fields.logged_bytes if fields.effects & SqlFields.COMMITTED else 0
             writer.transaction.save_session(result)
-            if result.output.size > PAGE_BYTES:
+            if result.output.size > self._limits.page_bytes:
                 raise Repeat(requests.NEEDS_TURN)
             del self._open[step.key]
             self._pool.release(backend)

@@ -4,7 +4,7 @@
  * The structures are the first fields of the server's own, which are the same in PostgreSQL 15 to 17.
  */
 
-enum { PG_NOTIFY_OID = 3036, CHANNEL_BYTES = 64, PAYLOAD_BYTES = 8000, PENDING_MIB_MAX = 64, STACK_FRAME_BYTES = 4096 };
+enum { PG_NOTIFY_OID = 3036, CHANNEL_BYTES = 64, PAYLOAD_BYTES = 8000, STACK_FRAME_BYTES = 4096 };
 enum { TRIGGER_OPERATION = 3, TRIGGER_ROW = 4, TRIGGER_TIMING = 0x18, PROGRAM_LIMIT_EXCEEDED = 5 | 4 << 6 };
 struct channel_statement { int tag; const char *channel, *payload; };
 struct heap_row { uint32_t size; uint16_t place[3]; uint32_t table; void *header; };
@@ -51,8 +51,9 @@ static void add_pending(char kind, const char *channel, const char *payload) {
     if (kind != 'A' || is_restricted()) page->effects |= CHANGED_SESSION; /* so it is no plain query (T3) */
     if (size == last_pending->size && !memcmp(report, last_pending->report, size)) return;
     size_t total_size = last_pending->total_size + sizeof no_pending + size - strlen(row);
-    if (total_size > PENDING_MIB_MAX << 20)
-        RAISE(ERROR_LEVEL, PROGRAM_LIMIT_EXCEEDED, "a transaction may have %d MiB of notifications; split it", PENDING_MIB_MAX);
+    if (total_size > page->notification_bytes_max)
+        RAISE(ERROR_LEVEL, PROGRAM_LIMIT_EXCEEDED, "a transaction may have %d MiB of notifications; split it",
+              page->notification_bytes_max >> 20);
     void *memory = *SERVER(void **, "TopTransactionContext");
     struct pending *added = SERVER(void *(*)(void *, size_t), "MemoryContextAlloc")(memory, sizeof *added + size);
     *added = (struct pending){last_pending, NULL, SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")(), size, total_size};

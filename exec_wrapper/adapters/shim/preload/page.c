@@ -115,6 +115,7 @@ struct shared_page {
     struct ids holders;          /* the processes for which a blocked step would wait */
     struct ids sequences;        /* those that the connection has used */
     struct ids unshared_tables;  /* those whose writers need the turn */
+    uint32_t shared_bytes_max, notification_bytes_max; /* see sql/limits.py */
 };
 
 static struct shared_page *process_page;

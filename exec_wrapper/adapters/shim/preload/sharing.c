@@ -8,7 +8,7 @@ enum stop { BLOCKED = 'k', NEEDS_ALL = 'e', NEEDS_TURN = 't', LOCKED = 'l', POST
 enum { READ_COMMITTED = 1, ROW_EXCLUSIVE_LOCK = 3 };
 enum { WAIT_FOR_RELATION = 0x03000000, WAIT_FOR_PAGE = 0x03000003, WAIT_CLASS = 0xff000000, LOCK_WAIT_ERROR = 2 };
 enum { WAIT_FOR_BUFFER_PIN = 0x04000000 };
-enum { SHARED_BYTES_MAX = 1 << 20, ROW_OVERHEAD_BYTES = 32 };
+enum { ROW_OVERHEAD_BYTES = 32 };
 enum { NOTE_ROW_OID = 3582, NOTE_LOCK_OID = 3584 }; /* Only pg_upgrade calls these functions; see install.sql. */
 #define HIDDEN_RELEASE "RELEASE \"spare step\";" /* see writers.py */
 
@@ -72,7 +72,7 @@ static long note_row(void *arguments) {
     const struct two_arguments *given = arguments;
     if (!self.lane_page || page->sharing == EXCLUSIVE) return given->call.first;
     page->logged_bytes += SERVER(size_t (*)(long), "toast_raw_datum_size")(given->call.first) + ROW_OVERHEAD_BYTES;
-    if (page->logged_bytes > SHARED_BYTES_MAX) stop_step(NEEDS_ALL);
+    if (page->logged_bytes > page->shared_bytes_max) stop_step(NEEDS_ALL);
     if (page->sharing == IN_ROUND && may_have_id(&page->unshared_tables, given->second)) stop_step(NEEDS_TURN);
     return given->call.first;
 }
