@@ -100,6 +100,8 @@ class Replicas:
         """Whether one active replica forgets its open transactions before every request."""
         self.distrusts_next_read = False
         """Whether the next read is ordered after it has run, as if a replica had lied."""
+        self.orders_reads = False
+        """Whether all reads are ordered, as while a server is down."""
         self.differences: list[object] = []
         self.log: list[tuple[requests.Request, bool]] = []
         """Each request, and whether it was ordered."""
@@ -260,7 +262,7 @@ class Replicas:
         self.before_request(request)
         if self.rebuilds:
             self.adapters[1].forget_transactions()
-        if not payload.startswith(tuple(self.adapters[0].read_prefixes)):
+        if self.orders_reads or not payload.startswith(tuple(self.adapters[0].read_prefixes)):
             return self._order(request, payload)
         context = self._context()
         reads = [self._lanes[one].start(payload, context) for one in self.adapters[:2]]

@@ -20,6 +20,7 @@ from tests.postgres.interleaved.scripts import scripts_for
 from tests.postgres.interleaved.subject import Subject, plain_subject, subject_of
 from tests.postgres.plain import plain_server
 from tests.postgres.replicas import CONCURRENT_WRITERS, running_replicas
+from tests.simulation.sql.workload import TOPICS
 
 
 def _parse_options() -> argparse.Namespace:
@@ -27,6 +28,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=0, help="without this, one seed runs")
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
     parser.add_argument("--episode", action="append", help="an episode or a script, or 'all', instead of random ones")
+    parser.add_argument("--topic", action="append", choices=TOPICS, default=[], help="for the episode 'crowd'")
     parser.add_argument("--statements", type=int, default=25, help="their number before each episode")
     parser.add_argument("--concurrent-writers", action="store_true", help="check the promises of that setting")
     parser.add_argument("--rebuilds", action="store_true", help="one replica rebuilds before every request")
@@ -67,6 +69,7 @@ def main() -> int:
             replicas = stack.enter_context(running_replicas())
             replicas.rebuilds |= options.rebuilds
             subject = subject_of(replicas, options.idle_s, options.concurrent_writers)
+        subject = subject._replace(topics=options.topic)
         end_s = time.monotonic() + 60 * options.minutes
         for seed in itertools.count(options.seed):
             print(f"seed {seed}:", end=" ", flush=True)

@@ -37,6 +37,8 @@ class Client:
         self.connection = psycopg.connect(**given | options, autocommit=True, connect_timeout=PATIENCE_S)
         self._pq, self._error = self.connection.pgconn, ""
         self._results: list[object] = []
+        self.message = ""
+        """That of the last error."""
         self.connection.add_notice_handler(self._note)
 
     def _note(self, notice: psycopg.errors.Diagnostic) -> None:
@@ -78,6 +80,14 @@ class Client:
                     break
         return True
 
+    def fatal(self) -> str:
+        """Return the error with which the server has ended an idle session, if it has."""
+        with suppress(psycopg.OperationalError):
+            while self.is_readable(0):
+                self._pq.consume_input()
+                self._pq.is_busy()
+        return self._error or "no error" * (self.status == "UNKNOWN")
+
     def _take(self, result: pq.abc.PGresult) -> None:
         if result.status == pq.ExecStatus.PIPELINE_SYNC:
             self._pq.exit_pipeline_mode()
@@ -86,6 +96,7 @@ class Client:
             self._pq.put_copy_end()
         else:
             self._error = self._error or (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode()
+            self.message = (result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or b"").decode() or self.message
             rows = [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
             self._results.append(rows or result.command_status)
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from tests.postgres.interleaved import statements as sql
 from tests.postgres.interleaved.clients import PATIENCE_S, Answer, Client, Difference, Twin
+from tests.postgres.interleaved.crowd import Crowd
 from tests.postgres.interleaved.parallel import Transfers, slow_query
 from tests.postgres.interleaved.scripts import needs_patience, run_script, scripts_for
 from tests.postgres.interleaved.stage import SCHEMA, Stage
@@ -23,6 +24,7 @@ _SLOW = ["SELECT pg_sleep(3600)", "SELECT count(*) FROM (SELECT generate_series(
 _STAGED = {
     "slow_query": lambda stage, _count: slow_query(stage),
     "transfers": lambda stage, count: Transfers(stage).run(2 * count),
+    "crowd": lambda stage, count: Crowd(stage).run(count),
 }
 _STAGED_WRITERS = {
     "writers": lambda stage, count: Writers(stage).run(4 * count),
@@ -71,7 +73,7 @@ class History:
     def _choose_episodes(self) -> list[str]:
         is_concurrent = self._subject.concurrent_writers
         staged = [*self._random.sample(sorted(scripts_for(is_concurrent)), 5), self._choose(sorted(_STAGED))]
-        staged += ["writers", "writers", "deadlock"] * is_concurrent
+        staged += ["writers", "writers", "deadlock"] * is_concurrent + ["crowd"] * 4
         episodes, at = self._random.choices(EPISODES, k=6), self._random.randrange(7)
         return episodes[:at] + self._random.sample(staged, len(staged)) + episodes[at:]
 
@@ -83,7 +85,7 @@ class History:
         staged = _STAGED | _STAGED_WRITERS
         episode = (lambda stage: staged[name](stage, count)) if name in staged else partial(run_script, name=name)
         stage = Stage(self._subject, self._alone, self._schema, self._random, self._log)
-        stage.play(episode, is_patient=needs_patience(name))
+        stage.play(episode, is_patient=name != "crowd" and needs_patience(name))
 
     def _connect(self, name: str, role: str = "web", options: str = "") -> closing[Twin]:
         login = {"user": f"{self._schema}_{role}", "password": self._password} if role else {}

@@ -1,6 +1,8 @@
 """What a history runs against."""
 
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
 from tests.postgres.plain import Environment
@@ -20,6 +22,10 @@ class Subject(NamedTuple):
     concurrent_writers: bool
     is_cell: bool = True
     """Otherwise it is another PostgreSQL, which tests the checker."""
+    topics: Sequence[str] = ()
+    """Those of each crowd, instead of random ones."""
+    disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext()
+    """Sets the conditions for a crowd with these topics."""
 
 
 def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool = CONCURRENT_WRITERS) -> Subject:
@@ -30,7 +36,17 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
     def front(seconds: float) -> Environment:
         return replicas.environment | {"PGPORT": str(replicas.add_front(seconds, concurrent_writers))}
 
-    return Subject(front(idle_s), idle_s, replace, front(3600), concurrent_writers)
+    @contextmanager
+    def disturbed(chance: random.Random, topics: list[str]) -> Iterator[None]:
+        count, replicas.orders_reads = len(replicas.differences), chance.random() < 0.25
+        try:
+            yield
+        finally:
+            replicas.orders_reads = False
+        if "unordered cursors" in topics:  # Their results depend on the stored order. The states must still be equal.
+            del replicas.differences[count:]
+
+    return Subject(front(idle_s), idle_s, replace, front(3600), concurrent_writers, disturbed=disturbed)
 
 
 def plain_subject(environment: Environment) -> Subject:
