@@ -1,0 +1,53 @@
+"""Small values for every internal limit and timer, so that ordinary statements cross them."""
+
+import dataclasses
+import random
+
+PROXY = {
+    "check_s": [0.03, 0.06],
+    "slow_turn_s": [0.01, 0.1],
+    "patience_s": [0.01, 0.1],
+    "deadlock_s": [0.02, 0.3],
+    "grace_s": [0.05, 0.3],
+    "locked_idle_factor": [1, 2],
+    "lease_s": [0.05, 1],
+    "poll_s": [0.01, 0.05],
+    "step_bytes": [60, 200],
+    "tail_bytes": [1, 300, 700],
+    "part_bytes": [150, 400, 1000],
+    "essential_bytes_max": [1, 200, 500],
+    "writing_forms_max": [1, 2],
+    "writers_max": [1, 2, 3],
+    "member_bytes_max": [300, 600, 900],
+    "reservations_max": [1, 2],
+    "round_bytes_max": [60, 300, 800],
+    "records_bytes_max": [1, 800],
+    "company_rounds_max": [1, 2],
+    "round_gather_s": [0.0001, 0.002],
+    "short_s": [0.01, 0.1],
+    "starving_count": [1, 2],
+    "quick_forms_max": [1, 3],
+    "quick_s": [0.005, 0.02],
+    "batch_gather_s": [0.0001, 0.001],
+    "batch_pause_s": [0.01, 0.1],
+    "batch_queries_max": [1, 2],
+}
+MODEL = {
+    "page_bytes": [70, 120],
+    "shared_rows_max": [1, 2, 3],
+    "part_rows": [0, 1],
+    "round_commits_max": [1, 2],
+    "window_commits_max": [1, 4],
+}
+"""The limits of the replicas that the proxy can notice, as `model_cell.Replicas` has them."""
+
+
+def draw_limits(chance: random.Random, small: dict[str, list]) -> dict[str, float]:
+    """Some seeds shrink only a part of the limits, because one that is always crossed hides those behind it."""
+    share = chance.choice([0.15, 0.3, 0.6, 1])
+    return {name: chance.choice(values) for name, values in small.items() if chance.random() < share}
+
+
+def undrawn(limits: type, small: dict[str, list]) -> list[str]:
+    """Return the fields of a dataclass that have no small values."""
+    return [one.name for one in dataclasses.fields(limits) if max(small.get(one.name, [one.default])) >= one.default]
