@@ -40,7 +40,7 @@ def _parse_options() -> argparse.Namespace:
     options.concurrent_writers |= options.plain or CONCURRENT_WRITERS
     known = [*episodes_for(options.concurrent_writers), *scripts_for(options.concurrent_writers)]
     options.episode = known if options.episode == ["all"] else options.episode
-    if not set(options.episode or ()) <= set(known):
+    if not set(options.episode or ()) <= {*known, "crowd"}:
         parser.error(f"in this mode, --episode must be one of: {', '.join(known)}")
     if options.rebuilds and (options.plain or "PGHOST" in os.environ):
         parser.error("--rebuilds needs the checker's own replicas; unset PGHOST and omit --plain")

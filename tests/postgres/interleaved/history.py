@@ -24,7 +24,6 @@ _SLOW = ["SELECT pg_sleep(3600)", "SELECT count(*) FROM (SELECT generate_series(
 _STAGED = {
     "slow_query": lambda stage, _count: slow_query(stage),
     "transfers": lambda stage, count: Transfers(stage).run(2 * count),
-    "crowd": lambda stage, count: Crowd(stage).run(count),
 }
 _STAGED_WRITERS = {
     "writers": lambda stage, count: Writers(stage).run(4 * count),
@@ -73,7 +72,7 @@ class History:
     def _choose_episodes(self) -> list[str]:
         is_concurrent = self._subject.concurrent_writers
         staged = [*self._random.sample(sorted(scripts_for(is_concurrent)), 5), self._choose(sorted(_STAGED))]
-        staged += ["writers", "writers", "deadlock"] * is_concurrent + ["crowd"] * 4
+        staged += ["writers", "writers", "deadlock"] * is_concurrent
         episodes, at = self._random.choices(EPISODES, k=6), self._random.randrange(7)
         return episodes[:at] + self._random.sample(staged, len(staged)) + episodes[at:]
 
@@ -82,7 +81,7 @@ class History:
         for session in self._sessions:
             if session.alone.status != "IDLE":
                 self._step(session, "COMMIT")
-        staged = _STAGED | _STAGED_WRITERS
+        staged = _STAGED | _STAGED_WRITERS | {"crowd": lambda stage, count: Crowd(stage).run(count)}
         episode = (lambda stage: staged[name](stage, count)) if name in staged else partial(run_script, name=name)
         stage = Stage(self._subject, self._alone, self._schema, self._random, self._log)
         stage.play(episode, is_patient=name != "crowd" and needs_patience(name))

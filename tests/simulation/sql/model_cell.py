@@ -126,7 +126,9 @@ class ModelCell:
     def _run(self, own: Transaction, transcript: bytes, place: Place) -> tuple[Transaction, Reply]:
         request, counter = place.request, place.counter
         reservations = requests.options_of(request.session).reservations if request.session else ()
-        skips_from = 0 if request.pin == LATEST else request.pinned_bytes if request.pin in self.pins else requests.NEVER
+        skips_from = (
+            0 if request.pin == LATEST else request.pinned_bytes if request.pin in self.pins else requests.NEVER
+        )
         for offset, step, digest in _steps(transcript):
             for start, end, [(_, before, _)] in reservations:
                 place.counter = int(before) if offset == start else counter if offset == end else place.counter
@@ -249,9 +251,13 @@ class ModelCell:
         if step.session:
             self._damaged.pop(step.key, None)
             return Reply(requests.NEEDS_ALL) if self._is_window_full else None
-        return Refusal(wire.CONFLICT()).reply if step.key in self._damaged and not step.data.endswith(_ROLLBACK) else None
+        return (
+            Refusal(wire.CONFLICT()).reply if step.key in self._damaged and not step.data.endswith(_ROLLBACK) else None
+        )
 
-    def _run_step(self, own: Transaction, step: RoundStep, place: Place, replies: list[Reply]) -> tuple[Transaction, Reply]:
+    def _run_step(
+        self, own: Transaction, step: RoundStep, place: Place, replies: list[Reply]
+    ) -> tuple[Transaction, Reply]:
         place.forbids_locks = any("locks" in one.facts for one in replies)
         own, reply = self._run(own, step.data, place)
         if len(reply.output) > self.replicas.page_bytes:
@@ -274,5 +280,7 @@ def _describe(request: Request, reply: Reply) -> str:
     steps = [one.data for one in rounds.split_round(request)[1]] if is_round else [request.tail] * bool(request.session)
     texts = [dict(wire.read_messages([one])).get(ToServer.QUERY, b"")[:-1].decode() for one in steps]
     replies = rounds.read_replies(reply.output) if reply.status == requests.EXECUTED_ROUND else [reply]
-    results = [f"{one.status.decode()} {[name for name, fact in one.facts.items() if fact is True]}" for one in replies]
-    return f"{request.action.decode()} sharing={request.sharing} pin={request.pin.hex()[-3:]} {texts} -> {', '.join(results)}"
+    results = [
+        f"{one.status.decode()} {' '.join(name for name in one.facts if one.facts[name] is True)}" for one in replies
+    ]
+    return f"{request.action.decode()} sharing={request.sharing} pin={request.pin.hex()[-3:]} {texts} -> {results}"

@@ -17,7 +17,9 @@ from tests.simulation.sql.statements import READ_COMMITTED, Lock, Statement
 
 State = dict[str, tuple]
 """The content of each row of `ROWS`, and of each other table. A commit replaces it."""
-EMPTY: State = {name: () for name in (*sql.ROWS["a"], *sql.ROWS["b"], "copies", "deferred", "versions")} | {"eras": (0,)}
+EMPTY: State = dict.fromkeys((*sql.ROWS["a"], *sql.ROWS["b"], "copies", "deferred", "versions"), ()) | {
+    "eras": (0,)
+}
 _TABLES = ["a", "b", "copies", "deferred", "versions", "eras"]
 _MODES = ["", *sql.TABLE_MODES]
 _TABLE_LOCKS = {
@@ -29,7 +31,7 @@ _TABLE_LOCKS = {
     **dict.fromkeys(["version", "migrate"], Lock("versions", "ROW EXCLUSIVE")),
 }
 _SEQUENCE_OID = 1
-_OF_PROXY = {"": "empty", "SELECT": "empty", "BEGIN": "begin"}
+_OF_PROXY = {"SELECT": "empty", "BEGIN": "begin"}
 _GREETING = b"".join(
     message(ToClient.PARAMETER_STATUS, one) for one in (b"application_name\0\0", b"client_encoding\0UTF8\0")
 )
@@ -56,7 +58,9 @@ class Refusal(Exception):
     """The step has no effect."""
 
     def __init__(self, status: bytes | SqlError, **facts) -> None:
-        self.reply = Reply(status, facts=facts) if isinstance(status, bytes) else Reply(requests.FAILED, status.encode())
+        self.reply = (
+            Reply(status, facts=facts) if isinstance(status, bytes) else Reply(requests.FAILED, status.encode())
+        )
 
 
 class Place:
@@ -160,7 +164,7 @@ class Transaction:
 
     def _admit(self, statement: Statement) -> None:
         place, request, kind = self._place, self._place.request, statement.kind
-        locks = [_TABLE_LOCKS[kind]] if kind in _TABLE_LOCKS else [] if "advisory" in kind else statement.locks
+        locks = [_TABLE_LOCKS[kind]] if kind in _TABLE_LOCKS else statement.locks if statement.table else []
         level = _MODES.index(statement.mode) if kind == "lock_table" else 0
         is_in_round, is_query = request.sharing == requests.IN_ROUND, sql.TEXTS.get(kind, "")[:3] in ("SEL", "DEC")
         self._stop_if(locks and place.is_probe, requests.WRITES, statement)
@@ -171,7 +175,9 @@ class Transaction:
         self._stop_if(is_query and self._is_strict and request.pin == requests.LATEST, requests.NEEDS_PIN, statement)
         self._stop_if(is_in_round and (kind == "deferred" or self._is_strict), requests.NEEDS_TURN, statement)
         for lock in locks:
-            holders = [key.hex() for key, one in place.members.items() if any(map(lock.conflicts_with, one.effects.locks))]
+            holders = [
+                key.hex() for key, one in place.members.items() if any(map(lock.conflicts_with, one.effects.locks))
+            ]
             self._stop_if(holders, requests.BLOCKED, statement, holders=holders)
         if locks:
             self._add(locks=tuple(locks))
@@ -210,6 +216,8 @@ class Transaction:
             case "draw":
                 place.counter += 1
                 return [(place.counter,)]
+            case "fetch" if statement.key not in self.unread:
+                raise SqlError("34000", "the cursor does not exist")
             case "fetch":
                 rows = self.unread[statement.key]
                 self.unread = self.unread | {statement.key: rows[1:]}
@@ -254,7 +262,7 @@ class Transaction:
         elif kind in ("truncate", "deferred", "version", "migrate"):
             self._add(writes=((_TABLE_LOCKS[kind].name, (n,)),))
         elif kind == "notify":
-            payload = f"seen\0{n}:{row}:{' '.join(map(str, state[row]))}\0"
+            payload = f"seen\0{n}:{row}:{' '.join(map(str, state[row]))}"
             self._add(extras=message(ToClient.NOTIFICATION, payload.encode()))
             self._facts["is_stateful"] = True
         elif kind in sql.CURSORS:

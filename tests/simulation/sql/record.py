@@ -20,6 +20,9 @@ class Answer(NamedTuple):
     message: str = ""
 
 
+NO_ANSWER = Answer(ENDED, LEFT, [])
+
+
 @dataclass(eq=False)
 class Call:
     """One statement. All times of a record are distinct."""
@@ -30,7 +33,7 @@ class Call:
     """The calls of its transaction that were in effect when it was sent."""
     sent_s: float
     answered_s: float = math.inf
-    answer: Answer = Answer(ENDED, LEFT, [])
+    answer: Answer = NO_ANSWER
     trusted_s: float = math.inf
     """Until then, the client could rely on its locks."""
     released_s: float = math.inf

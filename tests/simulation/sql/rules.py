@@ -151,7 +151,9 @@ class Judge:
         if call.kind in ("read", "scan", *sql.ROW_LOCKS) and [one[0] for one in rows] != call.statement.rows:
             raise Violation(1, f"{call} has the rows {rows}")
         if call.kind == "fetch":
-            fetches = [one for one in own.calls[: own.calls.index(call) + 1] if one.statement.text == call.statement.text]
+            fetches = [
+                one for one in own.calls[: own.calls.index(call) + 1] if one.statement.text == call.statement.text
+            ]
             names = {row[0] for one in fetches for row in one.answer.rows}
             count = min(len(fetches), len(self._calls[call.statement.key].statement.rows))
             if len(names) != count and not any(one.answer.error for one in fetches):
@@ -234,7 +236,9 @@ class Judge:
                 continue
             if "SERIALIZABLE" in own.mode and "SERIALIZABLE" in other.mode:  # PostgreSQL then tracks whole pages.
                 return True
-            if any(used.intersection(one.statement.rows) for one in other.kept if one.kind in (*sql.APPENDS, "truncate")):
+            if any(
+                used.intersection(one.statement.rows) for one in other.kept if one.kind in (*sql.APPENDS, "truncate")
+            ):
                 return True
         return any(one.kind == "unordered_cursor" for one in calls)
 

@@ -80,5 +80,7 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
     assert not database.is_busy, "the turn has a holder although all sessions have ended"
     assert not cell.pins, "a pin is left in the state"
     assert not cell.members, "a transaction is left in the rounds"
-    assert has_outages or not cell.staged, "a transcript is left in the state"
+    # The removal of a transcript can overtake a part whose staging was interrupted. The replicas let that expire.
+    may_leave_parts = has_outages or any(one.answer.error for one in record.calls)
+    assert may_leave_parts or not cell.staged, "a transcript is left in the state"
     events.update(cell.events, (one.answer.error for one in record.calls), (one.fatal for one in record.sessions))

@@ -54,6 +54,7 @@ TEXTS = {
     "timeout": "SET LOCAL statement_timeout = {key}; SELECT pg_sleep(3600)",
     "lock_timeout": "SET LOCAL lock_timeout = {key}",
     "idle_timeout": "SET LOCAL idle_in_transaction_session_timeout = {key}",
+    "empty": "",
     "listen": "LISTEN seen",
     "copies": "SELECT n, k, v FROM copies ORDER BY n",
 }

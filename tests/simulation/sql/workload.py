@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple, Protocol
 
 from tests.simulation.sql import statements as sql
-from tests.simulation.sql.record import ABORTED, ENDED, IDLE, IN_BLOCK, LEFT, Answer, Record, Session
+from tests.simulation.sql.record import ABORTED, ENDED, IDLE, IN_BLOCK, LEFT, NO_ANSWER, Answer, Record, Session
 from tests.simulation.sql.rules import Violation
 from tests.simulation.sql.statements import READ_COMMITTED, Statement
 
@@ -182,7 +182,7 @@ class Workload:
 
     async def _ask(self, session: Session, kind: str, *, may_interrupt: bool = False, **fields) -> Answer:
         self._note_ended_sessions()
-        answer, connection = Answer(ENDED, LEFT, []), self._connections[session]
+        answer, connection = NO_ANSWER, self._connections[session]
         if session.status == ENDED:
             return answer
         call = session.send(Statement(kind, next(self._numbers), **fields))
