@@ -69,7 +69,7 @@ def _confirmed(reports: Sequence[StandbyStatus], liars_max: int) -> StandbyStatu
         return None
     history, name = max(known)
     reports = [one for one in reports if one.history == history]
-    keys = ("copied", "behind", "lag_s", "report_age_s", "is_retired", "is_creating")
+    keys = ("copied", "behind", "lag_s", "report_age_s", "is_retired", "is_creating", "is_checked")
     figures = {key: sorted((getattr(one, key) for one in reports), reverse=True)[liars_max] for key in keys}
     refusal, problem = max(vouched("refusal", "problem"), default=("", ""))
     return replace(StandbyStatus(name, history, refusal=refusal, problem=problem), **figures)

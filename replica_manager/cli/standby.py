@@ -1,6 +1,6 @@
 """`spare standby`."""
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,8 +17,9 @@ from replica_manager.cli.streams import stop_heartbeat
 if TYPE_CHECKING:
     from replica_manager.config.schema import Config
     from replica_manager.hosts.deployment import Options
+    from replica_manager.records.standby_pair import Pair
     from replica_manager.records.state_files.fitting import ImportedState
-    from replica_manager.state.standby.procedures import Cells
+    from replica_manager.state.standby.procedures import Cells, NewCells
 
 _standby_argument = click.argument("place", metavar="STANDBY", type=click.Path(path_type=Path, exists=True))
 
@@ -49,13 +50,14 @@ def create(
     """
     from replica_manager.hosts.standby import check_pair
     from replica_manager.records.standby_pair import locked
+    from replica_manager.state.standby import decisions
     from replica_manager.state.standby.front_keys import require_front_key, require_gateway_key
 
-    cells = _cells(settings, place)
-    own, name = cells.primary.cell.name, cells.standby.cell.name
-    with locked(cells.primary):
-        pair = cells.check(waits=waits)
-        is_new = pair is None or pair.phase == "creating"
+    cells = _new_cells(_cells(settings, place), options, fresh=fresh)
+    own, name = cells.names
+    with locked(cells.primary), cells.stack:
+        cells.check(waits=waits)
+        is_new = (pair := decisions.check_create(cells)) is None
         require_front_key(cells.primary.path, cells.standby.path)
         require_gateway_key(cells.primary, cells.standby)
         check_pair(cells.primary, cells.standby, options)
@@ -70,10 +72,9 @@ def create(
         if not confirm_plan(plan, yes=yes or not is_replaced, dry_run=dry_run):
             return ExitCode.OK
         with cells.creating() if is_new else nullcontext():
-            if pair is None or is_new:
-                pair = cells.create(partial(_start, cells, options, fresh=fresh))
-            pair = cells.activate(pair, partial(_connect, cells, options), waits=waits)
-    click.echo(f"cell {name} is the standby of {own}")
+            result = decisions.create(cells, pair, waits=waits)
+        pair = decisions.recorded(cells)
+    click.echo(result)
     if not cells.primary.cell.kind == cells.standby.cell.kind == "hosts":
         click.echo(f"keep `spare standby follow {place}` running" + "; replies wait for it" * pair.waits)
     return ExitCode.OK
@@ -89,8 +90,11 @@ def follow(settings: Settings, place: Path) -> int:
     On hosts, `spare deploy` runs this command. It ends after a detachment or a promotion. A second follower waits until
     the first one stops.
     """
+    from replica_manager.lab.follower_process import stop_follower
+
     stop_heartbeat()
-    _cells(settings, place).follow()
+    cells = _cells(settings, place)
+    cells.follow(partial(stop_follower, cells.primary, cells.standby))
     return ExitCode.OK
 
 
@@ -109,23 +113,22 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: "Option
     """
     from replica_manager.hosts.standby import finish_pair
     from replica_manager.records.standby_pair import choose, locked
+    from replica_manager.state.standby import decisions
 
     cells = _cells(settings, place)
     with locked(cells.primary):
-        pair = choose(cells.recorded(), "promoting")
+        pair = choose(decisions.recorded(cells), "promoting")
         plan = [f"stop the writes of cell {pair.primary} for good", f"make cell {pair.standby} serve"]
         plan += ["lose the writes that cannot be copied any more"] * accept_loss
         if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK
-        pair, cut = cells.promote(accepts_loss=accept_loss)
-        loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
-        click.echo(f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}")
+        click.echo(decisions.promote(cells, accepts_loss=accept_loss))
         finish_pair(cells.primary, cells.standby, options, cells.report)
     return ExitCode.OK
 
 
 @standby.command()
-@click.option("--force", is_flag=True, help="Detach even if this cell does not serve, as before a restore.")
+@click.option("--force", is_flag=True, help="Detach even if that loses writes which only the standby has.")
 @login_options
 @config_option
 @plan_options
@@ -137,32 +140,24 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
     """
     from replica_manager.config.findings import ConfigError
     from replica_manager.hosts.standby import finish_pair
-    from replica_manager.records.standby_pair import (
-        StandbyError,
-        as_primary,
-        choose,
-        locked,
-        other_cell,
-        standby_record,
-    )
-    from replica_manager.state.standby import procedures
+    from replica_manager.records.standby_pair import StandbyError, locked, other_cell, records_of
+    from replica_manager.state.standby import decisions
+    from replica_manager.state.standby.procedures import Cells
 
-    config, report = settings.load(), progress()
+    config, other, report = settings.load(), None, progress()
     with locked(config):
-        if (pair := as_primary(config)) is None:
-            hint = "run this command in the primary's directory; if it has lost its record, copy the standby's to it"
-            raise StandbyError(f"cell {config.cell.name} has no standby according to {standby_record(config)}", hint)
-        choose(pair, "detaching")
-        if not confirm_plan([f"give up the standby {pair.standby} for good"], yes=yes, dry_run=dry_run):
+        if own := records_of(config).own:
+            try:
+                other = other_cell(config, own)
+            except (ConfigError, StandbyError):
+                report(f"warning: {own.standby_file} cannot be read; never promote that cell from another workstation")
+        pair, doubt = decisions.check_detach(cells := Cells(config, other, report), force=force)
+        plan = [f"give up the standby {pair.standby} for good"] + ["lose any writes that only it has"] * bool(doubt)
+        if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK
-        other = None
-        try:
-            other = other_cell(config, pair)
-        except (ConfigError, StandbyError):
-            report(f"warning: {pair.standby_file} cannot be read; never promote that cell from another workstation")
-        procedures.detach(config, other, pair, report, force=force)
-        finish_pair(config, other, options, report)
-    click.echo(f"cell {pair.primary} has no standby; you can remove cell {pair.standby}")
+        result = decisions.detach(cells, pair, doubt)
+        finish_pair(config, other if pair.standby == cells.names[1] else None, options, report)
+    click.echo(result)
     return ExitCode.OK
 
 
@@ -179,13 +174,29 @@ def _cells(settings: Settings, place: Path) -> "Cells":
     return Cells(primary, other, progress(), sockets)
 
 
+def _new_cells(cells: "Cells", options: "Options", *, fresh: bool) -> "NewCells":
+    from replica_manager.cli.backup_repository import archive_last_updates
+    from replica_manager.state.standby.procedures import NewCells
+
+    return NewCells(
+        *(cells.primary, cells.standby, cells.report, cells.new_socket),
+        archive=partial(archive_last_updates, cells.standby),
+        start=partial(_start, cells, options, fresh=fresh),
+        start_clients=partial(_connect, cells, options),
+        stack=ExitStack(),
+    )
+
+
 def _replaces_state(config: "Config", *, fresh: bool) -> bool:
     """Return whether the operator must confirm the loss of a state. Without `fresh`, that is a usage error."""
+    from replica_manager.admin.cell_view import look_at_servers
     from replica_manager.cli.cell import Terminal
     from replica_manager.lab.replace_state import replaces_state
 
     if config.cell.kind != "one-machine":
-        return fresh  # `deploy` refuses to replace a state without it
+        if not fresh and look_at_servers(config).answers:
+            raise click.UsageError(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
+        return fresh  # Without it, `deploy` also refuses to replace the state of a stopped cell.
     operator = Terminal(Settings(config.path), yes=True)
     operator.checked_config()
     return replaces_state(config, operator, fresh=fresh)
@@ -205,11 +216,15 @@ def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh:
         deploy(config, options, cells.report, imported=state, discard_state=fresh)
 
 
-def _connect(cells: "Cells", options: "Options") -> None:
+def _connect(cells: "Cells", options: "Options", pair: "Pair") -> None:
     from replica_manager.admin.fault_model import fault_model
     from replica_manager.hosts.standby import deploy_pair
+    from replica_manager.lab.follower_process import start_follower
     from replica_manager.lab.proxy_process import restart_proxy
+    from replica_manager.state.standby.follower import is_followed_here
 
     if cells.primary.cell.kind == "one-machine" and fault_model(cells.primary.cell).has_proxy:
         restart_proxy(cells.primary, cells.report)
     deploy_pair(cells.primary, cells.standby, options, cells.report)
+    if pair.waits and not is_followed_here(cells.standby):
+        start_follower(cells.primary, cells.standby, cells.report)

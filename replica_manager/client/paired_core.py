@@ -3,7 +3,7 @@
 Pure. Each cell has its own `VotingCore`. Only a verified handover changes what this client does: the primary's says
 whether to wait, and the standby's states the promotion with its cut. No timeout ever releases a reply.
 
-Rules: `docs/internals/rules.md`, Y4, Y5, Y8 and Y9.
+Rules: `docs/internals/rules.md`, Y4, Y5, Y8, Y9 and Y10.
 """
 
 from collections.abc import Callable
@@ -42,6 +42,8 @@ class _Open(NamedTuple):
     number: int
     """Counts the submissions."""
     submitted_ms: float
+    confirmed: int
+    """What the standby had confirmed by then. The operation gets such a position only in another history (Y10)."""
     was_read: bytes | None = None
     """The payload of a held read that has been ordered."""
 
@@ -124,7 +126,7 @@ class PairedCore:
             self._output.append((PRIMARY, Decided(token, Outcome.UNAVAILABLE, b"")))
         else:
             self._count += 1
-            self._open[token] = _Open(self._count, now_ms)
+            self._open[token] = _Open(self._count, now_ms, self.confirmed)
             self._primary.submit(token, payload, now_ms)
 
     def on_connected(self, cell: int, server: int, now_ms: float) -> None:
@@ -254,7 +256,7 @@ class PairedCore:
     def _judge(self, decided: Decided, now_ms: float) -> None:
         """Release, hold or replace the outcome of an ordered operation (Y4, Y8)."""
         token, outcome, reply, position = decided
-        _, submitted_ms, was_read = self._open[token]
+        _, submitted_ms, confirmed_before, was_read = self._open[token]
         if self.cut is not None and position is not None and position > self.cut:
             if was_read is None:
                 self._end(Decided(token, Outcome.UNAVAILABLE, b""))
@@ -264,7 +266,7 @@ class PairedCore:
             self._end(decided)
         elif self.cut is None and not self._waits:
             self._end(decided, NEVER if position is None else position)
-        elif position is None:
+        elif position is None or position <= confirmed_before:
             self._end(Decided(token, Outcome.UNDECIDED, b""))
         elif self.cut is not None or position <= self.confirmed:
             self._end(decided)

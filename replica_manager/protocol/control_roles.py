@@ -61,7 +61,7 @@ RULES: Final = {
     **dict.fromkeys(("follow_attach", "follow_detach", "follow_resume"), Rule(ADMIN, ("name",))),
     **dict.fromkeys(("follow_check", "follow_poll", "follow_report"), Rule(audit="hourly", is_for_follower=True)),
     "follow_creating": Rule(audit="hourly"),
-    "follow_retire": Rule(audit="hourly", is_for_follower=True),
+    **dict.fromkeys(("follow_retire", "follow_assure"), Rule(audit="hourly", is_for_follower=True)),
     "halt_roll": Rule(ADMIN, ("reason",)),
     "inject": Rule(ADMIN, ("fault", "domain")),
     "leave": Rule(ADMIN),

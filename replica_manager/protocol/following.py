@@ -44,6 +44,8 @@ class StandbyStatus(Struct, frozen=True):
     """Whether this server refuses clients, because the standby takes over."""
     is_creating: bool = False
     """Whether `spare standby create` is at work, so that a lag and a missing follower are no faults."""
+    is_checked: bool = True
+    """Whether a follower has confirmed, since this server started, that the cell continues the standby's history."""
 
 
 class Question(Struct, frozen=True):
@@ -95,6 +97,19 @@ class Standing(Struct, frozen=True):
     images: Images = ()
     foreign_image: Text = ""
     """One of its images that the standby has never run. The server offers no updates meanwhile."""
+    waits: bool | None = None
+    """Whether its membership makes replies wait. Release 0.4.0 does not say."""
+    complete_at: Position | None = None
+    """In a standby: the lowest `Assurance.position` since this server started."""
+
+
+class Assurance(Struct, frozen=True):
+    """The parameters of `follow_assure`, which a standby's server keeps only in memory (Y11)."""
+
+    position: Position | None
+    """The primary was there, and its replies waited. None withdraws all earlier assurances."""
+    runs: tuple[Digest, ...] = ()
+    """The standby's servers that were running before the primary was asked."""
 
 
 class Progress(Struct, frozen=True):

@@ -23,6 +23,10 @@ def state_of(standby: StandbyStatus, lag_alarm_s: float) -> str:
 def describe(standby: StandbyStatus, state: str) -> str:
     """Return a sentence about a standby in this state."""
     name, lag = f"standby {standby.name}", f"is {_span(standby.lag_s)} behind" if standby.lag_s else "is up to date"
+    if not standby.lag_s and not standby.is_checked:
+        lag = "has not been compared with this cell since its start"
+    elif not standby.lag_s and standby.problem:
+        lag = "was up to date when it was last reached"
     match state:
         case "taken_over":
             return f"{name} takes this cell's place, and this cell refuses clients"

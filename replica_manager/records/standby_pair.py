@@ -8,18 +8,24 @@ import contextlib
 import fcntl
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
 import msgspec
 
+from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
+from replica_manager.config.paths import SERVED_MARK, CellPaths, key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.chain import Link
 from replica_manager.system.durable_files import replace_file
 
-Phase = Literal["creating", "following", "promoting", "promoted", "detaching", "detached"]
+if TYPE_CHECKING:
+    from agreement.pbft.membership import Pairing
+
+Phase = Literal["creating", "following", "detaching", "detached", "promoting", "promoted"]
+"""Of two copies of a record, the one whose phase comes later here counts."""
 
 
 class StandbyError(ControlError):
@@ -50,13 +56,17 @@ class Pair(msgspec.Struct, frozen=True):
     clients: tuple[str, ...] = ()
     """The names under which the standby admits the primary's proxies."""
     is_lossless: bool = False
-    """Whether the standby has every acknowledged write, because replies wait or a planned switch has copied all."""
+    """Whether replies have begun to wait. From the promotion on: whether it was shown to lose nothing (Y11)."""
     is_fenced: bool = False
     """Whether all servers of the primary are known to refuse clients after the promotion."""
     last_position: Position = 0
     """How far the standby is known to have copied. A promotion with an earlier cut loses writes."""
     images: tuple[str, ...] = ()
     """What the standby ran when it was created."""
+    has_stopped: bool = False
+    """Whether a planned switch has stopped the primary's writes at `last_position`."""
+    has_diverged: bool = False
+    """Whether the promotion has found the primary in another history, so that sequence numbers say nothing."""
 
     @property
     def is_chosen(self) -> bool:
@@ -84,6 +94,69 @@ def choose(pair: Pair, choice: Literal["promoting", "detaching"]) -> Pair:
     if not pair.is_promoted and choice == "promoting":
         raise StandbyError(f"cell {pair.standby} has been detached", "run `spare standby create` again")
     return pair
+
+
+class Records(NamedTuple):
+    """The last pairs in which a cell was the primary, and the standby. No method does I/O."""
+
+    own: Pair | None = None
+    followed: Pair | None = None
+
+    def updated(self, name: str, other: "Records") -> "Records":
+        """Return what counts for the cell `name`, given another cell's records. Any of the files may be outdated."""
+        own = _newer(self.own, other.followed if other.followed and other.followed.primary == name else None)
+        followed = _newer(self.followed, other.own if other.own and other.own.standby == name else None)
+        if own and followed:
+            if followed.history > own.history and (followed.phase == "following" or followed.is_promoted):
+                own = None  # The cell's state has been replaced since.
+            elif own.history > followed.history and followed.phase not in ("promoted", "detached"):
+                followed = None  # The cell has served since.
+        return Records(own, followed)
+
+    def require_may_start(self, *, fresh: bool, waits: bool | None = None, is_standby: bool | None = None) -> None:
+        """Raise `StandbyError` if a start would give the cell a role that it no longer has, or break up its pair.
+
+        `waits` and `is_standby` say whether the cell's state waits for a standby, and whether it began as the standby
+        in `followed`. They are None if that is unknown.
+        """
+        own, followed = self
+        if fresh:
+            if not (followed and followed.phase == "creating"):
+                self.require_unpaired()
+        elif own and own.is_promoted:
+            hint = f"make it a standby with `spare standby create` in the directory of {own.standby}"
+            hint = hint if own.phase == "promoted" else "finish the promotion with `spare standby promote`"
+            message = f"cell {own.primary} must not serve, because its standby {own.standby} has been promoted"
+            raise StandbyError(message, hint)
+        elif own and own.phase == "following" and own.is_lossless and waits is False:
+            message = f"cell {own.primary} must wait for its standby {own.standby}, but its files are of another time"
+            raise StandbyError(message, "run `spare standby promote`, or `spare standby detach` to keep this state")
+        elif followed and followed.phase == "following" and is_standby is False:
+            message = f"cell {followed.standby} is the standby of {followed.primary}, but its files are not"
+            hint = f"run `spare standby detach` in the directory of {followed.primary}, and create the standby again"
+            raise StandbyError(message, hint)
+
+    def require_unpaired(self) -> None:
+        """Raise `StandbyError` if the cell must not begin a new history, as in a restore, an import or an upgrade."""
+        own, followed = self
+        if own and own.is_promoted:
+            hint = "to use it as a separate cell, delete *.standby.json and *.primary.json beside its cell file"
+            raise StandbyError(f"cell {own.primary} has been replaced by its standby {own.standby}", hint)
+        if own and not own.is_chosen:
+            hint = "run `spare standby detach` first, and `spare standby create` afterwards"
+            raise StandbyError(f"the standby {own.standby} could not follow cell {own.primary} to another state", hint)
+        if followed and followed.phase == "following":
+            hint = f"run `spare standby promote` or `spare standby detach` in the directory of {followed.primary} first"
+            raise StandbyError(f"cell {followed.standby} is the standby of {followed.primary}", hint)
+
+
+def _newer(one: Pair | None, other: Pair | None) -> Pair | None:
+    if one is None or other is None:
+        return one or other
+    found = max(one, other, key=lambda pair: (pair.history, get_args(Phase).index(pair.phase), pair.has_stopped))
+    if one.history == other.history and one.is_chosen and other.is_chosen and one.is_promoted != other.is_promoted:
+        return msgspec.structs.replace(found, is_lossless=False)
+    return found
 
 
 @contextlib.contextmanager
@@ -114,6 +187,11 @@ def primary_record(standby: Config) -> Path:
     return standby.path.with_suffix(".primary.json")
 
 
+def cut_record(standby: Config) -> Path:
+    """Return the file that shows the promotion of a standby in the default mode."""
+    return standby.path.with_suffix(".cut.json")
+
+
 def as_primary(config: Config) -> Pair | None:
     """Return the last pair in which the cell was the primary. Raises `StandbyError`."""
     pair = _read(standby_record(config))
@@ -131,43 +209,61 @@ def other_cell(config: Config, pair: Pair) -> Config:
     is_primary = config.cell.name == pair.primary
     name, relative = (pair.standby, pair.standby_file) if is_primary else (pair.primary, pair.primary_file)
     file = config.path.resolve().parent / relative
-    if file.exists() and (other := load(file)).cell.name == name:
+    if file.is_file() and (other := load(file)).cell.name == name:
         return other
     hint = f"if a directory has moved, repeat `spare standby create` for {pair.primary} with the standby's current path"
     raise StandbyError(f"cell {name} is no longer at {file}", hint)
 
 
-def write_pair(pair: Pair, primary: Config, standby: Config | None) -> Pair:
-    """Store the record durably, and return it. Raises `OSError`."""
-    for file in (standby_record(primary), *([primary_record(standby)] if standby else [])):
+def write_pair(pair: Pair, primary: Config | None, standby: Config | None) -> Pair:
+    """Store the record durably for the given cells, and return it. Raises `OSError`."""
+    for file in filter(
+        None, (standby_record(primary) if primary else None, primary_record(standby) if standby else None)
+    ):
         replace_file(file, msgspec.json.format(msgspec.json.encode(pair)) + b"\n")
     return pair
 
 
+def records_of(config: Config) -> Records:
+    """Return a cell's records, brought up to date with the other cells' copies if those can be read."""
+    name, found = config.cell.name, Records(as_primary(config), as_standby(config))
+    for pair in filter(None, found):
+        with contextlib.suppress(ConfigError, StandbyError, OSError):
+            other = other_cell(config, pair)
+            found = found.updated(name, Records(as_primary(other), as_standby(other)))
+    return found.updated(name, Records())
+
+
+def trusted_pairing(config: Config) -> "Pairing | None":
+    """Return the pairing of the newest membership in the cell's key directory, if there is one."""
+    from replica_manager.config.signing_files import read_membership, read_trust
+
+    try:
+        first = read_membership(directory := key_directory(config))
+        handovers = read_trust(directory, first).handovers
+    except ControlError:
+        return None
+    return (handovers[-1].state.membership if handovers else first).pairing
+
+
 def require_may_start(config: Config, *, fresh: bool) -> None:
-    """Raise `StandbyError` for a former primary, and if `fresh` would replace the state of a cell in a pair."""
-    name, own, followed = config.cell.name, as_primary(config), as_standby(config)
-    if fresh and followed and followed.phase == "creating":
-        return
-    if own and own.is_promoted and not fresh:
-        hint = f"make it a standby with `spare standby create` in the directory of {own.standby}"
-        raise StandbyError(f"cell {name} must not serve, because its standby {own.standby} has been promoted", hint)
-    if fresh:
-        require_unpaired(config)
+    """See `Records.require_may_start`."""
+    own, followed = records = records_of(config)
+    pairing = trusted_pairing(config) if any(one and one.primary_id for one in (own, followed)) else None
+    paths, waits, is_standby = CellPaths.of(config), None, None
+    if config.cell.kind == "one-machine" and any(records) and (paths.state_dir / SERVED_MARK).exists():
+        waits = pairing.awaits is not None if pairing else None
+        if followed and pairing:
+            is_standby = pairing.source is not None and pairing.source.start.chain.hex() == followed.history
+        elif followed and not followed.primary_id:
+            files = (cut_record(config), *(paths.standby_notes(one.id) for one in config.server))
+            is_standby = any(one.exists() and followed.history.encode() in one.read_bytes() for one in files)
+    records.require_may_start(fresh=fresh, waits=waits, is_standby=is_standby)
 
 
 def require_unpaired(config: Config) -> None:
-    """Raise `StandbyError` if the cell must not begin a new history, as in a restore, an import or an upgrade."""
-    name, own, followed = config.cell.name, as_primary(config), as_standby(config)
-    if own and own.is_promoted:
-        hint = f"to use it as a separate cell, delete {standby_record(config)}"
-        raise StandbyError(f"cell {name} has been replaced by its standby {own.standby}", hint)
-    if own and not own.is_chosen:
-        hint = "run `spare standby detach` first, and `spare standby create` afterwards"
-        raise StandbyError(f"the standby {own.standby} could not follow cell {name} to another state", hint)
-    if followed and followed.phase == "following":
-        hint = f"run `spare standby promote` or `spare standby detach` in the directory of {followed.primary} first"
-        raise StandbyError(f"cell {name} is the standby of {followed.primary}", hint)
+    """See `Records.require_unpaired`."""
+    records_of(config).require_unpaired()
 
 
 def _read(file: Path) -> Pair | None:

@@ -47,12 +47,12 @@ def test_one_server_of_a_standby_vouches_for_no_image(make_cell: MakeCell, monke
 
 def test_an_outdated_position_is_not_refused_for_good(make_cell: MakeCell, monkeypatch: pytest.MonkeyPatch) -> None:
     """A liar and a server that lags can state one while the others are slow."""
-    (a, b, _), stated = pair(make_cell, "pbft"), VotingTarget.stated_position
+    (a, b, _), stated = pair(make_cell, "pbft"), VotingTarget.look
     with following_here(a, b):
         copied(a, "first")
     a.ok("cell", "down")
     a.ok("cell", "up")
     outdated = [as_primary(a.config).base]
-    monkeypatch.setattr(VotingTarget, "stated_position", lambda self: outdated.pop() if outdated else stated(self))
+    monkeypatch.setattr(VotingTarget, "look", lambda self: outdated.pop() if outdated else stated(self))
     with following_here(a, b):
         copied(a, "second")

@@ -162,6 +162,8 @@ class _Assembly:
             until_logged=self._until_logged,
             images=server.domains.images,
             has_handed_over=lambda: core.membership.pairing.role is Role.ENDED,
+            waits=lambda: core.membership.pairing.awaits is not None,
+            on_checked=server.on_history_checked,
         )
         self._standby = StandbySource(
             config, self._id, host, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss

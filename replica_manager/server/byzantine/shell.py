@@ -97,7 +97,7 @@ class ByzantineServer:
         self.started_s = time.monotonic()
         self.awaits_import = False
         """Whether a domain that boots must be filled from the state file."""
-        self.is_running = self._is_flush_due = self._has_answered = False
+        self.is_running = self._is_flush_due = self._has_answered = self._is_history_checked = False
         self._loop = asyncio.get_running_loop()
 
     def begin(self) -> None:
@@ -148,12 +148,21 @@ class ByzantineServer:
 
     def on_client_message(self, client: str, message: ToServer) -> None:
         """See `LinkHandler`."""
-        if self.pause.is_paused:
+        if self.pause.is_paused or self._may_reuse_positions:
             if isinstance(message, Reads):
                 self.links.send(client, ReadsRefused(message.random))
             return  # the client repeats any other message
         if objection := self.core.on_client(client, message, monotonic_ms()):
             self.links.shut_out(client, objection)
+
+    def on_history_checked(self, is_checked: bool) -> None:
+        """See `standby_source.Host.on_checked`."""
+        self._is_history_checked = is_checked
+
+    @property
+    def _may_reuse_positions(self) -> bool:
+        """Y10: if the cell's files were put back, the standby has confirmed its next positions for other writes."""
+        return not self._is_history_checked and self.core.membership.pairing.awaits is not None
 
     def on_handover(self, handover: Handover) -> None:
         """See `LinkHandler`."""
@@ -240,7 +249,7 @@ class ByzantineServer:
             mark_served(CellPaths.of(self.config).state_dir)
             self._has_answered = True
         # A faulty server could still have a client's request ordered, after the export for which this one is paused.
-        for client, reply in () if self.pause.is_drained else output.replies:
+        for client, reply in () if self.pause.is_drained or self._may_reuse_positions else output.replies:
             links.reply_with_sequence(client, reply, self.core.sequence_of)
         links.flush()
 

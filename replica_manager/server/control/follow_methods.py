@@ -5,7 +5,7 @@ from collections.abc import Callable
 import msgspec
 
 from replica_manager.protocol.archiving import Digest
-from replica_manager.protocol.following import Progress, Question, Text
+from replica_manager.protocol.following import Assurance, Progress, Question, Text
 from replica_manager.server.control.control_socket import Handler, checked_parameters
 from replica_manager.server.storage.standby_source import StandbySource
 
@@ -31,6 +31,7 @@ def follow_handlers(source: StandbySource, is_serving: Callable[[], bool]) -> di
             order(given).history, is_retired=True, drains=order(given).drains, name=order(given).name
         ),
         "follow_resume": lambda given: source.retire(order(given).history, is_retired=False),
+        "follow_assure": lambda given: source.assure(checked_parameters(given, Assurance, "follow_assure")),
         "follow_check": lambda given: source.check(checked_parameters(given, Question, "follow_check"), is_serving()),
         "follow_poll": lambda given: source.poll(checked_parameters(given, Question, "follow_poll")),
         "follow_report": lambda given: source.report(checked_parameters(given, Progress, "follow_report")),

@@ -25,6 +25,7 @@ from replica_manager.protocol.following import (
     LEASE_S,
     POLL_S,
     TEXT_LENGTH_MAX,
+    Assurance,
     Offer,
     Progress,
     Question,
@@ -63,6 +64,9 @@ class Host(NamedTuple):
     """In the default mode, a reply may leave before the earlier requests are stable, so it can be beyond `position`."""
     has_handed_over: Callable[[], bool] = bool
     """With `pbft` and `rebft`, a planned switch ends the service by a new membership, and retires no server."""
+    waits: Callable[[], bool] = bool
+    on_checked: Callable[[bool], object] = bool
+    """Gets `StandbyStatus.is_checked`, which is false at first. Without it, a waiting cell answers no client (Y10)."""
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -110,7 +114,8 @@ class StandbySource:
         if self._note.lacking[0] > self._note.copied:
             position, since_s = self._note.lacking
             self._samples.append((position, time.monotonic() - max(0.0, time.time() - since_s)))
-        self._creating_until_s = 0.0
+        self._creating_until_s, self._is_checked = 0.0, False
+        self._complete_at: int | None = None
         self._progress: Progress | None = None
         self._reported_s, self._lock, self._stack = time.monotonic(), asyncio.Lock(), contextlib.AsyncExitStack()
         stack.push_async_callback(self._stack.aclose)
@@ -187,7 +192,9 @@ class StandbySource:
         if last is not None:
             found = replace(found, follower=last.follower, refusal=last.refusal, problem=last.problem)
         is_retired = note.is_retired or self._host.has_handed_over()
-        return replace(found, is_retired=is_retired, is_creating=now_s < self._creating_until_s)
+        return replace(
+            found, is_retired=is_retired, is_creating=now_s < self._creating_until_s, is_checked=self._is_checked
+        )
 
     # -- for the operator ------------------------------------------------------------------------------------------
 
@@ -231,6 +238,7 @@ class StandbySource:
             await asyncio.to_thread(replace_file, self._file, msgspec.json.encode(note))
             if note.history != self._note.history:
                 self._progress, self._reported_s, self._samples = None, time.monotonic(), []
+                self._set_checked(False)
             if Link(note.copied, note.chain) not in self._links:
                 self._links = deque(maxlen=LINKS_MAX)
             self._note, self._samples = note, [one for one in self._samples if one[0] > note.copied]
@@ -262,6 +270,19 @@ class StandbySource:
             images = tuple(dict.fromkeys((*in_use, *progress.images, *note.images)))
             await self._store(replace(note, images=images[:IMAGES_MAX]))
             self._progress, self._reported_s = progress, time.monotonic()
+            if progress.chain or progress.refusal == "history":
+                self._set_checked(progress.refusal != "history")
+
+    def _set_checked(self, is_checked: bool) -> None:
+        self._is_checked = is_checked
+        self._host.on_checked(is_checked)
+
+    def assure(self, assurance: Assurance) -> None:
+        """In a standby, note from which position on it has every acknowledged write."""
+        if assurance.position is None:
+            self._complete_at, self._run = None, secrets.token_hex(32)  # An assurance on its way must not count.
+        elif self._run in assurance.runs and (self._complete_at is None or assurance.position < self._complete_at):
+            self._complete_at = assurance.position
 
     def _is_over(self, history: str) -> bool:
         """The name of a later history is greater."""
@@ -279,8 +300,8 @@ class StandbySource:
         relation, archive, host = await self._relation(question), self._archive, self._host
         lacks_next = archive is not None and await archive.lacks(question.after + 1)
         service = host.service()[:TEXT_LENGTH_MAX]
-        images = host.images(), self._foreign_image
-        return Standing(relation, self._run, is_serving, service, self.position, lacks_next, self.status(), *images)
+        rest = host.images(), self._foreign_image, host.waits(), self._complete_at
+        return Standing(relation, self._run, is_serving, service, self.position, lacks_next, self.status(), *rest)
 
     async def poll(self, question: Question) -> Offer:
         """Return what follows a link as soon as there is something, or an empty offer after `POLL_S`."""

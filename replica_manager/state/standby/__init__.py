@@ -2,6 +2,6 @@
 
 In: the updates that the primary's servers keep for the standby.
 Out: ranges of updates for a `Target`, and reports to the primary's servers.
-Owns: the follower, and the procedures behind `spare standby`.
+Owns: the follower, the `decisions` of `spare standby`, and the `procedures` that carry them out.
 Never: applies an update behind a gap, of another history, or on the word of servers that may lie.
 """

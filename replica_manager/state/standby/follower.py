@@ -26,8 +26,9 @@ from replica_manager.records.archive.chain import Link
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import Pair, as_standby
 from replica_manager.state.backups.collecting import voters_of
+from replica_manager.state.standby.decisions import may_fence
 from replica_manager.state.standby.images import Running, running_on
-from replica_manager.state.standby.judgement import Judgement, judge, rival_of
+from replica_manager.state.standby.judgement import Judgement, assurance_for, judge, rival_of
 from replica_manager.state.standby.primary import Connections, Updates, Voters
 from replica_manager.state.standby.target import Promoted, Refused, Target
 
@@ -61,7 +62,7 @@ class Follower:
         """Follow until `stop` is set, or the standby is detached. Raises `Promoted`."""
         threads = [start_thread(self._watch), start_thread(self._learn_voters)]
         if self._running is None:
-            threads.append(start_thread(self._learn_images))
+            threads += [start_thread(self._learn_images), start_thread(self._keep_assuring)]
         for thread in threads:
             thread.add_done_callback(lambda _: self.stop.set())
         try:
@@ -80,10 +81,11 @@ class Follower:
             with contextlib.closing(self._target):
                 self._copy()
         except (ControlError, OSError) as error:
-            # In the default mode, a cell that was started in the standby's place looks like a promoted one.
-            if isinstance(error, Promoted) and (self._pair.primary_id or self._recorded().is_promoted):
+            if isinstance(error, Promoted) and may_fence(self._recorded()):
                 raise
             self._trouble = Judgement(False, error.kind if isinstance(error, Refused) else "", str(error))
+            if isinstance(error, Promoted):
+                self._trouble = Judgement(problem=f"cell {self._pair.standby} no longer runs as a standby")
             self.stop.wait(self._round_s)
         finally:
             self._link = None
@@ -134,6 +136,16 @@ class Follower:
             while not self.stop.is_set():
                 self._running = running_on(self._standby, servers)
                 self.stop.wait(self._round_s)
+
+    def _keep_assuring(self) -> None:
+        """Tell the standby's servers whether replies wait for them, and since when (Y11)."""
+        with (
+            contextlib.closing(Connections(self._primary)) as own,
+            contextlib.closing(Connections(self._standby)) as other,
+        ):
+            while not self.stop.wait(self._round_s):
+                if (voters := self._voters) and (link := self._link):
+                    assure(own, voters, other, self._pair, link)
 
     def _watch(self) -> None:
         with contextlib.closing(self._connections), self._standby.path.open() as file:
@@ -193,13 +205,24 @@ class Follower:
             self._report(text)
 
 
-def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False) -> tuple[dict[int, int], list[int]]:
+def assure(primary: Connections, voters: Voters, standby: Connections, pair: Pair, link: Link) -> None:
+    """Give or withdraw an `Assurance`. The standby is asked first, so the position covers all that it may have lost."""
+    found = standby.call_all(standby.everyone, Standing, "follow_check", **asdict(Question("", 0, ""))).values()
+    standings = primary.call_all(voters, Standing, "follow_check", **asdict(Question(pair.history, *link)))
+    if assurance := assurance_for(found, standings, voters.needed):
+        standby.call_all(standby.everyone, NoneType, "follow_assure", **asdict(assurance))
+
+
+def retire(
+    primary: Config, pair: Pair, limit_s: float, *, drains: bool = False, is_forced: bool = False
+) -> tuple[dict[int, int], list[int]]:
     """Make the primary's servers refuse clients for good. Return their positions, and those that may still serve."""
-    everyone = Voters(tuple(one.id for one in primary.server), 1)
     with contextlib.closing(Connections(primary, limit_s)) as servers:
-        positions = servers.call_all(everyone, int, "follow_retire", limit_s, history=pair.history, drains=drains)
+        positions = servers.call_all(
+            servers.everyone, int, "follow_retire", limit_s, history=pair.history, drains=drains
+        )
         codes = {server: one.code if isinstance(one, RequestRefused) else "" for server, one in servers.errors.items()}
-        if len(positions) < fault_model(primary.cell).confirmations:  # A new cell may have taken these addresses.
+        if len(positions) < fault_model(primary.cell).confirmations and not is_forced:  # It may be a new cell.
             return positions, [server for server, code in codes.items() if code not in ("no_effect", "not_found")]
         # A server that has lost its disk knows of no standby, but serves the same history as the others.
         blank = Voters(tuple(server for server, code in codes.items() if code == "no_effect"), 1)
@@ -207,6 +230,12 @@ def retire(primary: Config, pair: Pair, limit_s: float, *, drains: bool = False)
             blank, int, "follow_retire", limit_s, history=pair.history, drains=drains, name=pair.standby
         )
     return positions, [server for server in codes if server not in positions]
+
+
+def is_followed_here(standby: Config) -> bool:
+    """Return whether a follower of this standby runs on this machine."""
+    with standby.path.open() as file:
+        return not _try_lock(file.fileno())
 
 
 def follower_name(cell_file: Path) -> str:

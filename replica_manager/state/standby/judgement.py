@@ -5,10 +5,11 @@ or are silent therefore cause none while `needed` correct ones can continue.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from replica_manager.protocol.following import LEASE_S, Refusal, Standing
+from replica_manager.admin.byzantine.verdict import reached
+from replica_manager.protocol.following import LEASE_S, Assurance, Refusal, Standing
 
 
 class Judgement(NamedTuple):
@@ -47,6 +48,21 @@ def judge(standings: Mapping[int, Standing], server_count: int, needed: int, pos
         return Judgement(False, "gap", f"the primary has lost the updates around sequence {position}, as in a crash")
     cause = "it was restored or upgraded, or its files were put back from a copy"
     return Judgement(False, "history", f"the primary does not continue from position {position}: {cause}")
+
+
+def stated_waiting(standings: Mapping[int, Standing], needed: int) -> bool | None:
+    """Return whether the primary's replies wait for a standby, or None if too few servers say."""
+    counts = Counter(one.waits for one in standings.values())
+    return True if counts[True] >= needed else False if counts[False] >= needed else None
+
+
+def assurance_for(standby: Collection[Standing], primary: Mapping[int, Standing], needed: int) -> Assurance | None:
+    """Return what the standby's servers need to be told, given the primary's answers about its link (Y11)."""
+    if (waits := stated_waiting(primary, needed)) is False:
+        return Assurance(None) if any(one.complete_at is not None for one in standby) else None
+    positions = [one.position for one in primary.values() if one.relation == "confirms" and one.waits]
+    runs = tuple(one.run for one in standby if one.complete_at is None)
+    return Assurance(reached(positions, needed), runs) if waits and runs and len(positions) >= needed else None
 
 
 def blocking_image(foreign: Sequence[str], needed: int) -> str:

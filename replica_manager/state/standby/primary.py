@@ -42,6 +42,7 @@ class Connections:
         self._config, self._timeout_s, self._is_closed = config, timeout_s, False
         self._idle: dict[int, ControlClient | None] = dict.fromkeys(one.id for one in config.server)
         """A server is missing while a call to it is open."""
+        self.everyone = Voters(tuple(self._idle), 1)
         self.errors: dict[int, ControlError] = {}
         """Of the last `call_all`."""
 

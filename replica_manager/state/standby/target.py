@@ -43,7 +43,10 @@ class Target(Protocol):
         The standby is then at `start.extended(segment.records, segment.through)`.
         """
 
-    def rehearse(self) -> int:
+    def look(self) -> Link:
+        """Like `position`, while a follower may run. Raises `Promoted` only on evidence, and otherwise `Refused`."""
+
+    def rehearse(self, *, needs_majority: bool = True) -> int:
         """Check that the standby could be promoted, and return its position. Raises `Promoted`. A follower may run."""
 
     def promote(self) -> int:

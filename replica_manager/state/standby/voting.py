@@ -56,7 +56,7 @@ class VotingTarget:
         """See `Target`."""
         client = self._session.client if self._session else None
         if client is None or client.membership.is_serving or len(client.core.connected) < client.membership.weak_count:
-            self._link = self.stated_position()
+            self._link = self.look()
             self._session = self._session or _Session(self._new_client())
         return self._link
 
@@ -64,8 +64,8 @@ class VotingTarget:
         credentials = Credentials.read(key_directory(config := self._config), FOLLOWER)
         return VotingClient(credentials, client_ports(config), settings_of(config), new_socket=self._new_socket)
 
-    def stated_position(self) -> Link:
-        """Like `position`, without using the follower's key, for which a server keeps only one link."""
+    def look(self) -> Link:
+        """See `Target`. It does not use the follower's key, for which a server keeps only one link."""
         membership, name = self._standby_membership(), self._config.cell.name
         stated = self._statements(membership)
         counts = Counter(Link(one.position, one.chain.hex()) for one in stated.values())
@@ -99,19 +99,23 @@ class VotingTarget:
                 raise Refused("history", message) if refusal == following.OTHER_HISTORY else StandbyError(message)
             self._link = end
 
-    def rehearse(self) -> int:
+    def rehearse(self, *, needs_majority: bool = True) -> int:
         """See `Target`. A new epoch needs all that a promotion does: the operator's key, a quorum, and its domains."""
         config, membership = self._config, self._standby_membership()
-        if not membership.is_quorum(stated := self._statements(membership)):
-            message = f"cell {config.cell.name} could not serve: only {len(stated)} of its servers answer"
-            raise StandbyError(message, "see its `spare status`, and then repeat the command")
+        self._require_quorum(membership)
         copied = change_pairing(config, epoch_min=membership.epoch + 1).copied
         assert copied is not None
         return copied.position
 
+    def _require_quorum(self, membership: Membership) -> None:
+        if not membership.is_quorum(stated := self._statements(membership)):
+            message = f"cell {self._config.cell.name} could not serve: only {len(stated)} of its servers answer"
+            raise StandbyError(message, "see its `spare status`, and then repeat the command")
+
     def promote(self) -> int:
         """See `Target`."""
-        self._membership()
+        if (membership := self._membership()).is_serving:
+            self._require_quorum(membership)
         copied = change_pairing(self._config, role=Role.SERVING).copied
         assert copied is not None
         return copied.position

@@ -10,7 +10,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.byzantine.verdict import checked
-from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.cell_view import look, look_at_servers
 from replica_manager.admin.connections import connect
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.members import in_parallel
@@ -23,7 +23,7 @@ from replica_manager.protocol.modes import mode_of
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import Segment, encode_head, encode_records
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import Pair, StandbyError
+from replica_manager.records.standby_pair import Pair, StandbyError, cut_record
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.standby.target import Promoted, Refused
 from replica_manager.system.durable_files import replace_file
@@ -43,7 +43,7 @@ class WarmTarget:
         """`start` replaces the standby's cell by a new one that imports a state."""
         self._config, self._pair, self._report, self._start = config, pair, report, start
         self._servers = [one.id for one in config.server]
-        self._cut_file = config.path.with_suffix(".cut.json")
+        self._cut_file = cut_record(config)
         self._limit_s = (config.timeouts.boot_ms + config.timeouts.state_ms) / 1000
         self._appliers: dict[int, Progress] = {}
         self._errors: dict[int, ControlError] = {}
@@ -81,7 +81,29 @@ class WarmTarget:
         if not taken:
             raise self._failure("no server of the standby takes the updates")
 
-    def rehearse(self) -> int:
+    def look(self) -> Link:
+        """See `Target`."""
+        self._survey()
+        self._require_cut(self._recorded_cut())
+        if self._has_manager or any(one.is_sealed for one in self._appliers.values()):
+            raise Promoted(f"cell {self._config.cell.name} has been promoted")
+        place = self._furthest()
+        return Link(place.through, place.chain)
+
+    def _require_cut(self, cut: Cut | None) -> None:
+        if cut is None and self._has_manager:
+            message = f"cell {self._config.cell.name} is no standby, and {self._cut_file} does not show its promotion"
+            raise Refused("history", message, "copy that file from the workstation that has promoted it")
+
+    def _minority(self, servers: Collection[int]) -> str:
+        """Say why these servers and the witnesses could not agree. A witness that has lost its disk has no vote."""
+        config, count = self._config, len(servers)
+        if 2 * count <= (total := len(config.server) + len(config.witness)):
+            count += sum(one["incarnation"] == 1 for one in look(config).witness_answers.values())
+        text = f"cell {config.cell.name} could not serve: {count} of its {total} members are no majority"
+        return text * (2 * count <= total)
+
+    def rehearse(self, *, needs_majority: bool = True) -> int:
         """See `Target`. Updates keep arriving, so the servers need not be current at the same moment."""
         goal, counts, timer = self.position().through, dict[int, int](), LoadTimer(self._limit_s)
         while True:
@@ -90,7 +112,8 @@ class WarmTarget:
                     self._errors[server] = StandbyError("its disk is full")
                 elif one.place.through >= goal and one.current_count > counts.get(server, 0):
                     counts[server] = one.current_count
-            if not (shortage := self._shortage(counts.values(), goal)):
+            shortage = self._shortage(counts.values(), goal) or (self._minority(counts) if needs_majority else "")
+            if not shortage:
                 return goal
             failure = self._failure(shortage)
             time.sleep(POLL_S)
@@ -106,9 +129,9 @@ class WarmTarget:
         """See `Target`. A server that has missed the promotion joins the cell when this is repeated."""
         cut = self._recorded_cut()
         self._survey()
-        if cut is None and self._has_manager:
-            message = f"cell {self._config.cell.name} is no standby, and {self._cut_file} does not show its promotion"
-            raise StandbyError(message, "copy that file from the workstation that has promoted it")
+        self._require_cut(cut)
+        if sum(not one.is_sealed for one in self._appliers.values()) == len(self._servers):
+            cut = None  # A seal precedes the cut, so all servers were put back to a time before it.
         if cut is None:
             self._prepare(None)  # before the seal, so that following continues after a refusal
         if not self._ask(self._appliers, lambda _, client: client.call("applier_seal"), SEND_S) and cut is None:

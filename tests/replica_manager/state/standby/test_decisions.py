@@ -126,7 +126,7 @@ def test_a_promotion_gives_writes_up_early_only_for_a_known_problem(
     follower = SimpleNamespace(run=int, copied=-1, obstacle=Judgement(problem=problem), stop=stop)
     monkeypatch.setattr(procedures, "Follower", lambda *_: follower)
     monkeypatch.setattr(procedures, "time", SimpleNamespace(monotonic=lambda: len(waits)))
-    monkeypatch.setattr(procedures.Cells, "_target", lambda *_: None)
+    monkeypatch.setattr(procedures.Cells, "target", lambda *_: None)
     with pytest.raises(StandbyError, match="does not reach"):
-        procedures.Cells(None, None, print)._catch_up(Pair("", "a", "b", ""), 1, procedures.SALVAGE_S)
+        procedures.Cells(None, object(), print).copy(Pair("", "a", "b", ""), 1, is_patient=False)
     assert len(waits) == limit_s + 1
