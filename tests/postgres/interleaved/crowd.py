@@ -73,7 +73,8 @@ class Crowd:
         created = owner.ask(f"CREATE SCHEMA {self._schema}; SET LOCAL search_path = {self._schema}; {SCHEMA}")
         assert not created.error, owner.message
         record = Record(time.monotonic, stage.log, PATIENCE_S / 2)
-        with subject.disturbed(chance, topics):
+        with subject.disturbed(chance, topics) as conditions:
+            stage.log(conditions)
             asyncio.run(self._run(Workload(plan, chance, record, self._connect)))
         Judge(record, Conditions(subject.concurrent_writers, subject.idle_s)).check()
         assert not owner.ask(f"DROP SCHEMA {self._schema} CASCADE").error, owner.message

@@ -1,12 +1,23 @@
 """What a history runs against."""
 
+import json
 import random
+import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from exec_wrapper.adapters.sql.limits import Limits as ReplicaLimits
+from replica_manager.proxy.postgresql.limits import Limits
+from tests.postgres.interleaved.proxy import set_limits
 from tests.postgres.plain import Environment
 from tests.postgres.replicas import CONCURRENT_WRITERS, Replicas
+from tests.simulation.sql.limits import PROXY, draw_limits, draw_replica_limits
+from tests.waiting import until
 
 
 class Subject(NamedTuple):
@@ -24,8 +35,8 @@ class Subject(NamedTuple):
     """Otherwise it is another PostgreSQL, which tests the checker."""
     topics: Sequence[str] = ()
     """Those of each crowd, instead of random ones."""
-    disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext()
-    """Sets the conditions for a crowd with these topics."""
+    disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext("default limits")
+    """Draws and sets the limits for a crowd with these topics, and describes them."""
 
 
 def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool = CONCURRENT_WRITERS) -> Subject:
@@ -33,20 +44,68 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
         replicas.do(replicas.restart if chance < 0.02 else replicas.reload if chance < 0.1 else replicas.rotate)
         replicas.distrusts_next_read = chance > 0.7
 
-    def front(seconds: float) -> Environment:
-        return replicas.environment | {"PGPORT": str(replicas.add_front(seconds, concurrent_writers))}
+    def front(seconds: float, limits: Limits) -> Environment:
+        return replicas.environment | {"PGPORT": str(replicas.add_front(seconds, concurrent_writers, limits=limits))}
 
     @contextmanager
-    def disturbed(chance: random.Random, topics: list[str]) -> Iterator[None]:
+    def disturbed(chance: random.Random, topics: list[str]) -> Iterator[str]:
+        of_proxy, of_replicas = draw_limits(chance, PROXY), draw_replica_limits(chance)
         count, replicas.orders_reads = len(replicas.differences), chance.random() < 0.25
+        set_limits(limits, of_proxy)
+        replicas.use_limits(ReplicaLimits(**of_replicas))
         try:
-            yield
+            yield f"proxy: {of_proxy}; replicas: {of_replicas}; all reads are ordered: {replicas.orders_reads}"
         finally:
             replicas.orders_reads = False
+        set_limits(limits, {})
+        replicas.use_limits(ReplicaLimits())
         if "unordered cursors" in topics:  # Their results depend on the stored order. The states must still be equal.
             del replicas.differences[count:]
 
-    return Subject(front(idle_s), idle_s, replace, front(3600), concurrent_writers, disturbed=disturbed)
+    limits = Limits()
+    return Subject(
+        front(idle_s, limits), idle_s, replace, front(3600, Limits()), concurrent_writers, disturbed=disturbed
+    )
+
+
+@contextmanager
+def cell_subject(
+    site: Path, idle_s: float, replace: Callable[[float], object], concurrent_writers: bool
+) -> Iterator[Subject]:
+    """Start two proxies for a running cell. Its replicas keep the limits of their image."""
+    with _proxy(site, idle_s) as (front, process), _proxy(site, 3600) as (patient, _):
+
+        @contextmanager
+        def disturbed(chance: random.Random, _topics: list[str]) -> Iterator[str]:
+            print(drawn := json.dumps(draw_limits(chance, PROXY)), file=process.stdin, flush=True)
+            yield f"proxy: {drawn}"
+            print("{}", file=process.stdin, flush=True)
+
+        yield Subject(front, idle_s, replace, patient, concurrent_writers, disturbed=disturbed)
+
+
+@contextmanager
+def _proxy(site: Path, idle_s: float) -> Iterator[tuple[Environment, subprocess.Popen]]:
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        host, port = unused.getsockname()
+
+    def is_listening() -> bool:
+        assert process.poll() is None, "the proxy has exited"
+        with socket.socket() as client:
+            return not client.connect_ex((host, port))
+
+    login = {"PGUSER": "app", "PGDATABASE": "app", "PGPASSWORD": (site / "secrets/password").read_text().strip()}
+    command = [sys.executable, "-m", set_limits.__module__, "proxy", f"--config={site / 'spare.toml'}"]
+    command += [f"--postgres-listen={host}:{port}", f"--postgres-idle-s={idle_s}", "--state-dir"]
+    with (
+        TemporaryDirectory() as state,
+        subprocess.Popen([*command, state], stdin=subprocess.PIPE, text=True) as process,
+    ):
+        try:
+            until(is_listening, "the proxy listens")
+            yield login | {"PGHOST": host, "PGPORT": str(port)}, process
+        finally:
+            process.kill()
 
 
 def plain_subject(environment: Environment) -> Subject:

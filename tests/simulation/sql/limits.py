@@ -32,6 +32,37 @@ PROXY = {
     "batch_pause_s": [0.01, 0.1],
     "batch_queries_max": [1, 2],
 }
+REPLICA = {
+    "page_bytes": [600, 1000],
+    "part_bytes": [2000, 4000],
+    "shared_bytes_max": [100, 400, 800],
+    "committed_bytes_max": [1, 300],
+    "window_bytes_max": [500, 4000],
+    "removed_bytes_max": [1, 1000],
+    "session_bytes_max": [2000],
+    "notification_bytes_max": [8000],
+    "staged_s_max": [300],
+    "reordered_bytes_max": [1, 10_000],
+    "kept_readers_max": [1, 2],
+    "idle_connections_max": [1, 3],
+    "signatures_max": [1, 2],
+    "cancellations_max": [1, 3],
+    "plans_max": [1],
+    "plan_bytes_max": [1000],
+    "sorted_bytes_max": [1, 100],
+    "merged_bytes_max": [1, 500],
+    "undo_scans_max": [0, 1],
+    "vacuum_rows_min": [1, 10],
+    "vacuum_all_rows": [50, 200],
+    "poll_s": [0.001, 0.003],
+    "detach_s": [0, 0.002],
+    "check_s": [0.001, 0.01],
+    "cancel_grace_s": [0.5],
+    "writing_wait_s": [0.001, 0.1],
+    "redo_wait_s": [0.01, 0.2],
+    "exit_s": [20],
+}
+"""Those that refuse a statement when they are crossed, such as `session_bytes_max`, stay above the workload's needs."""
 MODEL = {
     "page_bytes": [70, 120],
     "shared_rows_max": [1, 2, 3],
@@ -46,6 +77,13 @@ def draw_limits(chance: random.Random, small: dict[str, list]) -> dict[str, floa
     """Some seeds shrink only a part of the limits, because one that is always crossed hides those behind it."""
     share = chance.choice([0.15, 0.3, 0.6, 1])
     return {name: chance.choice(values) for name, values in small.items() if chance.random() < share}
+
+
+def draw_replica_limits(chance: random.Random) -> dict[str, float]:
+    """A part must have room for the commits of a round."""
+    drawn = draw_limits(chance, REPLICA)
+    smaller = ("shared_bytes_max", "committed_bytes_max") * ("part_bytes" in drawn)
+    return drawn | {name: chance.choice(REPLICA[name]) for name in smaller}
 
 
 def undrawn(limits: type, small: dict[str, list]) -> list[str]:

@@ -17,9 +17,7 @@ from tests.simulation.sql.statements import READ_COMMITTED, Lock, Statement
 
 State = dict[str, tuple]
 """The content of each row of `ROWS`, and of each other table. A commit replaces it."""
-EMPTY: State = dict.fromkeys((*sql.ROWS["a"], *sql.ROWS["b"], "copies", "deferred", "versions"), ()) | {
-    "eras": (0,)
-}
+EMPTY: State = dict.fromkeys((*sql.ROWS["a"], *sql.ROWS["b"], "copies", "deferred", "versions"), ()) | {"eras": (0,)}
 _TABLES = ["a", "b", "copies", "deferred", "versions", "eras"]
 _MODES = ["", *sql.TABLE_MODES]
 _TABLE_LOCKS = {

@@ -39,6 +39,7 @@ _MODES = [
     *(f"{level} READ ONLY" for level in (READ_COMMITTED, "REPEATABLE READ", "SERIALIZABLE")),
     *["SERIALIZABLE READ ONLY DEFERRABLE"] * 2,
 ]
+_EXPOSED = (*sql.CURSORS, *sql.ROW_LOCKS, "era", "caught_advisory")
 _ONLY_IN_BLOCKS = (*sql.CURSORS, "lock_table", "savepoint", "rollback_to", "lock_timeout", "idle_timeout")
 
 
@@ -143,12 +144,12 @@ class Workload:
         await self._ask(session, "begin", mode=chance.choice(_MODES) if self._happens("levels", 1) else READ_COMMITTED)
         for _ in range(chance.randint(1, 6)):
             if session.status == ABORTED and session.transaction.kept:
-                await self._pause()
+                await self._pause(session)
                 await self._ask(session, "rollback_to")
             if session.status != IN_BLOCK:
                 break
             await self._step(session)
-        await self._pause()
+        await self._pause(session)
         if session.status == ABORTED and not (session.transaction.kept or session.locking) and chance.random() < 0.3:
             async with self._session() as second:  # An application logs the failure before it rolls back.
                 await self._ask(second, "version")
@@ -164,11 +165,13 @@ class Workload:
                 await self._ask(second, self._chance.choice(["migrate", "version"]))
         await self._ask(holder, "commit")
 
-    async def _pause(self) -> None:
-        await asyncio.sleep(self._chance.choice(self._plan.pauses_s))
+    async def _pause(self, session: Session) -> None:
+        """A client pauses longer while it has what a replay could lose."""
+        is_exposed = session.status != IDLE and any(one.kind in _EXPOSED for one in session.transaction.kept)
+        await asyncio.sleep(max(self._chance.choices(self._plan.pauses_s, k=5 if is_exposed else 1)))
 
     async def _step(self, session: Session) -> None:
-        await self._pause()
+        await self._pause(session)
         choose, own, excluded, cursors = self._chance.choice, session.transaction, _ONLY_IN_BLOCKS, []
         if session.status == IN_BLOCK:
             excluded = (*sql.WRITES, "lock_table") if "ONLY" in own.mode else ()
