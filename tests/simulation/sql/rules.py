@@ -230,15 +230,17 @@ class Judge:
         """Another transaction must have written a row that this one has used, or the order of rows must matter."""
         own = call.transaction
         calls = own.calls[: own.calls.index(call) + own.is_strict]
-        used = {row for one in calls for row in one.statement.rows}
+        reads_latest = self._conditions.concurrent_writers and not own.is_strict
         for other in self._transactions:
             if other is own or other.has_committed is False or not _overlap(own, other):
                 continue
             if "SERIALIZABLE" in own.mode and "SERIALIZABLE" in other.mode:  # PostgreSQL then tracks whole pages.
                 return True
-            if any(
-                used.intersection(one.statement.rows) for one in other.kept if one.kind in (*sql.APPENDS, "truncate")
-            ):
+            passed = (one for one in calls if not reads_latest or one.sent_s < _end_of(other))
+            written = {
+                row for one in other.kept if one.kind in (*sql.APPENDS, "truncate") for row in one.statement.rows
+            }
+            if any(written.intersection(one.statement.rows) for one in passed):
                 return True
         return any(one.kind == "unordered_cursor" for one in calls)
 

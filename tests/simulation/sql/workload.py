@@ -153,8 +153,21 @@ class Workload:
         if session.status == ABORTED and not (session.transaction.kept or session.locking) and chance.random() < 0.3:
             async with self._session() as second:  # An application logs the failure before it rolls back.
                 await self._ask(second, "version")
+        held = [
+            one.statement for one in session.transaction.kept if any(lock.is_explicit for lock in one.statement.locks)
+        ]
+        if held and session.status == IN_BLOCK and chance.random() < 0.4:
+            await self._contend(chance.choice(held))
         if not self._happens("disconnects", 0.2):
             await self._ask(session, chance.choice(["commit"] * 5 + ["rollback"]), may_interrupt=True)
+
+    async def _contend(self, held: Statement) -> None:
+        """Ask for a lock on a second connection. Otherwise its loss would rarely be noticed."""
+        async with self._session() as rival:
+            await self._ask(rival, "begin", mode=READ_COMMITTED)
+            if not (await self._ask(rival, "lock_timeout", key=150)).error:
+                mode = "ACCESS EXCLUSIVE" if held.kind == "lock_table" else "UPDATE"
+                await self._ask(rival, held.kind, table=held.table, row=held.row, mode=mode, key=held.key)
 
     async def _migrate(self, holder: Session) -> None:
         """Hold a table lock while a second connection does what that lock permits."""
