@@ -62,10 +62,12 @@ def _started_config(config: "Config") -> "Config":
     from replica_manager.lab.up import has_running_member, stored_config
     from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
     from replica_manager.records.standby_pair import require_may_start
+    from replica_manager.state.presence import require_durable_pair
 
     require_own(config)
     require_unmoved(config)
     require_may_start(config, fresh=False)
+    require_durable_pair(config)
     started = stored_config(Path(config.cell.runtime_dir))
     if started is None or not has_running_member(config):
         raise ControlUnavailable(f"cell {config.cell.name} is not running", "start it: spare cell up")

@@ -86,7 +86,7 @@ def wrapped_progress() -> Callable[[str], None]:
 @click.command()
 @click.option("--stop", is_flag=True, help="Stop the gateways, the witnesses and the servers, in this order.")
 @click.option("--fresh", is_flag=True, help="Set the cell's state aside, and bootstrap an empty cell.")
-@click.option("--role-step", type=click.Choice(["layout", "plan", "finish"]), hidden=True)
+@click.option("--role-step", type=click.Choice(["layout", "plan", "finish", "record"]), hidden=True)
 @host_options
 @config_option
 @plan_options

@@ -151,6 +151,10 @@ def run_server_command(
 
         if vouched:
             raise click.UsageError("--without does not apply in this mode: the cell serves whenever a quorum runs")
+        if config.cell.durability != "sync":  # The supervisor restarts a server with the file as it is now.
+            from replica_manager.state.presence import require_durable_pair
+
+            require_durable_pair(config)
         run = partial(run_byzantine_server, config, server_id, bootstrap, accept_loss, imported)
     else:
         from replica_manager.server.main import run_server

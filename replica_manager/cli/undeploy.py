@@ -26,7 +26,7 @@ def undeploy(
     """Stop a cell of hosts, and remove its units and settings from them.
 
     Without --purge, the data stays on the hosts, and `spare deploy` brings the cell back. Other cells, backups, the
-    package and this machine's files are never touched. After a failure, run the command again.
+    package and this machine's files are never deleted. After a failure, run the command again.
     """
     from replica_manager.hosts import removal
 

@@ -17,6 +17,8 @@ OWNER_MARK = ".spare-cell"
 """Marks a directory that `spare cell up` created. Cell state is deleted only from marked directories."""
 SERVED_MARK = ".spare-served"
 """Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
+BOOTSTRAP_MARK = ".spare-bootstrap"
+"""Marks the state directory until a new cell was seen to serve. It is empty unless the cell imports a state."""
 FORMER_PREFIX = "former-"
 """Begins the names of the logs and disks that `lab.former_state` keeps while a new cell loads a state file."""
 SOCKET_PATH_BYTES_MAX = 107

@@ -20,8 +20,17 @@ from replica_manager.hosts.facts import HostFacts, Request, Supplies, Survey
 from replica_manager.hosts.host_keys import HostKeys
 from replica_manager.hosts.layout import host_config, layout_of, require_deployable
 from replica_manager.hosts.planner import Plan, make_plan
-from replica_manager.hosts.safety import check, leaving_out, unreachable_error, without_faulty_hosts
+from replica_manager.hosts.safety import (
+    check,
+    disks_before_bootstrap,
+    leaving_out,
+    needs_bootstrap,
+    unreachable_error,
+    without_faulty_hosts,
+)
 from replica_manager.records.standby_pair import as_standby, require_may_start
+from replica_manager.state.presence import checked_start, record_presence, recorded_presence, require_durable_pair
+from replica_manager.state.starting import Start
 from replica_manager.system.durable_files import replace_file
 
 PROGRESS_VARIABLE = "SPARE_PROGRESS_FILE"
@@ -39,18 +48,21 @@ def answer(step: str, question: bytes) -> Any:
     """Return the result of a step, as JSON values.
 
     Args:
-        step: `layout` describes the hosts, `plan` plans and prepares the workstation, and `finish` fails if a host
-            was left out.
+        step: `layout` describes the hosts, `plan` plans and prepares the workstation, `record` notes that the cell
+            is about to get a state, and `finish` fails if a host was left out.
         question: JSON with the role's variables, and what it found on each host of the play.
 
     Raises:
-        ConfigError, DeployError, ImageError, KeysError: the deployment is refused.
+        ConfigError, DeployError, ImageError, KeysError, StartRefused: the deployment is refused.
     """
     try:
         asked = msgspec.json.decode(question, type=_Question)
     except msgspec.DecodeError as error:
         raise DeployError(f"a variable of the role is invalid: {error}", "see its defaults/main.yml") from error
     request, local = asked.request, load(Path(asked.request.cell_file))
+    if step == "record":
+        record_presence(local, _report_line, has_state=True)
+        return {}
     catalog = workstation.catalog_directory(request, local)
     survey = _survey(request, {name: _facts(raw) for name, raw in asked.hosts.items()}, catalog)
     hosts_may_lie = fault_model(local.cell).liars_max > 0
@@ -60,6 +72,7 @@ def answer(step: str, question: bytes) -> Any:
             pair = as_standby(local) if hosts_may_lie and request.action == "deploy" else None
             is_created = pair is not None and pair.phase == "creating"
             require_may_start(local, fresh=request.discard_state or bool(request.state_file) or is_created)
+            require_durable_pair(local)
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}
         timeout_s = request.timeout_s or 2 * survey.config.timeouts.boot_ms // 1000
@@ -109,6 +122,7 @@ def _first_plan(survey: Survey, local: Config, catalog: Path) -> tuple[HostKeys,
 
 def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
     keys, supplies, plan = _first_plan(survey, local, catalog)
+    _check_presence(survey, local)
     steps, package = plan.steps, supplies.package.path if supplies.package else ""
     _report(steps=steps, notes=plan.notes, goal=plan.goal)
     if plan.is_preparation:
@@ -119,6 +133,19 @@ def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
     return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package, "retired_key": retired_key}
 
 
+def _check_presence(survey: Survey, local: Config) -> None:
+    """Refuse to bootstrap a cell that has lost its state, and bring the workstation's record up to date."""
+    request = survey.request
+    if needs_bootstrap(survey):
+        fresh, imports = request.discard_state, bool(request.state_file)
+        start = checked_start(local, disks_before_bootstrap(survey), fresh=fresh, imports=imports)
+        if start is Start.EMPTY and not (fresh or request.dry_run) and recorded_presence(local) is None:
+            # If this deployment fails, the keys that it creates must not pass for those of an earlier release.
+            record_presence(local, _report_line, has_state=False)
+    elif not request.dry_run and any(survey.of(member).has_state for member in survey.members):
+        record_presence(local, _report_line, has_state=True)
+
+
 def _supplies(survey: Survey, keys: HostKeys, catalog: Path) -> Supplies:
     copies = {name: keys.copies(name) for name in {sections(survey.config)[one].host for one in survey.members}}
     return dataclasses.replace(workstation.gather(survey, catalog), keys=copies, issues_keys=keys.must_issue)
@@ -126,7 +153,7 @@ def _supplies(survey: Survey, keys: HostKeys, catalog: Path) -> Supplies:
 
 def _prepare_workstation(survey: Survey, keys: HostKeys, catalog: Path, first: Plan) -> Plan:
     """Create what the plan needs on this machine, and return the plan that uses it."""
-    workstation.build_images(survey, catalog, first.build, lambda line: _report(line=line))
+    workstation.build_images(survey, catalog, first.build, _report_line)
     # The former key is revoked before the cell file changes, so an interruption cannot leave it valid.
     # While members run that are to stop, the operator needs their keys, in case a copy fails.
     if not (first.stop_first or first.is_preparation):
@@ -148,6 +175,10 @@ def _rewrite(path: Path, text: str) -> None:
         os.chown(staged, path.stat().st_uid, path.stat().st_gid)
     shutil.copymode(path, staged)
     staged.replace(path)
+
+
+def _report_line(line: str) -> None:
+    _report(line=line)
 
 
 def _report(**fields: Any) -> None:

@@ -15,7 +15,7 @@ from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
 from replica_manager.config.findings import Report
 from replica_manager.config.key_files import REVOKED, member_name
-from replica_manager.config.paths import SERVED_MARK, CellPaths
+from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths
 from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, ResourcesSection, ServerSection
 from replica_manager.config.signing_files import party_directory
@@ -126,7 +126,7 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "image_dir": catalog,
         "incoming": f"{catalog}/.incoming",
         "import_file": import_file(config),
-        "bootstrap_mark": str(paths.state_dir / ".spare-bootstrap"),
+        "bootstrap_mark": str(paths.state_dir / BOOTSTRAP_MARK),
         "served_mark": str(paths.state_dir / SERVED_MARK),
         "state_digest": request.state_digest,
         "files": [*map(str, files), *[import_file(config)] * bool(request.state_file)],

@@ -26,6 +26,7 @@ from replica_manager.hosts.names import CELL_UNITS, HostNames
 from replica_manager.hosts.playbook import Options, Report, run_removal
 from replica_manager.hosts.sharing import SYSTEMD, claims_of
 from replica_manager.state.backups.restic import KEY_FILES, keys_directory
+from replica_manager.state.presence import record_presence
 
 STATE_ENTRIES = r"[sw]\d+(\.former-cell-.*)?|log|import\.state|\.spare-.*"
 """What members and deployments create in `state_dir`, apart from `keys`. Nothing else is deleted there."""
@@ -67,6 +68,8 @@ def undeploy(
     except HostUnreachable as error:
         without = " ".join(f"--without {name}" for name in error.hosts)
         raise DeployError(str(error), f"check that the host is up; if it is lost, add {without}") from error
+    if purge and not dry_run:
+        record_presence(config, report, has_state=False)
     for name in left_out:
         report(f"warning: {name} was left out. If it returns, it still has the cell's units, keys and data")
     return has_steps

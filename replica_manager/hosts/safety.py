@@ -4,7 +4,7 @@ A bootstrap gives every member its first identity and an empty state. Next to a 
 reuse an identity that has already voted, or replace the service's data. It is therefore allowed only if every host was
 inspected, and one of these holds:
 
-1. No member has any state.
+1. No member has any state. `state.starting` then decides whether the cell is new, or has lost its state.
 2. The operator asks to discard the state.
 3. An earlier bootstrap did not finish, and no client was ever answered. The evidence is a mark that the role writes on
    every server before it starts any, and the mark that a server writes before its first reply. Both are in
@@ -29,6 +29,7 @@ from replica_manager.hosts.facts import HostFacts, Survey
 from replica_manager.hosts.names import HostNames
 from replica_manager.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 from replica_manager.hosts.sharing import claims_of, free_slot_hint, require_no_conflict
+from replica_manager.state.starting import Disks
 
 _SSH_HINTS = {
     "HOST IDENTIFICATION HAS CHANGED": "if the host was reinstalled, remove its old key with `ssh-keygen -R`",
@@ -75,10 +76,23 @@ def needs_bootstrap(survey: Survey) -> bool:
     return not any(one.has_state or one.is_running or one.status for one in map(survey.of, survey.members))
 
 
+def disks_before_bootstrap(survey: Survey) -> Disks:
+    """Return what the hosts hold, if rule 1 or 3 applies."""
+    if any(host.bootstrap_mark for host in survey.hosts.values()):
+        return Disks.UNFINISHED_RESTORE
+    if _is_marked_as_new(survey):
+        return Disks.UNFINISHED_BOOTSTRAP
+    has_served = any(host.has_served for host in survey.hosts.values())
+    return Disks.REMAINS if has_served and not survey.request.state_file else Disks.NOTHING
+
+
 def _is_bootstrap_unfinished(survey: Survey) -> bool:
+    return _is_marked_as_new(survey) and not survey.serving and not survey.model.liars_max
+
+
+def _is_marked_as_new(survey: Survey) -> bool:
     hosts = [survey.hosts[server.host] for server in survey.config.server]
-    is_marked = all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
-    return is_marked and not survey.serving and not survey.model.liars_max
+    return all(host.bootstrap_mark is not None and not host.has_served for host in hosts)
 
 
 def check(survey: Survey) -> None:
@@ -179,8 +193,6 @@ def _check_bootstrap(survey: Survey) -> None:
     for member in survey.members:
         name = survey.host_of(member)
         host = survey.hosts[name]
-        if host.bootstrap_mark and not survey.request.state_digest:
-            raise DeployError("a restore of this cell did not finish", f"repeat `spare restore`; {_DISCARD}")
         if survey.of(member).is_enabled and not host.keys:
             message = f"{title(member)} has run on {name}, but {survey.config.cell.state_dir} is empty"
             raise DeployError(message, f"mount its disk; otherwise {_DISCARD}")

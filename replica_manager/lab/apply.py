@@ -24,6 +24,7 @@ from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable
 from replica_manager.protocol.identifiers import member_name
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
+from replica_manager.state.presence import record_presence
 from replica_manager.system.processes import send, wait_for
 from replica_manager.system.release import release
 
@@ -90,6 +91,7 @@ def carry_out(started: Config, config: Config, steps: Sequence[Step], report: Re
         ControlError: a step has failed, and no later one was begun.
     """
     paths = CellPaths.of(config)
+    record_presence(config, report, has_state=True)  # An earlier release may have started the cell.
     for step in steps:
         if step.is_restart:
             _await_whole(config, None, limit_s)

@@ -17,6 +17,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.domains.disks import foreign_owner, mark_of
+from replica_manager.state.presence import record_presence, recorded_presence
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
 TIMEOUT_S = 30.0
@@ -34,6 +35,7 @@ class DownPlan:
     mounts: Sequence[Path]
     removed: Sequence[Path]
     """Directories to delete recursively."""
+    is_purge: bool = False
 
     @property
     def lines(self) -> Sequence[str]:
@@ -62,7 +64,7 @@ def plan_down(config: Config, *, purge: bool) -> DownPlan:
     removed = _purged(config, paths) if purge else ()
     mounts = [*find_mounts(paths.runtime_dir), *find_state_disks(paths)]
     container_count = sum(len(partition.containers()) for partition in find_containers(paths))
-    return DownPlan(find_supervisor(paths), members, len(find_machines(paths)), container_count, mounts, removed)
+    return DownPlan(find_supervisor(paths), members, len(find_machines(paths)), container_count, mounts, removed, purge)
 
 
 def take_down(
@@ -95,6 +97,8 @@ def take_down(
     end_leftovers(paths, network, report)
     network.down(report)
     wait_until_ended(identities, patience_s=5.0)
+    if plan.is_purge and (plan.removed or recorded_presence(config)):
+        record_presence(config, report, has_state=False)
     if paths.state_dir in plan.removed:
         # Delete these first, in case the purge is interrupted. Without the served marker, the next start deletes the
         # remaining state. Without its certificate, it does not reuse a half-deleted certificate authority.
@@ -130,6 +134,11 @@ def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
     members = sorted(path for name in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(prefix + name))
     served = [mark for mark in (paths.state_dir / (prefix + SERVED_MARK),) if mark.exists()]
     return [*served, *members, *_domain_disks(config, prefix)]
+
+
+def has_remains(config: Config) -> bool:
+    """Return whether any log or disk of the cell is left, even if `state_dir` is lost."""
+    return bool(plan_fresh(config) or _domain_disks(config))
 
 
 def discard(directories: Sequence[Path]) -> None:

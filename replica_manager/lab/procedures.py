@@ -1,12 +1,12 @@
 """Starts and stops a one-machine cell for an operator: the lock, checks and questions around `up` and `down`."""
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import Protocol, Self
 
 from images.services.schema import DESCRIPTION_FILE
-from replica_manager.admin.cell_view import look
+from replica_manager.admin.cell_view import look, look_at_servers
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.findings import ConfigError
@@ -22,7 +22,15 @@ from replica_manager.lab.proxy_process import gateway_url, has_plain_proxy, is_g
 from replica_manager.lab.readiness import require_warm
 from replica_manager.lab.restart_plan import Restart, require_no_outage
 from replica_manager.lab.supervisor.process import ensure_supervisor, restart_what_ended
-from replica_manager.lab.up import bring_up, clear_leftovers, has_running_member, has_served, is_running, stored_config
+from replica_manager.lab.up import (
+    bring_up,
+    check_start,
+    clear_leftovers,
+    has_running_member,
+    has_served,
+    is_running,
+    stored_config,
+)
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.protocol.health import SERVES
@@ -32,6 +40,7 @@ from replica_manager.records.standby_pair import as_standby, require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
+from replica_manager.state.presence import record_presence
 
 
 class Operator(Protocol):
@@ -90,7 +99,16 @@ def stop_locked(config: Config, operator: Operator, *, purge: bool) -> None:
         return
     report = operator.progress()
     take_down(config, network_of(config), plan, report)
+    if not purge:
+        _note_state(config, report)
     report(f"cell {config.cell.name} is down")
+
+
+def _note_state(config: Config, report: Reporter) -> None:
+    """Record the state of a cell that an earlier release has started. A failed disk must not fail the command."""
+    with suppress(OSError, ProcessError):
+        if has_state(config):
+            record_presence(config, report, has_state=True)
 
 
 def started_config(config: Config, *, purge: bool) -> Config:
@@ -138,6 +156,8 @@ def start_locked(
             raise _running_error(config, operator)
     elif (is_healthy := _maintain_running(config, operator, restart)) is not None:
         return is_healthy
+    if not is_provisional(config):
+        check_start(config, fresh=fresh, imports=imported is not None)
     old_state = [*plan_fresh(config), *hidden_state(config)] if fresh else []
     if imported is not None:
         imported = imported._replace(standby=standby)
@@ -154,6 +174,7 @@ def start_locked(
         if imported is not None and has_served(CellPaths.of(config)):
             with kept_until_replaced(config, operator.progress()):
                 return _start(config, operator, restart, imported)
+        record_presence(config, operator.progress(), has_state=imported is not None)
         discard(old_state)
         for event_file in sorted(CellPaths.of(config).supervisor_event_file.parent.glob("*events*.jsonl")):
             set_aside(event_file)
@@ -170,6 +191,8 @@ def _maintain_running(config: Config, operator: Operator, restart: Restart) -> b
     if not is_running(config):
         return None
     operator.note(f"cell {config.cell.name} is already running; `spare cell apply` applies an edited file")
+    if not operator.dry_run:
+        _note_state(config, operator.progress())
     if is_supervised:
         ensure_supervisor(CellPaths.of(config), operator.progress())
     _renew_gateway(config, operator)
@@ -197,13 +220,17 @@ def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Pa
 
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:
     report = operator.progress()
-    state = bring_up(config, network_of(config), report, restart=restart, imported=imported)
-    if state == STANDBY or ((pair := as_standby(config)) and not pair.is_chosen):
+    state = bring_up(config, network_of(config), report, restart=restart, imported=imported, is_checked=True)
+    pair = as_standby(config)
+    if state == STANDBY or (pair and look_at_servers(config).is_standby):
         report(f"cell {config.cell.name} is a standby, and serves no clients")
         return state != "degraded"
     require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
+    if pair and pair.phase == "following":
+        report(f"warning: it is recorded as the standby of {pair.primary}, but does not follow; send no clients to it")
+        return False
     return state == "serving"
 
 

@@ -27,8 +27,12 @@ from replica_manager.lab.procedures import (
     stop_locked,
 )
 from replica_manager.lab.restart_plan import Restart
-from replica_manager.lab.up import has_running_member
+from replica_manager.lab.up import check_start, find_disks, has_running_member
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.server.domains.disks import find_unused
+from replica_manager.server.storage.clean_stop import FORMER_CELL
+from replica_manager.state.starting import Disks
 
 
 def start_from_file(operator: Operator, file: Path, digest: str, *, fresh: bool) -> bool:
@@ -48,6 +52,7 @@ def restore_cell(
         is_replacement = replaces_state(config, operator, fresh=fresh)
         checked = operator.checked_config()  # Do not stop a cell that could not start again.
         if is_replacement:
+            check_start(checked, fresh=True, imports=True)
             doomed = [*plan_fresh(config), *plan_fresh(config, FORMER_PREFIX)]
             require_outside(state.path, doomed, operator)
             stop = [f"stop cell {config.cell.name}"] if has_running_member(config) else []
@@ -60,6 +65,8 @@ def restore_cell(
 
 def upgrade_cell(config: Config, operator: Operator, migration: Migration, before_stop: Callable[[], None]) -> bool:
     """Restart a running cell with its migrated state. If the migration fails, the cell resumes serving."""
+    check_start(config, fresh=True, imports=True)
+    _require_no_other_history(config)
     last_step = f"stop the cell, delete its logs and disks, and start it with {migration.new}"
     if not operator.confirm([*migration.plan(), last_step]):
         return True
@@ -75,10 +82,20 @@ def upgrade_cell(config: Config, operator: Operator, migration: Migration, befor
         return start_locked(operator.checked_config(), operator, Restart(), migration.new, digest, fresh=True)
 
 
+def _require_no_other_history(config: Config) -> None:
+    """An upgrade deletes all logs and disks, but saves only the running state."""
+    found = [one.path for server in config.server for one in find_unused(config, server.id) if one.is_of_former_cell]
+    found += [path for path in plan_fresh(config) if f".{FORMER_CELL}-" in path.name]
+    if found:
+        paths = ", ".join(map(str, dict.fromkeys(found)))
+        message = f"the upgrade would delete files that may have writes which the cell lacks: {paths}"
+        raise ProcessError(message, "move them out of the cell's directories, or delete them if they may be lost")
+
+
 def replaces_state(config: Config, operator: Operator, *, fresh: bool) -> bool:
     """Return whether a one-machine cell runs or has served. Without `fresh`, that is a usage error."""
     require_own(config)
-    is_in_use = has_running_member(config) or has_state(config)
+    is_in_use = has_running_member(config) or has_state(config) or find_disks(config) is Disks.REMAINS
     if is_in_use and not fresh:
         raise operator.usage_error(f"the cell {config.cell.name} already has a state; to replace it, add --fresh")
     return is_in_use

@@ -1,6 +1,7 @@
 """Starts a one-machine cell (keys, disks, networks and a detached process per member) and waits until it serves."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,11 +9,11 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.paths import SERVED_MARK, CellPaths, MemberKind, mark_served
+from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_usable_directory
-from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down, take_down_whole
+from replica_manager.lab.down import discard, has_remains, plan_down, plan_fresh, take_down, take_down_whole
 from replica_manager.lab.import_state import confirm_import, import_words
 from replica_manager.lab.member_process import MemberCommand, member_command, published_addresses, start_member, tail_of
 from replica_manager.lab.mode_change import require_compatible_mode
@@ -33,6 +34,9 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
+from replica_manager.state.presence import checked_start, record_presence, recorded_presence, require_durable_pair
+from replica_manager.state.starting import Disks, Start
+from replica_manager.system.durable_files import remove_mark, replace_file
 
 START_MARGIN_S = 60.0
 """Time allowed in addition to `boot_ms`, for keys, the first connections between servers and the first agreement."""
@@ -41,6 +45,36 @@ START_MARGIN_S = 60.0
 def has_served(paths: CellPaths) -> bool:
     """Return whether the cell has ever served. If so, its state may contain acknowledged requests."""
     return (paths.state_dir / SERVED_MARK).exists()
+
+
+def find_disks(config: Config) -> Disks:
+    """Return what the disks of a one-machine cell hold."""
+    paths = CellPaths.of(config)
+    if has_served(paths):
+        return Disks.STATE if any(map(_has_content, paths.state_dir.glob("s[0-9]*"))) else Disks.REMAINS
+    if (mark := paths.state_dir / BOOTSTRAP_MARK).exists():
+        return Disks.UNFINISHED_RESTORE if mark.read_bytes() else Disks.UNFINISHED_BOOTSTRAP
+    is_discarded = recorded_presence(config) is False  # The deletion may have been interrupted.
+    return Disks.REMAINS if has_remains(config) and not is_discarded else Disks.NOTHING
+
+
+def _has_content(path: Path) -> bool:
+    try:
+        return any(path.iterdir())
+    except OSError:
+        return True  # It is the image of a disk, or its server will report the error.
+
+
+def check_start(config: Config, *, fresh: bool, imports: bool) -> Start:
+    """Return from what the cell would start. Call this before stopping or deleting anything for that start.
+
+    Raises:
+        ControlError: the start is refused.
+    """
+    require_usable_directory(config)
+    require_durable_pair(config)
+    configured_gateway(config)  # a missing secret should be reported before the domains boot
+    return checked_start(config, find_disks(config), fresh=fresh, imports=imports)
 
 
 def is_running(config: Config) -> bool:
@@ -68,6 +102,8 @@ def bring_up(
     margin_s: float = START_MARGIN_S,
     restart: Restart = PLAIN,
     imported: ImportedState | None = None,
+    *,
+    is_checked: bool = False,
 ) -> str:
     """Start a stopped cell and wait until it serves. Return `serving`, `degraded` or `standby`.
 
@@ -78,8 +114,10 @@ def bring_up(
         margin_s: time to wait in addition to `boot_ms`.
         restart: the operator's options for restarting from existing state.
         imported: the initial state of a new cell, if any.
+        is_checked: the caller has called `check_start`, and may have discarded the state since.
 
     Raises:
+        StartRefused: the cell has lost its state. Nothing was changed.
         ForeignDirectory: the directories do not belong to this cell. Nothing was changed.
         ImportFailed: a domain does not hold the imported state.
         LogsIncomplete: acknowledged requests may be missing, and the operator has not accepted that.
@@ -89,8 +127,8 @@ def bring_up(
     paths = CellPaths.of(config)
     if imported is not None and has_served(paths):
         raise ProcessError(f"the cell {config.cell.name} already has a state", "only a new cell can import a state")
-    require_usable_directory(config)
-    configured_gateway(config)  # a missing secret should be reported before the domains boot
+    if not is_checked:
+        check_start(config, fresh=False, imports=imported is not None)
     clear_leftovers(config, network, report)
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)
@@ -99,6 +137,7 @@ def bring_up(
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
+        remove_mark(paths.state_dir / BOOTSTRAP_MARK)
         if not fault_model(config.cell).has_membership:  # there, an absent server stays a member
             set_absent_aside(config, restart, report)
         gateway = configured_gateway(config, lambda line: report(f"warning: {line}"), is_running=True)
@@ -111,6 +150,9 @@ def bring_up(
         # This includes Ctrl-C: never leave a partly started cell behind.
         report("stopping what was started")
         take_down_whole(config, network, report)
+        with suppress(OSError, ProcessError):
+            if find_disks(config) is Disks.UNFINISHED_BOOTSTRAP:
+                record_presence(config, report, has_state=False)
         raise
 
 
@@ -168,6 +210,9 @@ def _start(
         # Discard the remains of a failed first start. They contain no acknowledged requests.
         discard(plan_fresh(config))
     claim(config)
+    if is_new:
+        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"" if imported is None else bytes(imported.path))
+    record_presence(config, report, has_state=True)
     for server in config.server if restart.without else ():
         if server.id not in restart.without:  # before a revoked key is exchanged for a new one
             Replacement(config, MemberId.server(server.id)).require_current_state()

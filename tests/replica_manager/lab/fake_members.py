@@ -50,6 +50,8 @@ class Cell:
     def command(self, kind: MemberKind, member: int, _config_file: Path) -> Sequence[str]:
         """Return the command of a fake member."""
         behaviour = self.behaviour.get((kind, member), "serve" if kind == "server" else "quiet")
+        (state := self.paths.state(kind, member)).mkdir(parents=True, exist_ok=True)
+        (state / "mode").touch()
         socket_path = self.paths.runtime(kind, member) / "control.sock"
         return [sys.executable, "-IS", str(FAKE_MEMBER), behaviour, str(socket_path)]
 

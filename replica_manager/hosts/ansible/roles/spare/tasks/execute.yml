@@ -50,6 +50,13 @@
         names: "{{ spare_work.boot_images }}"
       when: spare_plan.bootstrap
 
+    - name: Record that the cell has a state
+      spare_controller:
+        step: record
+      run_once: true
+      become: false
+      when: spare_plan.bootstrap
+
     - name: Start members
       spare_host:
         operation: "{{ 'bootstrap' if spare_plan.bootstrap else 'start' }}"

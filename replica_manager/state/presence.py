@@ -1,0 +1,100 @@
+"""Remembers outside a cell's disks whether it has a state: in `cell.state.json`, beside its `cell.toml` (rule D5).
+
+The record is set before the members start, so it exists before any write is acknowledged. Only a command that discards
+the state clears it. A cell without a record is new, unless an earlier release has left other traces of it.
+"""
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+
+from replica_manager.config.schema import Config
+from replica_manager.protocol.control_errors import ControlError, ProcessError
+from replica_manager.records.processes import Reporter
+from replica_manager.records.standby_pair import as_primary, as_standby
+from replica_manager.state.starting import Disks, Start, StartFacts, decide_start, require_durable
+from replica_manager.system.durable_files import replace_file
+
+
+class _Record(msgspec.Struct, frozen=True):
+    cell: str
+    has_state: bool
+
+
+def record_file(config: Config) -> Path:
+    """Return the file of the record."""
+    return config.path.with_suffix(".state.json")
+
+
+def recorded_presence(config: Config) -> bool | None:
+    """Return whether the cell should have a state; None without a record. An unreadable record says that it should."""
+    try:
+        record = msgspec.json.decode(record_file(config).read_bytes(), type=_Record)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return True
+    return record.has_state if record.cell == config.cell.name else None  # A copied directory has another cell's.
+
+
+def record_presence(config: Config, report: Reporter, *, has_state: bool) -> None:
+    """Store the record durably. A cell file in a read-only directory gets a warning instead.
+
+    Raises:
+        ProcessError: the record says that the state was discarded, and cannot be changed.
+    """
+    file, former = record_file(config), recorded_presence(config)
+    if former == has_state or not config.path.is_file():
+        return
+    try:
+        replace_file(file, msgspec.json.encode(_Record(config.cell.name, has_state)) + b"\n")
+        file.chmod(0o644)  # It may have been written under sudo.
+    except OSError as error:
+        message = f"{file} cannot be written: {error.strerror}"
+        if former is False:
+            raise ProcessError(message, "make its directory writable") from error
+        if has_state:
+            report(f"warning: {message}; after a loss of all its disks, the cell would start empty")
+
+
+def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool) -> Start:
+    """Apply `decide_start` to a cell file. Raises `StartRefused`, and `StandbyError` for a damaged record of a pair."""
+    evidence = _evidence(config) if disks is Disks.NOTHING and not (fresh or imports) else ""
+    pairs = as_primary(config), as_standby(config)
+    facts = StartFacts(config.cell.name, disks, evidence, *pairs, is_on_hosts=config.cell.kind == "hosts")
+    return decide_start(facts, fresh=fresh, imports=imports)
+
+
+def _evidence(config: Config) -> str:
+    """See `StartFacts.evidence`."""
+    if (has_state := recorded_presence(config)) is not None:
+        return f"{record_file(config)} records it" if has_state else ""
+    if pair := as_primary(config) or as_standby(config):
+        return f"{pair.standby} has been the standby of {pair.primary}"
+    # Only a deployment writes this file. `spare keys init` may come before the first one.
+    if config.cell.kind == "hosts" and os.path.exists((keys := config.path.parent / "keys") / ".gitignore"):
+        return f"an earlier deployment has created {keys}"
+    return f"{place} has backups of it" if (place := _place_of_backups(config)) else ""
+
+
+def _place_of_backups(config: Config) -> str:
+    """Errors are ignored, because a new cell may start before its repository exists."""
+    from replica_manager.state.backups.directory import list_backups
+    from replica_manager.state.backups.repository import Repository
+    from replica_manager.state.backups.restic import Restic, keys_directory
+
+    rules, name = config.backup, config.cell.name
+    with contextlib.suppress(ControlError, OSError):
+        if rules.directory and list_backups(Path(rules.directory), name):
+            return rules.directory
+    with contextlib.suppress(ControlError, OSError):
+        if rules.repository and Repository(Restic(rules.repository, keys_directory(config)), name).catalog().bases:
+            return "its repository"
+    return ""
+
+
+def require_durable_pair(config: Config) -> None:
+    """Apply `require_durable` to a cell file."""
+    require_durable(config.cell.name, config.cell.durability, as_primary(config), as_standby(config))
