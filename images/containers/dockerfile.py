@@ -26,7 +26,7 @@ from images.manifest import file_digest
 from images.services.schema import DESCRIPTION_FILE, Container
 from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
 
-_SITE_FILES: Final = (DESCRIPTION_FILE, SECRETS_DIRECTORY_NAME, "spare.toml", "approval.key")
+_SITE_FILES: Final = (DESCRIPTION_FILE, SECRETS_DIRECTORY_NAME, "spare.toml", "spare.state.json", "approval.key")
 _REGISTRIES: Final = Path("/etc/containers/registries.conf")
 _HINT: Final = 'If the Dockerfile needs BuildKit, build it with Docker and write image = "docker-daemon:NAME:TAG".'
 

@@ -46,7 +46,11 @@ _POSITIVE = click.IntRange(1, SETTING_MAX)
 @click.option("--updates", is_flag=True, help="List the archived updates with their sequence numbers and times.")
 @click.option("--since", type=Point(), help="With --updates, where to begin.  [default: the last backup]")
 @click.option("--halted", is_flag=True, help="With pbft or rebft: back up a cell that has lost its quorum.")
-@click.option("--accept-loss", is_flag=True, help="With --halted, accept that acknowledged writes may be missing.")
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="With --halted, or for a former primary, accept that acknowledged writes may be missing.",
+)
 @timeline_option
 @load_option
 @config_option
@@ -86,8 +90,10 @@ def backup(
         raise click.UsageError("--since and --timeline need --updates")
     if directory in ("list", "verify") and not Path(directory).is_dir():
         raise click.UsageError(f"did you mean --{directory}? For a directory of that name, write ./{directory}")
-    if halted or accept_loss:
-        has_others = any((is_init, updates, if_due, schedule, is_listing, verify, set(overrides.values()) - {None}))
+    has_action = any((is_init, updates, if_due, schedule, is_listing, verify))
+    is_started = not (has_action or halted) and _start_former_primary(settings.load(), directory, accept_loss)
+    if halted or (accept_loss and not is_started):
+        has_others = has_action or bool(set(overrides.values()) - {None})
         target = _halted_directory(directory, halted=halted, has_others=has_others)
         return _run_halted(settings.load(), target, output, accept_loss=accept_loss, may_load=may_load)
     config = settings.load()
@@ -127,6 +133,22 @@ def _rules(config: "Config", directory: str | None, overrides: dict[str, int | N
     if directory is not None:
         given["directory"] = str(Path(directory).absolute())
     return replace(config.backup, **given)
+
+
+def _start_former_primary(config: "Config", directory: str | None, accepts_loss: bool) -> bool:
+    """If the cell is a stopped former primary, run it until the command ends, and return True."""
+    from replica_manager.lab.former_primary import is_stopped_former_primary, running_without_clients
+    from replica_manager.state.backups.directory import BackupError
+    from replica_manager.system.errors import LogsIncomplete
+
+    if not (directory or config.backup.directory or config.backup.repository) or not is_stopped_former_primary(config):
+        return False
+    try:
+        running = running_without_clients(config, progress(), accepts_loss=accepts_loss)
+        click.get_current_context().with_resource(running)
+    except LogsIncomplete as error:
+        raise BackupError(str(error), "add --accept-loss to save what the logs have; later writes are lost") from error
+    return True
 
 
 def _reason_to_skip(config: "Config", rules: "BackupSection", *, is_named: bool) -> str:
@@ -182,7 +204,7 @@ def _run_halted(config: "Config", directory: Path, output: str, *, accept_loss: 
         click.echo(f"no acknowledged write is missing, unless at least {count} of the servers {servers} lied")
     if code == ExitCode.OK:
         click.echo("stop the old cell before the new one serves, including servers that are unreachable now", err=True)
-        click.echo(f"then run: spare restore {shlex.quote(str(directory))} --fresh", err=True)
+        click.echo(f"then replace its state: spare restore {shlex.quote(str(directory))} --fresh", err=True)
     return code
 
 

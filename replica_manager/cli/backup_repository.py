@@ -18,8 +18,17 @@ from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.segment import ArchiveError, Record
+from replica_manager.records.standby_pair import as_primary, as_standby
 from replica_manager.state.backups.archiver import RECHECK_S, Archiver
-from replica_manager.state.backups.catalog import Base, Catalog, Plan, Target, moment_text, timeline_name
+from replica_manager.state.backups.catalog import (
+    Base,
+    Catalog,
+    OutsideArchive,
+    Plan,
+    Target,
+    moment_text,
+    timeline_name,
+)
 from replica_manager.state.backups.collecting import has_running_server, survey
 from replica_manager.state.backups.directory import BackupError
 from replica_manager.state.backups.history import OtherHistory, compare
@@ -272,7 +281,10 @@ def archive_last_updates(config: Config) -> None:
     Raises:
         BackupError: the cell runs, and its updates cannot be uploaded.
     """
-    if not config.backup.is_archiving or not has_running_server(config):
+    if not config.backup.is_archiving:
+        return
+    if not has_running_server(config):
+        progress()("note: no server answers, so writes that the cell had not archived are given up")
         return
     repository = open_repository(config)
     try:
@@ -326,12 +338,29 @@ def _plan(config: Config, repository: Repository, target: Target, name: str) -> 
     except UnreadableVolume as error:
         hint = f"a time cannot be placed without them; name a sequence number, such as --until {error.point}"
         raise ArchiveError(str(error), hint) from error
+    except OutsideArchive as error:
+        if target.time_us is None or not (other := _other_serving_cell(config)):
+            raise
+        command = f"`spare restore --until {moment_text(target.time_us)} --to-file FILE`"
+        hint = f"if cell {other} served at that time, run {command} in the directory of {other}, and restore that file"
+        raise OutsideArchive(str(error), f"{hint}; otherwise, {error.hint}") from error
     if not name and running and plan.base.timeline > running:
         names = f"{timeline_name(running)}, but {timeline_name(plan.base.timeline)} has begun later"
         raise ArchiveError(f"the running cell is on timeline {names}", "choose one with --timeline")
     if target == Target() and not (running and running == plan.base.timeline):
         progress()("note: this restores up to where the repository ends, which may lack later writes; check the time")
+        if not name and len(catalog.timelines) > 1:
+            newest = f"{timeline_name(plan.base.timeline)} is the newest of {len(catalog.timelines)} timelines"
+            progress()(f"note: {newest}; if a copy of the cell has begun it, choose another with --timeline")
+    if target == Target() and (pair := as_primary(config)) and pair.is_promoted:
+        _warn(f"the writes since the promotion of cell {pair.standby} are only in that cell and its backups")
     return catalog, plan
+
+
+def _other_serving_cell(config: Config) -> str:
+    """Return the name of a cell that has served in the place of this one, if there is one."""
+    own, followed = as_primary(config), as_standby(config)
+    return followed.primary if followed else own.standby if own and own.is_promoted else ""
 
 
 def list_updates(config: Config, since: Target | None, timeline_text: str, output: str) -> int:

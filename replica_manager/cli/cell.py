@@ -89,7 +89,7 @@ def check(settings: Settings, output: str) -> int:
     metavar="SERVER",
     help=(
         "Restart without this lost server, even if no majority remains. The server must not be running anywhere. "
-        "May be repeated."
+        "Writes that only it has are lost. May be repeated."
     ),
 )
 @click.option("--accept-loss", is_flag=True, help="Restart even if the logs may lack acknowledged writes.")
@@ -116,7 +116,8 @@ def up(
     """Start a one-machine cell and wait until it serves.
 
     A cell that has served before restarts from its disks and keeps every acknowledged request. The exit code is 3 if
-    the cell serves but is still restoring its redundancy.
+    the cell serves but is still restoring its redundancy. A cell that has lost all its disks starts only with --fresh
+    or --import.
 
     If the service has rules for mail, outside calls or workers, the command also starts its gateway. In a running cell,
     it restarts the gateway if the description, a secret or the HTTPS certificate has changed.

@@ -82,7 +82,7 @@ def witness() -> None:
     multiple=True,
     help=(
         "Continue without this server, which must be lost and certainly not running. First check that the cell does "
-        "not serve from other hosts. May be repeated."
+        "not serve from other hosts. Writes that only it has are lost. May be repeated."
     ),
 )
 @click.option(

@@ -294,6 +294,7 @@ def _show_way_back(config: "Config", image: str, command: str, state: Path) -> N
     """Call this before the cell is stopped, so that the operator has the text even if a later step is interrupted."""
     click.echo(f'To go back, set image = "{inert(image)}" under [service] in {config.path}, and run:')
     click.echo(f"  {command} {shlex.quote(str(state))}")
+    click.echo("Going back loses every write since the upgrade.", err=True)
 
 
 def _upgrade_on_hosts(

@@ -18,7 +18,7 @@ OWNER_MARK = ".spare-cell"
 SERVED_MARK = ".spare-served"
 """Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
 BOOTSTRAP_MARK = ".spare-bootstrap"
-"""Marks the state directory until a new cell was seen to serve. It is empty unless the cell imports a state."""
+"""Marks the state directory until a new cell was seen to serve. It is empty if the cell may begin empty."""
 FORMER_PREFIX = "former-"
 """Begins the names of the logs and disks that `lab.former_state` keeps while a new cell loads a state file."""
 SOCKET_PATH_BYTES_MAX = 107

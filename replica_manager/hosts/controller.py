@@ -29,7 +29,13 @@ from replica_manager.hosts.safety import (
     without_faulty_hosts,
 )
 from replica_manager.records.standby_pair import as_standby, require_may_start
-from replica_manager.state.presence import checked_start, record_presence, recorded_presence, require_durable_pair
+from replica_manager.state.presence import (
+    checked_start,
+    forget_promotion,
+    record_presence,
+    recorded_presence,
+    require_durable_pair,
+)
 from replica_manager.state.starting import Start
 from replica_manager.system.durable_files import replace_file
 
@@ -61,6 +67,7 @@ def answer(step: str, question: bytes) -> Any:
         raise DeployError(f"a variable of the role is invalid: {error}", "see its defaults/main.yml") from error
     request, local = asked.request, load(Path(asked.request.cell_file))
     if step == "record":
+        forget_promotion(local)
         record_presence(local, _report_line, has_state=True)
         return {}
     catalog = workstation.catalog_directory(request, local)

@@ -93,7 +93,9 @@ def removal_layouts(local: Config, *, purge: bool) -> dict[str, dict[str, Any]]:
     text, keys = str(read_text(local.path)), key_directory(local)
     config = host_config(text, Path(local.hypervisor.image_dir)) or local
     if config.cell.kind != "hosts":
-        raise DeployError("this is a one-machine cell", "remove it with `spare cell down --purge`")
+        raise DeployError(
+            "this is a one-machine cell", "`spare cell down` stops it; with --purge, all its data is lost"
+        )
     require_deployable(config, text)
     # The keys prove that the hosts' data is this cell's, and they are the copy that remains.
     if keys == CellPaths.of(config).keys or not (keys / "authority.crt").exists():

@@ -77,7 +77,7 @@ def confirm_import(config: Config, imported: ImportedState, report: Reporter) ->
         # A cell that has served clients is no longer new, so another import needs --fresh.
         again = "spare cell up --fresh --import" if has_clients else "spare cell up --import"
         again = again if config.cell.kind == "one-machine" else "spare restore --fresh"
-        raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then retry with {again}")
+        raise ImportFailed(_mismatch_message(taken, imported), f"see spare events, then replace the state with {again}")
     if taken.lost:
         words = "; ".join(f"{domain} was lost during the comparison: {reason}" for domain, reason in taken.lost.items())
         if not fault_model(config.cell).liars_max:  # A server that may lie must not be able to fail the import.

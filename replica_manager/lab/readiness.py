@@ -13,7 +13,7 @@ from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind
+from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind, takes_commands
 from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
@@ -27,8 +27,14 @@ _HINTS = {
         "every server of the last configuration must start; use `spare cell up --without N` to continue without "
         "one that is permanently lost, after checking that the cell does not serve elsewhere"
     ),
-    "restarting": "a domain has not restarted from its disk: see state_dir/log/DOMAIN.console and `spare events`",
-    "learning": "no serving server can send it the state: run `spare cell down`, then `spare cell up --accept-loss`",
+    "restarting": (
+        "a domain has not restarted from its disk: see state_dir/log/DOMAIN.console, `spare events`, and "
+        '"The disks are empty" in the runbook'
+    ),
+    "learning": (
+        "no serving server can send it the state; after `spare cell down`, `spare cell up --accept-loss` continues "
+        "with the remaining logs, and the writes that they lack are lost"
+    ),
 }
 """The hint for a server that is stuck, by member state."""
 
@@ -40,6 +46,7 @@ def wait_until_serving(
     limit_s: float,
     *,
     may_be_degraded: bool = False,
+    is_paused: bool = False,
 ) -> str:
     """Wait until every server reports that it is serving. Return `serving`, `degraded` or `standby`.
 
@@ -51,6 +58,7 @@ def wait_until_serving(
         report: receives a line for every change.
         limit_s: longest time without progress on any server. It is extended on an overloaded host.
         may_be_degraded: accept degraded servers at once, because a server is known to be missing.
+        is_paused: wait only until the servers take commands, because they refuse clients.
 
     Raises:
         ProcessError: a member exited.
@@ -76,6 +84,8 @@ def wait_until_serving(
                 reached.add(step)
                 timer.restart()
         require_no_outage(answers.values())
+        if is_paused and all(takes_commands(one) or one.get("needs_key") for one in answers.values()):
+            return "degraded"
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
         if STANDBY in states and states <= {STANDBY, "learning"}:
             return STANDBY

@@ -11,6 +11,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.server.domains.disks import DomainStorage
 from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG, LogMarks, aside_path
+from replica_manager.system.durable_files import remove_mark, replace_file
 from replica_manager.system.errors import LogsIncomplete
 
 
@@ -22,6 +23,8 @@ class Restart:
     """Servers that the operator guarantees are permanently stopped."""
     accepts_loss: bool = False
     """Restart even if the logs may lack the most recent acknowledged writes."""
+    is_paused: bool = False
+    """Refuse all clients, and start only the members."""
 
     def words(self, kind: MemberKind) -> Sequence[str]:
         """Return the arguments to add to a member's command line."""
@@ -31,6 +34,16 @@ class Restart:
 
 
 PLAIN = Restart()
+_PAUSE_ID = b"start"
+
+
+def set_pause(config: Config, restart: Restart) -> None:
+    """Make the servers start paused, or end such a pause of an earlier start. See `server.intake_pause`."""
+    for mark in (CellPaths.of(config).pause_mark(server.id) for server in config.server):
+        if restart.is_paused:
+            replace_file(mark, _PAUSE_ID)
+        elif mark.exists() and mark.read_bytes() == _PAUSE_ID:
+            remove_mark(mark)
 
 
 def require_complete_logs(config: Config, restart: Restart) -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, mark_served
+from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, is_provisional, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_usable_directory
@@ -26,6 +26,7 @@ from replica_manager.lab.restart_plan import (
     require_complete_logs,
     reset_witnesses,
     set_absent_aside,
+    set_pause,
 )
 from replica_manager.lab.state_disks import attach_state_disks
 from replica_manager.lab.supervisor.process import ensure_supervisor
@@ -34,7 +35,14 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
-from replica_manager.state.presence import checked_start, record_presence, recorded_presence, require_durable_pair
+from replica_manager.state.presence import (
+    checked_start,
+    evidence_of_state,
+    forget_promotion,
+    record_presence,
+    recorded_presence,
+    require_durable_pair,
+)
 from replica_manager.state.starting import Disks, Start
 from replica_manager.system.durable_files import remove_mark, replace_file
 
@@ -133,11 +141,17 @@ def bring_up(
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)
         limit_s = config.timeouts.boot_ms / 1000 + margin_s
-        state = wait_until_serving(config, records, report, limit_s, may_be_degraded=bool(restart.without))
+        state = wait_until_serving(
+            config, records, report, limit_s, may_be_degraded=bool(restart.without), is_paused=restart.is_paused
+        )
         if imported is not None:
             confirm_import(config, imported, report)
         mark_served(paths.state_dir)
+        if imported is not None:  # Until now, the former state could have been put back.
+            forget_promotion(config)
         remove_mark(paths.state_dir / BOOTSTRAP_MARK)
+        if restart.is_paused:
+            return state
         if not fault_model(config.cell).has_membership:  # there, an absent server stays a member
             set_absent_aside(config, restart, report)
         gateway = configured_gateway(config, lambda line: report(f"warning: {line}"), is_running=True)
@@ -211,7 +225,10 @@ def _start(
         discard(plan_fresh(config))
     claim(config)
     if is_new:
-        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"" if imported is None else bytes(imported.path))
+        is_restore = imported is not None and (is_provisional(config) or evidence_of_state(config))
+        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"restore" if is_restore else b"")
+    if is_new and imported is None:
+        forget_promotion(config)
     record_presence(config, report, has_state=True)
     for server in config.server if restart.without else ():
         if server.id not in restart.without:  # before a revoked key is exchanged for a new one
@@ -228,6 +245,7 @@ def _start(
         require_complete_logs(config, restart)  # after mounting: the log markers are on those disks
         reset_witnesses(config, restart)
         report("restarting the cell from its disks")
+    set_pause(config, restart)
     network.up(report)
     publish = published_addresses(config)
     options = Restart((), restart.accepts_loss) if has_membership else restart

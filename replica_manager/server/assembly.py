@@ -73,12 +73,18 @@ from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
-from replica_manager.server.storage.stored_state import LogCompactor, delete_all_checkpoints, put_no_disk_is_empty
+from replica_manager.server.storage.stored_state import (
+    LogCompactor,
+    delete_all_checkpoints,
+    put_disks_seen,
+    put_import,
+    put_no_disk_is_empty,
+)
 from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive
 from replica_manager.server.tally import Tally
 from replica_manager.server.transfer.part_spool import BACKLOG_FIRST_KEY, DirectorySpool, UpdateSpool
 from replica_manager.server.transfer.state_export import StateSource
-from replica_manager.server.transfer.state_import import StateImport
+from replica_manager.server.transfer.state_import import StateImport, expecting_import
 from replica_manager.system.clock import OffsetClock, monotonic_ms
 from replica_manager.system.event_loop import end_on_failure
 from replica_manager.system.host_load import slowdown
@@ -381,6 +387,8 @@ class ServerAssembly:
         )
         if self._log.member_state is MemberState.LEARNING:
             self.driver.write_application((delete_all_checkpoints(), put_no_disk_is_empty()), lambda: None)
+        if self._import is not None:
+            self.driver.write_application((put_import(*self._import.identity),), lambda: None)
         self._stack.callback(self.driver.close)
         self.lifecycle.on_halt.append(self.driver.close)
 
@@ -457,13 +465,17 @@ class ServerAssembly:
 
     async def _note_import_on_disks(self) -> None:
         """An imported state has the cursor of an empty disk. Move it on, so that a restart can tell them apart (L4)."""
+        for feed in self.server.core.feeds.values():
+            feed.flush_through(1)
+        await self._note_filled_disks()
+
+    async def _note_filled_disks(self) -> None:
+        """Once no disk has the cursor 1, have later restarts refuse it."""
         feeds = self.server.core.feeds
         first = list(feeds.values())  # One that stops may boot from its disk again.
-        for feed in first:
-            feed.flush_through(1)
-        while any(feed.synced_cursor == 1 for feed in (*first, *feeds.values())):
+        while not feeds or any(feed.synced_cursor == 1 for feed in (*first, *feeds.values())):
             await asyncio.sleep(IMPORT_LOOK_S)
-        self.driver.write_application((put_no_disk_is_empty(),), lambda: None)
+        self.driver.write_application((put_disks_seen(may_be_empty=False),), lambda: None)
 
     def _make_domains(self) -> None:
         config = self._config
@@ -478,6 +490,8 @@ class ServerAssembly:
             if self._import is None
             else self._import.connect
         )
+        if self._log.imported is not None:
+            connect = expecting_import(connect, *self._log.imported, config.timeouts.state_ms / 1000)
         unapplied = CellPaths.of(config).state("server", self._id) / UNAPPLIED_FILE
         self.domains: LocalDomains = LocalDomains(
             hypervisor,
@@ -586,3 +600,5 @@ class ServerAssembly:
             self.lifecycle.has_served = True
             self.lifecycle.spawn(asyncio.to_thread(self._log.trust))
             self.lifecycle.spawn(self._ports.open())
+            if (checkpoint := self._log.start.cell) is not None and checkpoint.mode.has_passive_replicas:
+                self.lifecycle.spawn(self._note_filled_disks())  # An earlier release may have compacted the log.

@@ -15,7 +15,7 @@ from replica_manager.protocol.control_errors import ControlError, ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import as_primary, as_standby
 from replica_manager.state.starting import Disks, Start, StartFacts, decide_start, require_durable
-from replica_manager.system.durable_files import replace_file
+from replica_manager.system.durable_files import remove_mark, replace_file
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -59,15 +59,20 @@ def record_presence(config: Config, report: Reporter, *, has_state: bool) -> Non
             report(f"warning: {message}; after a loss of all its disks, the cell would start empty")
 
 
+def forget_promotion(config: Config) -> None:
+    """Delete the evidence that the cell's state stems from a promotion. Call this when it gets another state."""
+    remove_mark(config.path.with_suffix(".cut.json"))
+
+
 def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool) -> Start:
     """Apply `decide_start` to a cell file. Raises `StartRefused`, and `StandbyError` for a damaged record of a pair."""
-    evidence = _evidence(config) if disks is Disks.NOTHING and not (fresh or imports) else ""
+    evidence = evidence_of_state(config) if disks is Disks.NOTHING and not (fresh or imports) else ""
     pairs = as_primary(config), as_standby(config)
     facts = StartFacts(config.cell.name, disks, evidence, *pairs, is_on_hosts=config.cell.kind == "hosts")
     return decide_start(facts, fresh=fresh, imports=imports)
 
 
-def _evidence(config: Config) -> str:
+def evidence_of_state(config: Config) -> str:
     """See `StartFacts.evidence`."""
     if (has_state := recorded_presence(config)) is not None:
         return f"{record_file(config)} records it" if has_state else ""

@@ -78,7 +78,8 @@ class LogsIncomplete(ManagerError):
     """
 
     hint = (
-        "'spare cell up --accept-loss' continues with these logs, 'spare cell up --fresh' starts a new cell;"
+        "'spare cell up --accept-loss' continues with these logs, and the writes that they lack are lost;"
+        " 'spare cell up --fresh' discards all data;"
         ' durability = "sync" prevents this loss'
     )
 

@@ -61,6 +61,27 @@ def test_a_first_deployment_survives_failures_and_never_bootstraps_twice(bed: Be
     assert site.fetch(beta) == "t1"
 
 
+def test_blank_hosts_get_an_empty_cell_only_if_the_operator_gives_the_state_up(bed: Bed, tmp_path: Path) -> None:
+    site = token_site(bed, tmp_path)
+    site.run("deploy")
+    site.fetch(site.hosts[0], "t1")
+    site.run("backup", "saved", "--no-load")
+    for host in site.hosts:
+        host.destroy()
+    former, site.hosts = site.hosts, bed.start("delta", "epsilon", "zeta")
+    for old, new in zip(former, site.hosts, strict=True):
+        site.file.write_text(site.file.read_text().replace(old.address, new.address))
+    site.refuse("it has had a state", "deploy")
+    site.file.with_suffix(".state.json").unlink()  # Release 0.4.0 wrote none.
+    site.refuse("an earlier deployment", "deploy")
+    assert site.show(f"ls {STATE}/keys 2>/dev/null | wc -l") == ["0"] * 3
+    site.run("restore", "saved", *site.options)
+    assert site.fetch(site.hosts[0]) == "t1"
+    site.run("undeploy", "--purge", "--yes", *site.options[:2])
+    site.run("deploy")
+    assert site.fetch(site.hosts[0]) == ""
+
+
 def test_the_role_works_in_another_playbook(bed: Bed, tmp_path: Path) -> None:
     site = token_site(bed, tmp_path)
     hosts = {host.name: {"ansible_host": host.address, "spare_host": host.address} for host in site.hosts}

@@ -4,6 +4,12 @@ import shutil
 
 import pytest
 
+from exec_wrapper.examples.key_value_commands import encode_set
+from replica_manager.lab.former_primary import running_without_clients
+from replica_manager.lab.up import has_running_member
+from replica_manager.protocol.requests import Outcome
+from replica_manager.records.standby_pair import standby_record
+from tests.operations.test_point_in_time import append, digest_of
 from tests.operations.test_standby_commands import MakeCell, two_cells
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -18,3 +24,26 @@ def test_a_server_that_returns_with_a_new_disk_refuses_clients_too(make_cell: Ma
     a.up()
     a.ok("standby", "follow", str(b.directory))
     assert [one["state"] for one in a.statuses()] == ["not_serving"] * 2
+
+
+@pytest.mark.parametrize(("mode", "is_planned"), [("spare", False), ("spare", True), ("pbft", False), ("pbft", True)])
+def test_a_backup_saves_the_writes_of_a_stopped_former_primary(
+    make_cell: MakeCell, mode: str, is_planned: bool
+) -> None:
+    a, b = two_cells(make_cell, mode)
+    a.ok("standby", "create", str(b.directory))
+    append(a, "the last write")
+    digest = digest_of(a)
+    if not is_planned:
+        a.down()
+    a.ok("standby", "promote", str(b.directory), "--yes", *["--accept-loss"] * (not is_planned))
+    a.down()
+    b.down()
+    assert a.json("backup", str(a.directory / "saved"), "--no-load")["digest"] == digest
+    assert not has_running_member(a.config)
+    if (mode, is_planned) == ("spare", False):
+        with running_without_clients(a.config, print, accepts_loss=False):
+            a.ask_for(encode_set(b"key", b"value"), Outcome.UNAVAILABLE)
+        standby_record(a.config).unlink()
+        a.up()
+        append(a, "the pause has ended")

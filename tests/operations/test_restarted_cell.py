@@ -6,11 +6,14 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 
+from agreement.storage import DeleteRange
 from replica_manager.server.storage.clean_stop import CLEAN, LOG
-from replica_manager.server.storage.member_log import MODE_FILE
+from replica_manager.server.storage.member_log import MODE_FILE, open_log
+from tests.operations import copying_service
 from tests.operations.live_cell import LiveCell, write
 
 pytestmark = pytest.mark.slow
@@ -172,12 +175,69 @@ def test_disks_that_have_lost_a_restored_state_are_not_served(
     assert asyncio.run(writers.missing()) == []
 
 
+@pytest.mark.long
+def test_right_after_an_import_only_disks_with_that_state_are_served(make_cell: Callable[..., LiveCell]) -> None:
+    def turn_back(disks) -> None:
+        forget_noted_changes(cell)
+        for disk in disks:
+            shutil.rmtree(disk)
+            shutil.copytree(copying_service.copy_of(disk), disk)
+
+    source = make_cell(cell='restart = "never"', crash_ms=30_000)
+    cell = make_cell(cell='restart = "never"', crash_ms=30_000, service=copying_service.__name__)
+    with source.running():
+        source.put_and_get(b"imported", b"1")
+        file = source.json("backup", str(source.directory / "saved"), "--no-load")["file"]
+    cell.ok("restore", file)
+    cell.put_and_get(b"later", b"2")
+    digests = set(cell.json("checkpoint")["digests"].values())
+    require_refusal_of_empty_disks(cell, turn_back, "has lost the state that the cell has imported")
+    assert set(cell.json("checkpoint")["digests"].values()) == digests
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_empty_disks_need_consent_if_an_older_release_has_compacted_the_log(
+    make_cell: Callable[..., LiveCell], is_given_up: bool
+) -> None:
+    def upgrade(_disks) -> None:
+        forget_noted_changes(cell)
+        cell.file.write_text(cell.file.read_text().replace("speak_at_most = 4", ""))
+
+    cell = make_cell(
+        cell='restart = "never"\nspeak_at_most = 4', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000
+    )
+    cell.up()
+    writers = write(cell, 150)
+    cell.wait("a compaction", lambda: write(cell, 100) and all(has_noted_change(cell, one) for one in cell.servers))
+    if not is_given_up:
+        require_refusal_of_empty_disks(cell, upgrade)
+        assert asyncio.run(writers.missing()) == []
+        return
+    disks = list(map(cell.disk_of, cell.rows()))
+    cell.down()
+    upgrade(disks)
+    for disk in disks:
+        shutil.rmtree(disk)
+        disk.mkdir()
+    cell.ok("cell", "up", "--accept-loss")
+    assert cell.put_and_get(b"after", b"42").endswith(b"42")
+
+
+def forget_noted_changes(cell: LiveCell) -> None:
+    for server in cell.servers:
+        with closing(open_log(cell.paths.state("server", server), "sync")) as log:
+            log.write([DeleteRange(b"m/compacted-change", b"m/compacted-change0")])
+
+
 def has_noted_change(cell: LiveCell, server: int) -> bool:
     files = cell.paths.state("server", server).glob(f"{LOG}*")
     return any(b"m/compacted-change" in file.read_bytes() for file in files)
 
 
-def require_refusal_of_empty_disks(cell: LiveCell) -> None:
+def require_refusal_of_empty_disks(
+    cell: LiveCell, prepare=list, reason="its disk is older than the oldest entry"
+) -> None:
     """Restart the cell with empty disks, and then with all but one of its own."""
 
     def present() -> list[str]:
@@ -187,6 +247,7 @@ def require_refusal_of_empty_disks(cell: LiveCell) -> None:
     domains = present()
     disks = list(map(cell.disk_of, domains))
     cell.down()
+    prepare(disks)
     for disk in disks:
         disk.rename(cell.directory / disk.name)
         disk.mkdir()
@@ -195,7 +256,7 @@ def require_refusal_of_empty_disks(cell: LiveCell) -> None:
     cell.wait("the servers", lambda: all(map(cell.ask, cell.servers)))
     cell.wait("the refusals", lambda: all(name in str(cell.events("domain_gone")) for name in domains))
     assert cell.states() == ["restarting"] * 2
-    assert "its disk is older than the oldest entry" in " ".join(cell.ok("events").split())
+    assert reason in " ".join(cell.ok("events").split())
 
     cell.down()
     for disk in disks[1:]:

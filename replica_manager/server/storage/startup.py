@@ -15,7 +15,14 @@ from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, OLDER_COPY, LogMarks, label_for
 from replica_manager.server.storage.member_log import keep_agreed_settings, open_member_log, require_readable
 from replica_manager.server.storage.stable_log import SqliteStableStorage
-from replica_manager.server.storage.stored_state import StartState, read_log, recall
+from replica_manager.server.storage.stored_state import (
+    StartState,
+    may_hide_changes,
+    put_disks_seen,
+    read_import,
+    read_log,
+    recall,
+)
 from replica_manager.system.errors import CellHasServed, ImportUnfinished
 from replica_manager.system.event_loop import from_any_thread
 
@@ -55,6 +62,8 @@ class ServerLog:
         """Why this server started without the log that it had."""
         self.has_loss = False
         """Whether the server continues, with the operator's consent, from a log that may be incomplete."""
+        self.imported: tuple[int, bytes] | None = None
+        """The format and digest of the state that a disk with the cursor 1 must hold."""
         self.has_dropped_former = False
         """Whether this learner has stopped keeping the log of an earlier run for `--accept-loss`."""
 
@@ -101,6 +110,7 @@ class ServerLog:
                 self.marks.set_log_aside()
             self._open_log()
         self.member_state = self.start.member_state
+        self._judge_empty_disks()
         self.loss = self.marks.former_reason or self.start.objection or self.loss
         self._has_former_log = self.marks.has_former and not self.loss.startswith(DAMAGED)
         keep_agreed_settings(self._directory, self._config, is_new=self.member_state is MemberState.SERVING)
@@ -109,6 +119,18 @@ class ServerLog:
             self.marks.doubt_disks()
         if self.start.objection:
             self._record("memory_lost", reason=self.loss)
+
+    def _judge_empty_disks(self) -> None:
+        """Decide what a disk with the cursor 1 means, if the log has noted no change (docs/internals/rules.md, L4)."""
+        if self.member_state is not MemberState.RETURNING or self.start.compacted_change:
+            return
+        self.imported, checkpoint = read_import(self.storage), self.start.cell
+        if checkpoint is None or not may_hide_changes(self.storage, checkpoint, self._config.cell.speak_at_most):
+            return
+        if not self._is_loss_accepted:
+            self.start = self.start._replace(compacted_change=1)
+        elif checkpoint.mode.has_passive_replicas:  # Later compactions note their changes.
+            self.storage.write([put_disks_seen(may_be_empty=True)])
 
     def _open_log(self) -> None:
         """Open the log. If it is damaged, set it aside and create an empty one."""

@@ -22,6 +22,12 @@ from replica_manager.server.storage.clean_stop import EMPTY
 _KEY = b"m/cell-state/"
 _KEY_END = b"m/cell-state0"
 _CHANGE_KEY = b"m/compacted-change"
+_SEEN_KEY = _CHANGE_KEY + b"/seen"
+"""Is read together with `_CHANGE_KEY`, and the higher value counts."""
+_IMPORT_KEY = b"m/imported-state"
+_IMPORT = struct.Struct(">Q32s")
+_CHANGES_NOTED_SINCE = 5
+"""Releases that know only earlier protocol versions compact the log without `put_compacted_change`."""
 _POSITION = struct.Struct(">Q")
 
 
@@ -50,6 +56,29 @@ def put_compacted_change(sequence: int) -> Write:
 def put_no_disk_is_empty() -> Write:
     """Return the write that makes a restart refuse the cursor 1, because the domains began with a snapshot."""
     return put_compacted_change(1)
+
+
+def put_disks_seen(*, may_be_empty: bool) -> Write:
+    """Return the write that says whether the cursor 1 is valid. It does not overrule `put_compacted_change`."""
+    return Put(_SEEN_KEY, _POSITION.pack(0 if may_be_empty else 1))
+
+
+def may_hide_changes(storage: StableStorage, checkpoint: CellState | None, newest_version: int) -> bool:
+    """Return whether requests were compacted without a note of whether they have changed the state."""
+    if checkpoint is None or not checkpoint.last_timestamp_us or list(storage.scan(_CHANGE_KEY, _CHANGE_KEY + b"0")):
+        return False
+    return checkpoint.version < _CHANGES_NOTED_SINCE <= newest_version or not checkpoint.mode.has_passive_replicas
+
+
+def put_import(state_format: int, digest: bytes) -> Write:
+    """Return the write that notes the state with which the cell has begun."""
+    return Put(_IMPORT_KEY, _IMPORT.pack(state_format, digest))
+
+
+def read_import(storage: StableStorage) -> tuple[int, bytes] | None:
+    """Return the arguments of `put_import`; None if the log has no such note."""
+    found = [_IMPORT.unpack(value) for _, value in storage.scan(_IMPORT_KEY, _IMPORT_KEY + b"0")]
+    return found[0] if found else None
 
 
 def _read_compacted_change(storage: StableStorage) -> int:

@@ -48,6 +48,8 @@ class _Notes(msgspec.Struct, frozen=True):
     pushed_s: float | None = None
     gap_s: float | None = None
     pushed_chain: Digest = ""
+    begins_after: Position = 0
+    """The updates up to here are from a former timeline, and are kept only for the standby."""
 
 
 class UpdateArchive:
@@ -236,8 +238,10 @@ class UpdateArchive:
 
     async def holdings(self, *, is_serving: bool) -> Holdings:
         """Return what the archiver can read now."""
-        *earlier, last = await self._in_thread(self._files.ranges, await self.flush())
-        notes = self._notes
+        ranges = await self._in_thread(self._files.ranges, await self.flush())
+        notes, end = self._notes, ranges[-1][1]
+        own = [(max(after, notes.begins_after), through) for after, through in ranges if through > notes.begins_after]
+        *earlier, last = own or [(end, end)]
         found = Holdings(notes.timeline, is_serving, (*earlier[: RANGES_MAX - 1], last), notes.pushed_through)
         found = replace(found, pushed_chain=notes.pushed_chain, run=self.run)
         return found if notes.pushed_s is None else replace(found, pushed_age_s=abs(time.time() - notes.pushed_s))
@@ -247,9 +251,15 @@ class UpdateArchive:
         return await self._on(timeline, lambda: encode_segment(self._files.read(after, through)))
 
     async def begin(self, timeline: int, former: int) -> None:
-        """Take the name of the timeline. What was kept under another name may be from another history."""
-        await self.flush()
-        await self._on(former, lambda: self._store(_Notes(timeline), _EVERYTHING if former else 0))
+        """Take the name of the timeline. What was kept under another name may be from another history.
+
+        The archiver is never offered those updates. A standby may still need them, and checks their history itself.
+        """
+        through = await self.flush()
+        notes, dropped_through = _Notes(timeline), _EVERYTHING if former else 0
+        if former and self._copied is not None and self._offered >= through:
+            notes, dropped_through = _Notes(timeline, begins_after=through), self._copied
+        await self._on(former, lambda: self._store(notes, dropped_through))
         if former and self._offered < self.through:  # That position was in the former history.
             self.through = self._after = self._offered
 

@@ -6,7 +6,7 @@ received a reply.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import Any
 
 from exec_wrapper.protocol.wire import (
@@ -21,6 +21,7 @@ from exec_wrapper.protocol.wire import (
     TakeState,
     WrapperHello,
 )
+from replica_manager.core.execution.errors import LinkError
 from replica_manager.core.transfer.filling import STATE_CREDIT, Filling
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
@@ -56,6 +57,11 @@ class StateImport:
         self._record = record
         self._domain: DomainId | None = None
         self._filling: Filling | None = None
+
+    @property
+    def identity(self) -> tuple[int, bytes]:
+        """The format and the digest of the state."""
+        return self._state.head.state_format, self._state.content_digest
 
     def report(self) -> dict[str, Any] | None:
         """Return the progress of the domain that is being loaded; None if there is none."""
@@ -124,21 +130,56 @@ class StateImport:
                 raise session.failure(f"it sent an unexpected {type(answer).__name__}")
 
     async def _compare(self, session: "_ImportSession", link: DomainLink) -> None:
-        reader = StateReader(IMPORT_POINT)
-        link.send(TakeState(IMPORT_POINT - 1, IMPORT_POINT, self._state.head.state_format))
-        link.send(NextPart(STATE_CREDIT))
-        while not reader.is_complete:
-            part = await session.next()
-            if not isinstance(part, StatePart):
-                raise session.failure(f"it sent an unexpected {type(part).__name__}")
-            try:
-                reader.take(part)
-            except StateOrderError as error:
-                raise session.failure(str(error)) from error
-            if reader.part_digests != self._state.part_digests[: len(reader.part_digests)]:
-                raise session.failure(f"part {part.index + 1} of the state that it returned differs from the file")
-            if not part.is_last:
-                link.send(NextPart(1))
+        async for reader in _snapshot(session, link, self._state.head.state_format):
+            if reader.part_digests != self._state.part_digests[: (count := len(reader.part_digests))]:
+                raise session.failure(f"part {count} of the state that it returned differs from the file")
+
+
+def expecting_import(connect: ConnectLink, state_format: int, digest: bytes, timeout_s: float) -> ConnectLink:
+    """Wrap `connect` for a restart of a cell that began with an import.
+
+    Until its first sync after the import, a disk has the same cursor as an empty one. Its snapshot tells them apart.
+    """
+
+    async def checked(
+        spec: DomainSpec, on_frames: Callable[[Sequence[FromWrapper]], None], on_closed: Callable[[str], None]
+    ) -> tuple[DomainLink, WrapperHello]:
+        if not spec.reuse_disk:
+            return await connect(spec, on_frames, on_closed)
+        session = _ImportSession(spec.domain_id, timeout_s, on_frames, on_closed)
+        link, hello = await connect(spec, session.on_frames, session.on_closed)
+        try:
+            if hello.cursor == IMPORT_POINT:
+                async for reader in _snapshot(session, link, state_format):
+                    if reader.is_complete and reader.content_digest != digest:
+                        raise LinkError("its disk has lost the state that the cell has imported")
+            session.end()
+        except BaseException as error:
+            link.close()
+            if isinstance(error, StateNotTaken):  # One bad domain must not end the server.
+                raise LinkError(str(error)) from error
+            raise
+        return link, hello
+
+    return checked
+
+
+async def _snapshot(session: "_ImportSession", link: DomainLink, state_format: int) -> AsyncIterator[StateReader]:
+    """Ask the domain for its state, and yield the reader after each part."""
+    reader = StateReader(IMPORT_POINT)
+    link.send(TakeState(IMPORT_POINT - 1, IMPORT_POINT, state_format))
+    link.send(NextPart(STATE_CREDIT))
+    while not reader.is_complete:
+        part = await session.next()
+        if not isinstance(part, StatePart):
+            raise session.failure(f"it sent an unexpected {type(part).__name__}")
+        try:
+            reader.take(part)
+        except StateOrderError as error:
+            raise session.failure(str(error)) from error
+        yield reader
+        if not part.is_last:
+            link.send(NextPart(1))
 
 
 class _ImportSession:

@@ -97,6 +97,10 @@ class Target(NamedTuple):
         return "the end" if self.sequence is None else f"sequence {self.sequence}"
 
 
+class OutsideArchive(ArchiveError):
+    """Raised when a target is before the beginning or after the end of a timeline."""
+
+
 class Plan(NamedTuple):
     """A base, and the volumes that lead from it to a target."""
 
@@ -280,7 +284,7 @@ class Catalog:
                 f"the oldest is at {_place(bases[0].point, bases[0].service_time_us)}" if bases else "none has loaded"
             )
             message = f"timeline {timeline_name(timeline)} has no backup from before {target.text}: {oldest}"
-            raise ArchiveError(message, "see `spare backup --list`")
+            raise OutsideArchive(message, "see `spare backup --list`")
         base = ([one for one in earlier if one.point == target.sequence] or earlier)[-1]
         later = [one for one in bases[bases.index(base) + 1 :] if one.point > base.point]
         end = self.reach(base)
@@ -300,10 +304,10 @@ class Catalog:
         place = _place(end, max((base.service_time_us, *(one.last_us for one in plan.volumes))))
         if is_last and timeline != self.timelines[-1]:
             message = f"timeline {timeline_name(timeline)} ends before {target.text}, at {place}"
-            raise ArchiveError(message, "a later timeline may have no backup from then; see `spare backup --list`")
+            raise OutsideArchive(message, "a later timeline may have no backup from then; see `spare backup --list`")
         if is_last:
             message = f"{target.text} is past the end of the archive, at {place}"
-            raise ArchiveError(message, "to restore all of it, omit --until")
+            raise OutsideArchive(message, "to restore all of it, omit --until")
         beyond = f", or --until {later[0].point} for the next backup" if later else ""
         raise ArchiveError(f"the archive has a gap after {place}", f"use --until {end + 1} to stop at the gap{beyond}")
 

@@ -7,6 +7,8 @@ import pytest
 
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.facts import HostFacts, Package, Supplies
+from replica_manager.hosts.safety import disks_before_bootstrap
+from replica_manager.state.starting import Disks
 from tests.replica_manager.hosts.fake_hosts import FRESH, IMAGE, TEXT, FakeHosts
 
 DOWN = HostFacts(error="ssh: connect to host: No route to host")
@@ -166,8 +168,7 @@ def test_a_stopped_cell_that_has_served_is_started_even_if_its_marks_remain() ->
 def test_an_unfinished_restore_is_not_turned_into_an_empty_cell() -> None:
     cell, restore = FakeHosts(), {"state_file": "f", "state_digest": "ab"}
     next(step for step in cell.steps(**restore) if cell.running())
-    with pytest.raises(DeployError, match="restore of this cell did not finish"):
-        cell.plan()
+    assert disks_before_bootstrap(cell.survey()) is Disks.UNFINISHED_RESTORE
     assert cell.plan(**restore).bootstrap
 
 

@@ -45,7 +45,7 @@ def test_the_state_of_another_cell_is_left_alone(cell: Cell, mark: str) -> None:
     if mark == "of release 0.1":
         (cell.paths.state_dir / OWNER_MARK).write_bytes(b"")
     log = cell.paths.state("server", 0) / "agreement.db"
-    log.parent.mkdir()
+    log.parent.mkdir(exist_ok=True)
     log.touch()
     other = neighbour(cell, OTHER_NAME, OTHER_RUNTIME)
     with pytest.raises(ForeignDirectory, match=r"state_dir .*/state belongs to the cell proc"):
@@ -80,7 +80,7 @@ def test_a_cell_that_runs_is_found_though_its_directories_were_changed_in_the_fi
         assert result.exit_code == 2, words
         assert f"spare cell down --runtime-dir {cell.paths.runtime_dir}" in result.stderr
     assert is_running(cell.config)
-    cell.down()
+    cell.down(purge=change == OTHER_STATE)
     cell.config, cell.paths = changed, CellPaths.of(changed)
     cell.up()
     cell.down(purge=True)

@@ -71,7 +71,7 @@ def test_after_a_failed_first_start_the_next_one_bootstraps_again(cell: Cell) ->
     with pytest.raises(ProcessError):
         cell.up()
     half = cell.paths.state("server", 0) / "agreement.db"
-    half.parent.mkdir()
+    half.parent.mkdir(exist_ok=True)
     half.touch()
     cell.behaviour.clear()
     cell.up()
@@ -108,13 +108,13 @@ def test_state_of_an_earlier_run_survives_a_failed_start(cell: Cell) -> None:
     cell.up()
     cell.down()
     kept = cell.paths.state("server", 0) / "agreement.db"
-    kept.parent.mkdir()
+    kept.parent.mkdir(exist_ok=True)
     kept.touch()
     cell.behaviour["server", 1] = "fail"
     with pytest.raises(ProcessError):
         cell.up()
     assert kept.exists()
-    assert plan_fresh(cell.config) == [cell.paths.state_dir / SERVED_MARK, kept.parent]
+    assert plan_fresh(cell.config) == [cell.paths.state_dir / name for name in (SERVED_MARK, "s0", "s1", "w0")]
     discard(plan_fresh(cell.config))
     assert not kept.exists()
 

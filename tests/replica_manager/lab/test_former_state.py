@@ -14,6 +14,7 @@ from replica_manager.config.paths import SERVED_MARK, mark_served
 from replica_manager.lab import former_state, lock, procedures
 from replica_manager.lab.directories import claim
 from replica_manager.lab.former_state import kept_until_replaced, settle
+from replica_manager.lab.up import bring_up
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.events.file import EventFile, alarm_ages_s, mark_alarm
 from replica_manager.records.state_files.state_file import StateHead
@@ -111,7 +112,7 @@ def restore(cell: Cell, *options: str) -> Result:
 
 def test_up_stops_the_members_of_a_killed_replacement(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
     kill_replacement(cell)
-    cell.up()
+    bring_up(cell.config, cell.network, print, cell.command, is_checked=True)
     try:
         (cell.paths.state_dir / SERVED_MARK).unlink()  # The command was killed before it wrote the marker.
         monkeypatch.setattr(procedures, "_start", lambda *_: True)

@@ -106,7 +106,7 @@ def test_a_cell_that_restarted_during_the_prompt_is_not_discarded(cell: Cell) ->
     for pid in cell.pids:
         cell.kill(pid)
     log = cell.paths.state("server", 0) / "agreement.db"
-    log.parent.mkdir()
+    log.parent.mkdir(exist_ok=True)
     log.touch()
     leader, follower = os.openpty()
     command = [*SPARE, "cell", "up", "--fresh", "-c", str(cell.config.path)]

@@ -209,3 +209,18 @@ def test_a_lag_outlasts_a_restart_and_only_a_living_create_excuses_it(
             assert source.status().lag_s == 0
 
     asyncio.run(run(Server(directory)))
+
+
+def test_a_new_timeline_keeps_the_updates_for_the_standby_but_not_for_the_archiver(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True):
+            await server.archive.begin(1, 0)
+            link = server.write(BASE, b"former")
+            await server.archive.begin(2, 1)
+            assert (await server.archive.holdings(is_serving=True)).ranges == ((1, 1),)
+            server.write(link, b"later")
+        async with server.running() as source:
+            assert (await source.poll(Question(HISTORY, *BASE))).pieces[0].data == b"former"
+            assert (await server.archive.holdings(is_serving=True)).ranges == ((1, 2),)
+
+    asyncio.run(run(Server(directory, "vault")))
