@@ -18,7 +18,7 @@ from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.segment import ArchiveError, Record
-from replica_manager.records.standby_pair import as_primary, as_standby
+from replica_manager.records.standby_pair import records_of
 from replica_manager.state.backups.archiver import RECHECK_S, Archiver
 from replica_manager.state.backups.catalog import (
     Base,
@@ -352,14 +352,14 @@ def _plan(config: Config, repository: Repository, target: Target, name: str) -> 
         if not name and len(catalog.timelines) > 1:
             newest = f"{timeline_name(plan.base.timeline)} is the newest of {len(catalog.timelines)} timelines"
             progress()(f"note: {newest}; if a copy of the cell has begun it, choose another with --timeline")
-    if target == Target() and (pair := as_primary(config)) and pair.is_promoted:
+    if target == Target() and (pair := records_of(config).own) and pair.is_promoted:
         _warn(f"the writes since the promotion of cell {pair.standby} are only in that cell and its backups")
     return catalog, plan
 
 
 def _other_serving_cell(config: Config) -> str:
     """Return the name of a cell that has served in the place of this one, if there is one."""
-    own, followed = as_primary(config), as_standby(config)
+    own, followed = records_of(config)
     return followed.primary if followed else own.standby if own and own.is_promoted else ""
 
 

@@ -100,7 +100,7 @@ def deploy(
     the command again.
     """
     from replica_manager.hosts import controller, deployment
-    from replica_manager.records.standby_pair import as_standby
+    from replica_manager.state.started_role import StartedRole, started_role
 
     if role_step:
         stop_heartbeat()  # the role would take the lines for a part of an error message
@@ -118,7 +118,9 @@ def deploy(
         has_steps = deployment.deploy(config, options, wrapped_progress(), discard_state=fresh, dry_run=dry_run)
     if dry_run and has_steps:
         click.echo("dry run: nothing was changed")
-    else:
-        running = "a standby" if (pair := as_standby(config)) and pair.phase != "promoted" else "serving"
-        click.echo(f"cell {name} is {'stopped' if stop else running}" + ("" if has_steps else "; nothing to do"))
-    return ExitCode.OK
+        return ExitCode.OK
+    role = StartedRole("stopped") if stop else started_role(config)
+    click.echo(f"cell {name} is {role.text}" + ("" if has_steps else "; nothing to do"))
+    if role.warning:
+        click.echo(f"warning: {role.warning}", err=True)
+    return ExitCode.DEGRADED if role.warning else ExitCode.OK

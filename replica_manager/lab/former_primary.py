@@ -13,7 +13,7 @@ from replica_manager.lab.restart_plan import Restart
 from replica_manager.lab.up import bring_up, find_disks, has_running_member
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import as_primary
+from replica_manager.records.standby_pair import records_of
 from replica_manager.state.starting import Disks
 
 
@@ -21,7 +21,7 @@ def is_stopped_former_primary(config: Config) -> bool:
     """Return whether this is a stopped one-machine cell that `spare cell up` refuses because of a promotion."""
     if config.cell.kind != "one-machine" or has_running_member(config):
         return False
-    return (pair := as_primary(config)) is not None and pair.is_promoted
+    return (pair := records_of(config).own) is not None and pair.is_promoted
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Protocol, Self
 
 from images.services.schema import DESCRIPTION_FILE
-from replica_manager.admin.cell_view import look, look_at_servers
+from replica_manager.admin.cell_view import look
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.findings import ConfigError
@@ -36,11 +36,12 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import as_standby, require_may_start
+from replica_manager.records.standby_pair import require_may_start
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
 from replica_manager.state.presence import record_presence
+from replica_manager.state.started_role import A_STANDBY, SERVING, StartedRole, started_role
 
 
 class Operator(Protocol):
@@ -221,16 +222,16 @@ def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Pa
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:
     report = operator.progress()
     state = bring_up(config, network_of(config), report, restart=restart, imported=imported, is_checked=True)
-    pair = as_standby(config)
-    if state == STANDBY or (pair and look_at_servers(config).is_standby):
+    role = StartedRole(A_STANDBY) if state == STANDBY else started_role(config)
+    if role.text == A_STANDBY:
         report(f"cell {config.cell.name} is a standby, and serves no clients")
         return state != "degraded"
+    if role != StartedRole(SERVING):
+        report(f"warning: cell {config.cell.name} is {'; '.join(filter(None, role))}")
+        return False
     require_warm(config)
     how = "serves" if state == "serving" else "serves, but is degraded (see spare status)"
     report(f"cell {config.cell.name} {how}; clients connect to {', '.join(_client_addresses(config))}")
-    if pair and pair.phase == "following":
-        report(f"warning: it is recorded as the standby of {pair.primary}, but does not follow; send no clients to it")
-        return False
     return state == "serving"
 
 

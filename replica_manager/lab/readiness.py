@@ -15,6 +15,7 @@ from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
 from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind, takes_commands
 from replica_manager.records.processes import ProcessRecord, Reporter
+from replica_manager.state.started_role import is_retired
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import reap
 
@@ -84,7 +85,8 @@ def wait_until_serving(
                 reached.add(step)
                 timer.restart()
         require_no_outage(answers.values())
-        if is_paused and all(takes_commands(one) or one.get("needs_key") for one in answers.values()):
+        is_refusing = is_paused or any(map(is_retired, answers.values()))
+        if is_refusing and all(takes_commands(one) or one.get("needs_key") for one in answers.values()):
             return "degraded"
         states = {str(answer.get("state", "starting")) for answer in answers.values()}
         if STANDBY in states and states <= {STANDBY, "learning"}:

@@ -13,7 +13,7 @@ import msgspec
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ProcessError
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import as_primary, as_standby
+from replica_manager.records.standby_pair import cut_record, records_of
 from replica_manager.state.starting import Disks, Start, StartFacts, decide_start, require_durable
 from replica_manager.system.durable_files import remove_mark, replace_file
 
@@ -61,13 +61,13 @@ def record_presence(config: Config, report: Reporter, *, has_state: bool) -> Non
 
 def forget_promotion(config: Config) -> None:
     """Delete the evidence that the cell's state stems from a promotion. Call this when it gets another state."""
-    remove_mark(config.path.with_suffix(".cut.json"))
+    remove_mark(cut_record(config))
 
 
 def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool) -> Start:
     """Apply `decide_start` to a cell file. Raises `StartRefused`, and `StandbyError` for a damaged record of a pair."""
     evidence = evidence_of_state(config) if disks is Disks.NOTHING and not (fresh or imports) else ""
-    pairs = as_primary(config), as_standby(config)
+    pairs = records_of(config)
     facts = StartFacts(config.cell.name, disks, evidence, *pairs, is_on_hosts=config.cell.kind == "hosts")
     return decide_start(facts, fresh=fresh, imports=imports)
 
@@ -76,7 +76,7 @@ def evidence_of_state(config: Config) -> str:
     """See `StartFacts.evidence`."""
     if (has_state := recorded_presence(config)) is not None:
         return f"{record_file(config)} records it" if has_state else ""
-    if pair := as_primary(config) or as_standby(config):
+    if pair := next(filter(None, records_of(config)), None):
         return f"{pair.standby} has been the standby of {pair.primary}"
     # Only a deployment writes this file. `spare keys init` may come before the first one.
     if config.cell.kind == "hosts" and os.path.exists((keys := config.path.parent / "keys") / ".gitignore"):
@@ -102,4 +102,4 @@ def _place_of_backups(config: Config) -> str:
 
 def require_durable_pair(config: Config) -> None:
     """Apply `require_durable` to a cell file."""
-    require_durable(config.cell.name, config.cell.durability, as_primary(config), as_standby(config))
+    require_durable(config.cell.name, config.cell.durability, *records_of(config))

@@ -82,9 +82,9 @@ def _require_no_partner(facts: StartFacts) -> None:
     """The other cell of a pair would take an empty cell for the one that it knows."""
     own, followed, name = facts.as_primary, facts.as_standby, facts.name
     if followed and followed.phase in ("creating", "following"):
-        again = f"replace its state with `spare standby create --fresh` in the directory of {followed.primary}"
+        again = "replace its state with `spare standby detach` and then `spare standby create --fresh`"
         message = f"cell {name} is the standby of {followed.primary}, and must not start empty"
-        raise StartRefused(message, f"mount its disks, or {again}")
+        raise StartRefused(message, f"mount its disks, or {again} in the directory of {followed.primary}")
     if own and not own.is_chosen:
         step = "continue on the standby with `spare standby promote`"
         step = step if own.phase == "following" else "give the unfinished standby up with `spare standby detach`"

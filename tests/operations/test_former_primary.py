@@ -8,9 +8,9 @@ from exec_wrapper.examples.key_value_commands import encode_set
 from replica_manager.lab.former_primary import running_without_clients
 from replica_manager.lab.up import has_running_member
 from replica_manager.protocol.requests import Outcome
-from replica_manager.records.standby_pair import standby_record
+from replica_manager.records.standby_pair import primary_record, standby_record
 from tests.operations.test_point_in_time import append, digest_of
-from tests.operations.test_standby_commands import MakeCell, two_cells
+from tests.operations.test_standby_commands import MakeCell, refusal, two_cells
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -47,3 +47,16 @@ def test_a_backup_saves_the_writes_of_a_stopped_former_primary(
         standby_record(a.config).unlink()
         a.up()
         append(a, "the pause has ended")
+
+
+def test_a_start_says_what_the_servers_do_whatever_the_records_say(make_cell: MakeCell) -> None:
+    a, b = two_cells(make_cell, "spare")
+    a.ok("standby", "create", str(b.directory))
+    records = {file: file.read_bytes() for file in (standby_record(a.config), primary_record(b.config))}
+    a.ok("standby", "promote", str(b.directory), "--yes")
+    for file, content in records.items():
+        file.write_bytes(content)
+    b.file.with_suffix(".cut.json").unlink()
+    for cell, words in ((a, "but refuses clients"), (b, "but its files are not")):
+        cell.down()
+        assert words in refusal(cell, "cell", "up")

@@ -1,0 +1,43 @@
+"""Finds out whether a cell that was just started serves. In a pair, its disks may disagree with its record."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.config.schema import Config
+from replica_manager.records.standby_pair import records_of
+
+SERVING, A_STANDBY = "serving", "a standby"
+
+
+class StartedRole(NamedTuple):
+    """What the cell does."""
+
+    text: str
+    """Completes the words "the cell is"."""
+    warning: str = ""
+    """Set if the operator must act."""
+
+
+def is_retired(status: Mapping[str, Any]) -> bool:
+    """Return whether a server says that it refuses clients because of a promotion."""
+    return isinstance(standby := status.get("standby"), dict) and bool(standby.get("is_retired"))
+
+
+def started_role(config: Config) -> StartedRole:
+    """Ask the servers of a cell that is or was in a pair. Any other cell serves."""
+    own, followed = records_of(config)
+    if not (own or followed):
+        return StartedRole(SERVING)
+    view = look_at_servers(config)
+    needed = view.verdict.needed if view.verdict else 1
+    if len(view.answers) < needed:
+        return StartedRole("running, but does not answer this machine")
+    if view.is_standby:
+        return StartedRole(A_STANDBY)
+    if sum(map(is_retired, view.answers.values())) >= needed:
+        return StartedRole("running, but refuses clients", "a promotion has stopped it; repeat `spare standby promote`")
+    if followed and followed.phase == "following":
+        warning = f"it is recorded as the standby of {followed.primary}, but does not follow; send no clients to it"
+        return StartedRole(SERVING, warning)
+    return StartedRole(SERVING)
