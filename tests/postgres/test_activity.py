@@ -87,3 +87,15 @@ def test_a_do_block_does_not_wait_for_the_writer_that_it_ends(connect):
 def test_the_blockers_of_a_session_are_refused_because_no_replica_knows_them(db):
     for function in ("pg_blocking_pids", "pg_safe_snapshot_blocking_pids"):
         assert sqlstate(db, f"SELECT {function}(pid) FROM pg_stat_activity") == "0A000"
+
+
+def test_the_start_time_and_the_queue_usage_are_those_of_the_proxy(replicas, db):
+    started, usage = value(db, "SELECT pg_postmaster_start_time()"), "SELECT pg_notification_queue_usage()"
+    replicas.do(replicas.rotate)
+    assert started == value(db, "SELECT pg_postmaster_start_time()") < value(db, "SELECT now()")
+    with replicas.connect() as listener:
+        listener.execute("LISTEN jobs")
+        listener.execute("BEGIN")
+        assert value(db, usage) == 0
+        db.execute("NOTIFY jobs")
+        assert 0 < value(db, usage) < 1

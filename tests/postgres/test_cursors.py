@@ -27,3 +27,16 @@ def test_a_name_is_in_use_until_its_cursor_is_closed(db):
     assert value(db, "FETCH c") == 1
     db.execute("CLOSE ALL; DECLARE c CURSOR WITH HOLD FOR SELECT 3")
     assert value(db, "FETCH c") == 3
+
+
+def test_a_held_cursor_fails_rather_than_give_rows_of_another_format_or_cursor(db):
+    db.execute("DECLARE c CURSOR WITH HOLD FOR SELECT date '2020-01-02'; DECLARE d CURSOR WITH HOLD FOR SELECT 1")
+    db.execute("SET DateStyle = German")
+    assert (sqlstate(db, "FETCH c"), value(db, "FETCH d")) == ("0A000", 1)
+    db.execute("RESET DateStyle")
+    opening = "DO $$ DECLARE d refcursor := 'd'; BEGIN OPEN d FOR SELECT 2; END $$"
+    for statement, cursor in (("SET LOCAL client_encoding = LATIN1", "c"), (opening, "d")):
+        db.execute(f"BEGIN; {statement}")
+        assert sqlstate(db, f"FETCH {cursor}") == "0A000"
+        db.execute("ROLLBACK")
+    assert str(value(db, "FETCH c")) == "2020-01-02"

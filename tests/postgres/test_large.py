@@ -76,7 +76,8 @@ def test_an_abandoned_large_commit_has_no_effect(replicas, db):
     replicas.differences.clear()
     assert value(db, "SELECT count(*) FROM t") == len(ROWS)
     assert requests.UNSTAGE in [request.action for request, _ in replicas.log[-3:]]
-    assert replicas.do(replicas.adapters[2]._store._session.query, "SELECT key FROM spare_capture.staged") == []
+    keys = replicas.do(replicas.adapters[2]._store._session.query, "SELECT key FROM spare_capture.staged")
+    assert keys == [(requests.REVISION_KEY.hex(),)]
 
 
 @pytest.mark.long

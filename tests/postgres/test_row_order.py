@@ -228,3 +228,18 @@ def test_only_built_in_objects_are_refused_however_they_are_named(db):
         "ALTER TABLE setseed ADD y bigint DEFAULT txid_current()",
     ):
         assert sqlstate(db, query) == "0A000", query
+
+
+def test_a_union_all_keeps_the_order_of_its_branches_and_sorts_each(replicas, db):
+    both = "SELECT n FROM t UNION ALL SELECT 0 UNION ALL (SELECT n FROM t ORDER BY n DESC)"
+    db.execute(f"CREATE TABLE t (n int); INSERT INTO t VALUES (2), (1); CREATE VIEW v AS {both}")
+    replicas.do(replicas.rotate)
+    for query, expected in {
+        both: [1, 2, 0, 2, 1],
+        "SELECT n FROM v WHERE n < 9": [1, 2, 0, 2, 1],
+        f"WITH w AS ({both}) TABLE w": [1, 2, 0, 2, 1],
+        "SELECT DISTINCT n, 1 FROM t UNION ALL SELECT n, count(*) FROM t GROUP BY n": [1, 2, 1, 2],
+        "SELECT n, to_json(n) FROM t UNION ALL SELECT max(n), NULL FROM t": [1, 2, 2],
+        "SELECT n FROM (TABLE t UNION ALL TABLE t) u JOIN t USING (n)": [1, 1, 2, 2],
+    }.items():
+        assert [row[0] for row in rows(db, query)] == expected, query

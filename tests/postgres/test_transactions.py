@@ -81,6 +81,9 @@ def test_a_second_front_causes_a_conflict_and_no_lost_update(replicas, db):
 def test_an_idle_transaction_gives_way(replicas):
     port = replicas.add_front(idle_s=0.1)
     with replicas.connect(port=port) as idle, replicas.connect(port=port) as other:
+        idle.execute("BEGIN; UPDATE t SET note = n")
+        other.execute("UPDATE t SET n = 1")
+        assert sqlstate(idle, "COMMIT") == "40001"
         idle.execute("BEGIN; UPDATE t SET note = 'kept'")
         other.execute("UPDATE t SET n = 1")
         idle.execute("COMMIT")

@@ -98,6 +98,10 @@ class SqlFields(ctypes.Structure):
         ("unshared_tables", _Ids),
         ("shared_bytes_max", c_uint32),
         ("notification_bytes_max", c_uint32),
+        ("revision", c_uint8),
+        ("has_locked", c_uint8),
+        ("is_irreversible", c_uint8),
+        ("has_moved_cursors", c_uint8),
     )
 
     def begin_transaction(self) -> None:

@@ -77,6 +77,7 @@
 #include "preload/sharing.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
+#include "preload/digests.c"
 #include "preload/ties.c"
 #include "preload/catalogs.c"
 #include "preload/container.c"

@@ -18,7 +18,13 @@ from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.server import DETACHED_READS_MAX, RUNNING_READS_MAX, read_secret
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
-from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE
+from exec_wrapper.protocol.operator_requests import (
+    COMMAND,
+    EXIT_STATUS_HEADER,
+    PREFIX,
+    SCHEDULE,
+    decode_operator_request,
+)
 from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.protocol.sql.requests import HOLD, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
@@ -36,6 +42,13 @@ _NOT_THE_FRONT = http.error_reply(
     403, "refused", "Only `spare proxy --postgres-listen` with this site's front_key is served."
 )
 _HELD = http.error_reply(503, "busy", "A large transaction is committing. Nothing was changed; try again.")
+FINISH_UPGRADE = "finish-upgrade"
+_UPGRADED = http.HttpReply(
+    200,
+    b"OK",
+    [EXIT_STATUS_HEADER + b": 0"],
+    [b"The database has revision %d. Restart the proxy.\n" % requests.REVISION],
+)
 _CRASHED = SqlError("58000", "the database has failed on this statement; nothing was changed")
 _LANES_MIN = 4
 """A lane only waits for the server, so a slow step should not keep a query waiting even on one processor."""
@@ -78,6 +91,9 @@ class SqlAdapter(GenericAdapter):
             return super().execute(request, context)
         if request.startswith(PREFIX) and not self._store.staging.hold:
             self._settle()
+            wanted = decode_operator_request(request)
+            if wanted is not None and wanted[:2] == (COMMAND, FINISH_UPGRADE):
+                return self._finish_upgrade(context)
             return super().execute(request, context)
         decoded = self._decode(request)
         if decoded is None:
@@ -91,6 +107,15 @@ class SqlAdapter(GenericAdapter):
             self._state.skip(context.sequence)
         self._state.may_compact = self._store.ahead is None
         return outcome
+
+    def _finish_upgrade(self, context: RequestContext) -> Outcome:
+        """Give the state the latest revision. Only the operator knows that no older image is left, or will return."""
+        self._revive_databases()
+        self._store.raise_revision()
+        update = self._state.capture(context.sequence, [self._store.name])
+        return Outcome(
+            http.canonical_reply(_UPGRADED, b"POST", context.timestamp_us, http.ERROR_REPLY_BYTES_MAX), update
+        )
 
     def _try(self, request: Request, context: RequestContext) -> Optional[Outcome]:
         """Return None if the server or a connection has failed, which may have happened before this request."""
@@ -121,6 +146,7 @@ class SqlAdapter(GenericAdapter):
     def _begin_request(self, context: RequestContext) -> None:
         """A management command may change anything, so its update ends the window."""
         self._store.window.end()
+        self._store.schema.publish_revision()
 
     def _answer(self, request: Request, context: RequestContext, is_alone: bool, detach: Detach = None) -> Reply:
         store, action = self._store, request.action

@@ -8,6 +8,7 @@ import select
 import signal
 import socket
 import struct
+import time
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedT
 
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.limits import Limits
+from exec_wrapper.adapters.sql.reports import TransactionLocks
 from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
 from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
@@ -63,8 +65,11 @@ class Lane(NamedTuple):
 class Backend:
     """Methods raise `OSError` if the connection breaks. After an exception, it must be closed unless `is_ready`."""
 
-    def __init__(self, lane: Lane, socket_directory: str, limits: Limits) -> None:
-        self.lane, self.limits = lane, limits
+    def __init__(self, lane: Lane, socket_directory: str, limits: Limits, revision: int) -> None:
+        self.lane, self.limits, self.revision = lane, limits, revision
+        self.interruption: Optional[SqlError] = None
+        """Why the running step is being stopped."""
+        self._interrupted_s, self._status, self._locks = 0.0, requests.IDLE, TransactionLocks()
         self.session = b""
         self.process_id = self.temporary_schema = 0
         self.custom_settings: Set[str] = set()
@@ -99,6 +104,9 @@ class Backend:
         if self.temporary_schema and self.temporary_schema not in temporary_schemas:
             raise SESSION_LOST()  # Its statements could otherwise reach permanent tables with the same names.
         self.lane.sql.temporary_schema = self.temporary_schema
+        if "post_auth_delay" in str(parameters).lower().replace("-", "_"):  # Only some replicas connect again.
+            parameters["post_auth_delay"] = "0"
+        self.lane.sql.revision = self.revision
         self.lane.sql.shared_bytes_max = self.limits.shared_bytes_max
         self.lane.sql.notification_bytes_max = self.limits.notification_bytes_max
         self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
@@ -156,6 +164,15 @@ class Backend:
         fields = self.lane.sql
         return fields.temporary_schema == self.temporary_schema and not fields.effects & SqlFields.MARKED_TEMPORARY
 
+    def interrupt(self, error: SqlError) -> None:
+        """In `on_wait`, make the step of a round fail and keep its connection. Raises the error if that takes long."""
+        if self.interruption is None:
+            self.interruption, self._interrupted_s = error, time.monotonic()
+        elif time.monotonic() > self._interrupted_s + self.limits.interrupt_s:
+            raise error
+        self.lane.sql.stop = requests.FAILED[0]
+        os.kill(self.process_id, signal.SIGINT)
+
     def close(self) -> None:
         """Return when the server's process has exited, and has thus rolled back its transaction."""
         with self._socket, suppress(OSError):
@@ -164,8 +181,12 @@ class Backend:
                 os.kill(self.process_id, signal.SIGTERM)
             else:
                 self._socket.sendall(message(ToServer.TERMINATE))
-            while self._socket.recv(_BUFFER_BYTES):
-                pass
+            try:
+                while self._socket.recv(_BUFFER_BYTES):
+                    pass
+            except TimeoutError:  # Some functions check for no signal. Others would wait for its locks without a limit.
+                if self.process_id:
+                    os.kill(self.process_id, signal.SIGKILL)
         if self._context_file >= 0:
             os.close(self._context_file)
             self._context_path.unlink(missing_ok=True)
@@ -214,7 +235,9 @@ class Backend:
 
     def run(self, step: Iterable[Tuple[bytes, bytes]], result: Result) -> Result:
         """Execute the messages of a step, and return `result` with the replies."""
-        self._result = result
+        self._result, result.revision, result.locks = result, self.revision, self._locks
+        # The proxy has seen no reply to the failing step that it adds after an error of its own.
+        self._locks.may_have_shrunk = self._locks.is_used and self._status != requests.IN_BLOCK
         for kind, body in step:
             if kind in (requests.STEP, requests.PLAIN_STEP):
                 self.lane.shim.begin(int.from_bytes(body[:8], "big"), body[8:])
@@ -288,6 +311,7 @@ class Backend:
             name, self._parsed, _ = body.split(b"\0", 2)
             if name:  # for DEALLOCATE, which may fail
                 self.lane.sql.effects |= SqlFields.CHANGED_SESSION
+                self.lane.sql.is_irreversible = True
         elif kind == ToServer.BIND:
             portal, statement, _ = body.split(b"\0", 2)
             self._portals[portal] = b"" if statement else self._parsed
@@ -354,6 +378,8 @@ class Backend:
             error: SqlError = wire.decode_error(body)
             raise ConnectionResetError(error.text) if error.code.startswith(("57", "25")) else error
         elif kind != ToClient.NOTIFICATION:
+            if kind == ToClient.ERROR and self.interruption and self._awaited[0][:2] == (ToServer.QUERY, False):
+                raise self.interruption  # It has hit a statement of `queue`, so the step has no savepoint.
             self._result.add_report(kind, body)
             if kind == ToClient.ERROR and self._awaited and self._awaited[0][0] != ToServer.QUERY:
                 while self._awaited and self._awaited[0][0] != ToServer.SYNC:
@@ -368,9 +394,9 @@ class Backend:
         if kind == ToClient.READY_FOR_QUERY:
             result.status, self._statement_index = whole[HEAD.size :], 0
             result.ends.append(result.output.size)
-            self._is_synced = not self._awaited
+            self._is_synced, self._status = not self._awaited, result.status
             if result.status == requests.IDLE:
-                self._portals, self._may_have_redefined = {}, False
+                self._portals, self._may_have_redefined, self._locks.is_used = {}, False, False
             return
         if kind in (ToClient.COMMAND_COMPLETE, ToClient.COPY_DONE, ToClient.PORTAL_SUSPENDED):
             result.end_rows(text, self._statement_index, self._description)

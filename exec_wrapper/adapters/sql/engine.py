@@ -36,7 +36,7 @@ class Engine:
         self._pool: Pool = Pool(description, store, roles, lambda: self._readers.evict())
         self._readers = Readers(store, self._pool)
         store.end_readers = self._end_readers
-        self._writers = Writers(store, self._pool, self._readers, self._watch)
+        self._writers = Writers(store, self._pool, self._readers, self._watch, self._timeout_s)
         self._writing_lock = threading.Lock()
         """Guards the writers, and the transaction with the turn. Only one of the two has connections."""
         self._open: Optional[Transaction] = None
@@ -203,7 +203,8 @@ class Engine:
             return has_detached
 
         def pass_locks(backend: Backend) -> None:
-            if not has_detached and self._open is not None and store.is_blocked(backend.process_id):
+            # The writer's next step may be queued behind this read, or behind its repetition, so it must not wait.
+            if self._open is not None and store.snapshots.blockers(backend.process_id):
                 if backend.lane.sql.is_probe and not is_alone:  # Without the lock, it would stop at this table too.
                     raise Repeat(requests.WRITES)
                 if not is_alone:
@@ -271,7 +272,7 @@ class Engine:
 
     def _pass_readers(self, backend: Backend) -> None:
         self._readers.drop_all()
-        if self._readers.is_any_detached and self._store.is_blocked(backend.process_id):
+        if self._readers.is_any_detached and self._store.snapshots.blockers(backend.process_id):
             self._readers.interrupt()
 
     def _prepare_commit(self, backend: Backend, request: Request, result: Result, timestamp_us: int) -> None:

@@ -9,6 +9,7 @@ CREATE TABLE spare_capture.history (mark bigint, relation oid, is_new boolean, i
 -- The contents of these three are replicated like those of a client's tables and sequences.
 CREATE TABLE spare_capture.staged (key text, start bigint, staged_s bigint, data text, PRIMARY KEY (key, start));
 ALTER TABLE spare_capture.staged ALTER data SET STORAGE EXTERNAL;
+INSERT INTO spare_capture.staged VALUES ('0000000000000002', 2, 999999999999, '2');  -- see `Staging.revision`
 CREATE SEQUENCE spare_capture.next_oid START 1000000001;
 CREATE SEQUENCE spare_capture.result;
 

@@ -34,6 +34,7 @@ class Pool:
 
     def take(self, session: bytes, watch: Callable[[Backend], None]) -> Backend:
         """Return a connection in the state of a session. Restoring a PREPARE may wait for a lock, hence `watch`."""
+        revision = self._store.staging.revision
         with self._lock:
             for backend in reversed(self._idle):
                 if backend.session == session:
@@ -44,7 +45,7 @@ class Pool:
                 self._evict()
             if not self._lanes or len(self._idle) >= self._store.limits.idle_connections_max:
                 self.close(self._idle.pop(0))
-            backend = Backend(self._lanes.pop(), self._store.socket_directory, self._store.limits)
+            backend = Backend(self._lanes.pop(), self._store.socket_directory, self._store.limits, revision)
         try:
             backend.lane.shim.set_access(READ_ONLY)
             backend.lane.sql.begin_transaction()

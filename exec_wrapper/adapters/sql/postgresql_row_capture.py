@@ -12,12 +12,20 @@ from exec_wrapper.stores.store import Change
 class SqlRowCapture(RowCapture[SqlSession]):
     """Also limits the size of a row, and counts the changes that make a vacuum due."""
 
+    netted = b""
+    """A record without rows for each table without a key in which the last change has removed and added equal rows.
+
+    Its net effect then does not show which row has become which."""
+
     def logged_change(
         self, log: Log, before: Dict[str, str], moved: List[str], before_undo: Callable[[], None]
     ) -> Change:
         """Check and return the change of the logged rows, and of the sequences that have `moved` since `before`."""
         effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
         self.accept(effects, before, before_undo)
+        netted = (name for name, gone, _ in effects if len(gone) < len(log[name][0]))
+        keyless = (name for name in netted if not self._session.tables[name].lookup)
+        self.netted = pack_fields([pack_fields([b"rows", name.encode()]) for name in keyless])
         forward, backward = self.change_records(effects)
         forward += sequence_records({name: self.sequences[name] for name in moved})
         backward += sequence_records({name: before[name] for name in moved})
@@ -58,7 +66,8 @@ class SqlRowCapture(RowCapture[SqlSession]):
         with self._connection.errors(), session.transaction(), session.suspended(name for name, *_ in effects):
             session.query("SET LOCAL lock_timeout = %d" % max(1, 1000 * session.limits.redo_wait_s))
             for name, gone, new in sorted(effects, key=lambda effect: session.tables[effect[0]].calls_functions):
-                session.replace_beside_locks(name, gone, new)
+                is_whole = len(updates) == 1 and [b"rows", name.encode()] not in records
+                session.replace_beside_locks(name, gone, new, is_whole)
                 self._connection.history.add(session.tables[name].oid, False, gone)
                 self._connection.history.add(session.tables[name].oid, True, new)
 

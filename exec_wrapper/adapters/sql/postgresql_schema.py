@@ -124,6 +124,10 @@ class Schema:
 
     # ── object ids ──
 
+    def publish_revision(self) -> None:
+        """Tell it to the shim, for the connections of a management command."""
+        self._page.revision = self._staging.revision
+
     def save_next_oid(self) -> None:
         """Copy the shim's counter of object ids to the sequence that replicates it."""
         save = "SELECT setval('{0}', greatest(last_value, $1), false) FROM {0}"

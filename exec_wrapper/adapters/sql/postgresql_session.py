@@ -365,28 +365,46 @@ class SqlSession(Session):
         super().delete(name, rows, are_readable)
         self.count_changes(name, len(rows))
 
-    def replace_beside_locks(self, name: str, gone: List[bytes], new: List[bytes]) -> None:
-        """Like `delete` and `insert`. A row whose key an open transaction has locked is updated instead."""
+    def replace_beside_locks(self, name: str, gone: List[bytes], new: List[bytes], is_whole: bool) -> None:
+        """Like `delete` and `insert`. A row whose key an open transaction has locked is updated instead.
+
+        Without a key, its successor is known only if it is the one new row of a change that `is_whole`, and not netted.
+        """
         table = self.tables[name]
-        free, locked = self._find(name, gone, "FOR UPDATE SKIP LOCKED") if table.lookup else (gone, [])
-        if free:
-            self.delete(name, free)
+        if table.lookup:
+            free, locked = self._find(name, gone, "FOR UPDATE SKIP LOCKED")
+            if free:
+                self.delete(name, free)
+            updated, new = self._find(name, new, "") if locked else ([], new)
+            condition = table.lookup
+        else:
+            locked = self._delete_unlocked(name, gone) if gone else []
+            updated, new = (new, []) if locked and is_whole and len(new) == 1 else ([], new)
+            condition = "%s = %s" % (table.image(table.columns), self._literal(b"".join(locked[:1]).decode()))
+            if updated and self.query("SELECT count(*) FROM ONLY %s t WHERE %s" % (name, condition)) != [(1,)]:
+                updated = []
+        if len(updated) != len(locked):
+            raise StoreError("a row of table %s that an update has removed is locked" % name)
         if locked:
-            updated, new = self._find(name, new, "")
-            if len(updated) != len(locked):
-                raise StoreError("a row of table %s that an update has removed is locked" % name)
             self._guard(name)
             values = ",".join("%s = given.%s" % (column, column) for column in table.columns)
             with self._suspending(dict(self.query(_IDENTITIES, [table.oid]))):
-                update = "UPDATE ONLY %s t SET %s FROM %s WHERE %s" % (
-                    name,
-                    values,
-                    self.given(name, updated),
-                    table.lookup,
-                )
-                self.query(self._confined(name, update))
+                update = "UPDATE ONLY %s t SET %s FROM %s WHERE %s"
+                self.query(self._confined(name, update % (name, values, self.given(name, updated), condition)))
         if new:
             self.insert(name, new)
+
+    def _delete_unlocked(self, name: str, rows: List[bytes]) -> List[bytes]:
+        """In a table without a key, delete one unlocked row for each text. Return the texts that are left over."""
+        image, wanted, places = self.tables[name].image(self.tables[name].columns), Counter(rows), []
+        select = "SELECT %s, t.ctid::text FROM ONLY %s t WHERE %s = ANY (%s::text[]) FOR UPDATE SKIP LOCKED"
+        for text, place in self.query(select % (image, name, image, self._literal([one.decode() for one in wanted]))):
+            if wanted[text.encode()]:
+                wanted[text.encode()] -= 1
+                places.append(place)
+        self.query("DELETE FROM ONLY %s WHERE ctid = ANY (%s::tid[])" % (name, self._literal(places)))
+        self.count_changes(name, len(places))
+        return list(wanted.elements())
 
     def _find(self, name: str, rows: List[bytes], clause: str) -> Tuple[List[bytes], List[bytes]]:
         """Return the rows whose keys a query with this clause finds in the table, and the others."""

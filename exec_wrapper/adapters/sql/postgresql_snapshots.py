@@ -59,6 +59,11 @@ class Snapshots:
         with self._lock:
             self._query("SHOW port")
 
+    def blockers(self, process_id: int) -> List[int]:
+        """Return the processes for which one waits. The store's own session may be busy, or be that process."""
+        with self._lock:
+            return list(self._query("SELECT pg_catalog.pg_blocking_pids(%d)" % process_id)[0][0])
+
     def release(self, snapshot: Snapshot) -> None:
         """Remove a user."""
         with self._lock, suppress(StoreError):  # The end of the connection has released it.

@@ -4,17 +4,18 @@ A part has a key and a start. A transcript has a key of its own, and its parts s
 update has the key `HOLD`: part 0 identifies the update, and its content follows in parts 1, 2 and so on.
 """
 
-from typing import Iterator, List
+from typing import Iterator, List, Optional
 
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_window import Window
-from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, WINDOW, unpack_part
+from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, REVISION_KEY, WINDOW, unpack_part
 from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
 from exec_wrapper.stores.store import Change
 
+NEVER_ABANDONED_US = 999_999_999_999 * 1_000_000
 _UNSTAGED = """
     SELECT ROW(s.*)::text FROM spare_capture.staged s JOIN (
         SELECT key, start, sum(octet_length(data) + 64) OVER (ORDER BY key, start DESC) total FROM spare_capture.staged
@@ -32,6 +33,14 @@ class Staging:
         self.window = Window(connection)
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
+        self._revision: Optional[int] = None
+
+    @property
+    def revision(self) -> int:
+        """See `REVISION`. It is the start of a part that is never abandoned."""
+        if (revision := self._revision) is None:
+            revision = self._revision = max(self.starts(REVISION_KEY), default=1)
+        return revision
 
     def plan_addition(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> Change:
         """Return the change that adds a part. It is empty if the part is there."""
@@ -73,9 +82,9 @@ class Staging:
         return read_fields(unpack_part(self._read_part(HOLD, start)) for start in self.starts(HOLD)[1:])
 
     def read_hold(self) -> None:
-        """Bring `hold` and `window` up to date after the table has changed."""
+        """Bring `hold`, `revision` and `window` up to date after the table has changed."""
         self.window.forget()
-        self.hold = self._read_part(HOLD, 0)
+        self.hold, self._revision = self._read_part(HOLD, 0), None
 
     def progress(self) -> str:
         """Return a text that changes with each part of the update, so that others can tell that it is not abandoned."""

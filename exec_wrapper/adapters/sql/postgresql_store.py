@@ -42,11 +42,11 @@ from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merg
 from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records, merge_additions
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshots
-from exec_wrapper.adapters.sql.postgresql_staging import Staging
+from exec_wrapper.adapters.sql.postgresql_staging import NEVER_ABANDONED_US, Staging
 from exec_wrapper.adapters.sql.postgresql_window import Part
 from exec_wrapper.adapters.sql.server import read_secret
 from exec_wrapper.adapters.sql.unvoted import Unvoted
-from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES
+from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, REVISION, REVISION_KEY
 from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
@@ -331,12 +331,6 @@ class SqlStore(BaseStore[SqlSession]):
             self._rows.revert_sequences()
             self.schema.load_next_oid()
 
-    def is_blocked(self, process_id: int) -> bool:
-        """Return whether a connection waits for another one."""
-        with self._connection.errors():
-            select = "SELECT pg_blocking_pids({0}) || pg_safe_snapshot_blocking_pids({0})"
-            return bool(self._session.query(select.format(process_id))[0][0])
-
     # ── the window ──
 
     def extend_window(
@@ -351,7 +345,8 @@ class SqlStore(BaseStore[SqlSession]):
         change = self._prepared
         if change is None or change.undo is None:
             raise UnsupportedChange("this change cannot be made while other transactions are open")
-        part, keys = Part(earlier, change.update, later), [key.hex() for key in writers]
+        keys = [key.hex() for key in writers]
+        part = Part(earlier, change.update + (self._rows.netted if keys and self.staging.revision > 1 else b""), later)
         own = self.window.advance(part, self.window.head.pins, keys, base.hex(), timestamp_us)
         self._prepared = Change(change.update + own.update, change.undo + (own.undo or b""))
 
@@ -371,6 +366,15 @@ class SqlStore(BaseStore[SqlSession]):
     def stage(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> None:
         """Prepare the change that adds a part, unless it is there."""
         self._change_staged(self.staging.plan_addition(key, start, text, timestamp_us))
+
+    def raise_revision(self) -> None:
+        """Between transactions, prepare the change to the latest revision. The window's records have older digests."""
+        ended = Change(b"", b"")
+        if self.staging.revision < REVISION:
+            ended = self.window.advance(Part(), (), (), NO_BASE.hex(), 0)
+        raised = self.staging.plan_addition(REVISION_KEY, REVISION, b"%d" % REVISION, NEVER_ABANDONED_US)
+        self.staging.apply(raised)
+        self._prepared = Change(ended.update + raised.update, (raised.undo or b"") + (ended.undo or b""))
 
     def unstage(self, key: bytes, timestamp_us: int) -> bool:
         """Prepare a change that removes parts of `key` and abandoned ones. Return whether more of `key` remain."""

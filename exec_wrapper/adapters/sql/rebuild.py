@@ -1,6 +1,6 @@
 """Rebuilds pins and open transactions: undoes the updates of the window, and redoes it (C5)."""
 
-import logging
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Callable, List
 
 from exec_wrapper.adapters.sql.readers import Readers
@@ -11,7 +11,8 @@ from exec_wrapper.stores.store import StoreError
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
 
-_logger = logging.getLogger(__name__)
+
+_ALL_PROCESSES = range(2**31)
 
 
 class RebuildFailed(StoreError):
@@ -42,10 +43,10 @@ class Rebuild:
 
     def __init__(self, store: "SqlStore", readers: Readers, writers: Writers) -> None:
         self._store, self._readers, self._writers, self._head = store, readers, writers, store.window.head
-        self._redone, self._is_stale = _Updates(self._redo, store.limits.merged_bytes_max), False
+        self._redone = _Updates(self._redo, store.limits.merged_bytes_max)
 
     def run(self) -> None:
-        """Afterwards the replica has every pin, and its writers are those of the window, or stale."""
+        """Afterwards the replica has every pin, and each writer of the window is open or lost."""
         store, pinned = self._store, self._readers.pinned
         missing = {start: pin for pin, start in self._head.pins.items() if pin not in pinned}
         self._writers.close(bytes.fromhex(self._head.base))
@@ -72,21 +73,33 @@ class Rebuild:
 
     def _restore(self, records: bytes, start: int) -> None:
         for record in read_steps(records):
-            if self._head.writers.get(record.key.hex(), start + 1) <= start and not self._is_stale:
+            if self._head.writers.get(record.key.hex(), start + 1) <= start:
                 self._redone.flush()
-                if not self._is_stale and not self._writers.restore(record):
-                    self._give_up("a step has another result")
+                self._writers.restore(record)
 
     def _redo(self, updates: List[bytes]) -> None:
-        if self._writers:
-            try:
-                self._store.repeat_rows(updates, is_beside_locks=True)
-                return
-            except StoreError as error:
-                self._give_up(str(error))
-        self._store.repeat_rows(updates)
+        if not self._writers:
+            self._store.repeat_rows(updates)
+            return
+        try:
+            self._store.repeat_rows(updates, is_beside_locks=True)
+        except StoreError:
+            if half := len(updates) // 2:
+                self._redo(updates[:half])
+                self._redo(updates[half:])
+            else:
+                self._redo_by_force(updates)
 
-    def _give_up(self, reason: str) -> None:
-        _logger.warning("the open transactions must give way, because they cannot be rebuilt: %s", reason)
-        self._is_stale = True
-        self._writers.close(bytes.fromhex(self._head.base), is_stale=True)
+    def _redo_by_force(self, updates: List[bytes]) -> None:
+        """Give up only the transactions for which the store has to wait."""
+        with self._store.own_session() as session:
+            process_id = session.query("SELECT real_pg_backend_pid()")[0][0]
+        with ThreadPoolExecutor(1) as thread:
+            redone = thread.submit(self._store.repeat_rows, updates)
+            try:
+                while not wait([redone], self._store.limits.check_s).done:
+                    self._writers.lose(self._store.snapshots.blockers(process_id))
+            except StoreError:
+                self._writers.lose(_ALL_PROCESSES)  # The thread must end.
+                raise
+        redone.result()

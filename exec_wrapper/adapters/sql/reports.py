@@ -13,6 +13,8 @@ REPORT = b"!"
 """Starts a notice of `preload/notifications.c` or `preload/activity.c`. No statement can raise one."""
 PLAN_COLUMN = b"\0\1QUERY PLAN\0"
 _COMMITTED, _SIGNAL = b"C", b"K"
+WRITTEN, OPEN_CURSOR, SUBTRANSACTION = b"!W", b"!P", b"%"
+"""Start the notices of `preload/digests.c`, the name of a cursor, and those for `TransactionLocks`."""
 
 
 class Reports:
@@ -48,6 +50,28 @@ class Reports:
                 break
         self.plans[key] = rows
         return message(extras.PLAN, key)
+
+
+class TransactionLocks:
+    """The advisory locks that end with the transaction of a connection, or with one of its subtransactions."""
+
+    def __init__(self) -> None:
+        self.held: Dict[str, int] = {}
+        """Each with the subtransaction that has first taken it."""
+        self.may_have_shrunk = self.is_used = False
+        self._subtransaction = 0
+
+    def add(self, lock: str) -> None:
+        """Note a lock of the subtransaction that was last reported."""
+        self.held.setdefault(lock, self._subtransaction)
+        self.is_used = True
+
+    def follow(self, notice: bytes) -> None:
+        """Take a notice that starts with `SUBTRANSACTION`. A rollback includes all later subtransactions."""
+        self._subtransaction = int(notice[2:])
+        while notice[1:2] == b"-" and next(reversed(self.held.values()), 0) >= self._subtransaction:
+            self.held.popitem()
+            self.may_have_shrunk = True
 
 
 def is_unvoted(text: bytes, index: int) -> bool:

@@ -1,5 +1,6 @@
 """Collects the server's messages for one step, and removes what differs between correct replicas."""
 
+import hashlib
 import re
 import struct
 from functools import lru_cache
@@ -20,6 +21,8 @@ _TEMPORARY_SCHEMA = re.compile(rb"\bpg_temp_?\d+")
 _CREATES_LARGE_OBJECT = re.compile(rb"permission denied for function lo_(?:create?|from_bytea|import)")
 _LOCK_CALL, _LOCK_CONFLICT = b"01SP1", b"55SP1"
 _NEEDS_INPUT = b"55SP2"
+STATUS_PART, EFFECTS_PART = slice(8, 9), slice(8, 16)
+"""Of `Result.digest`."""
 
 
 class Repeat(Exception):  # noqa: N818 - it is no error
@@ -48,6 +51,10 @@ class Result:
         self.output = Spool()
         self.facts: Dict[str, Any] = {}
         self.reports = reports.Reports()
+        self.revision, self.locks = 1, reports.TransactionLocks()
+        """Those of the connection that runs the step."""
+        self._written = b""
+        self.open_cursors: Set[str] = set()
         self.done_count = 0
         self.ends: List[int] = []
         """The size of the output at each ReadyForQuery."""
@@ -58,12 +65,21 @@ class Result:
             has_turn,
         )
         self.awaited, self._is_in_round = "", is_in_round
-        """In a round: the advisory lock at which the shim has stopped the step."""
+        """The advisory lock for which the step would wait."""
         self._first_row = b""
         self._more_rows: Optional[Spool] = None
         self._row_count = 0
         self._lock_calls: Set[str] = set()
         self._skip_warnings: List[bytes] = []
+
+    @property
+    def digest(self) -> bytes:
+        """What a replay must reproduce: the output, the status, and what an open transaction has written."""
+        output = self.output.hash.digest()
+        if self.revision < 2:
+            return output
+        written = b"" if self.status == requests.IDLE else self._written
+        return (output[: EFFECTS_PART.start] + self.status + written).ljust(len(output), b"\0")[: len(output)]
 
     def reply(self, page: int) -> Reply:
         """Return one page."""
@@ -76,7 +92,7 @@ class Result:
             self._require_turn()
             self.facts["pages"] = -(-self.output.size // self._limits.page_bytes)
         output = self.output.read(page * self._limits.page_bytes, self._limits.page_bytes)
-        return Reply(self.status, output, self.output.hash.digest(), self.facts)
+        return Reply(self.status, output, self.digest, self.facts)
 
     def add_extras(self) -> Dict[bytes, bytes]:
         """End the output with the step's `reports`, for a proxy that knows them. Return the plans."""
@@ -137,25 +153,13 @@ class Result:
 
     def add_report(self, kind: bytes, body: bytes) -> None:
         """Add an error or a notice, without its place in the server's source code."""
-        if body.startswith(row_order.REPORT):
-            self._order.add(body)
-            return
-        if body.startswith(reports.REPORT):
-            self.reports.add(body)
+        if self._add_shim_report(body):
             return
         fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
         if fields[Field.CODE] == _NEEDS_INPUT and fields[Field.MESSAGE] in extras.INPUTS:
             raise Repeat(fields[Field.MESSAGE])
         if fields[Field.CODE] in (_LOCK_CALL, _LOCK_CONFLICT):
-            self._require_turn()
-            if fields[Field.CODE] == _LOCK_CONFLICT:
-                if not self._is_in_round:
-                    raise Repeat(requests.LOCKED)
-                self.awaited = fields[Field.MESSAGE].decode(errors="replace")
-                return
-            if (call := fields[Field.MESSAGE].decode(errors="replace")) not in self._lock_calls or "xact" not in call:
-                self._lock_calls.add(call)
-                self.facts.setdefault("locks", []).append(call)
+            self._add_lock_call(fields[Field.MESSAGE].decode(errors="replace"), fields[Field.CODE] == _LOCK_CONFLICT)
         elif fields[Field.SEVERITY] not in (b"DEBUG", b"LOG"):
             self.may_depend_on_order = True
             if kind == ToClient.ERROR:  # Which rows precede an error depends on their order.
@@ -182,6 +186,39 @@ class Result:
             else:
                 self._write_skip_warnings()
                 self.output.write(wire.message(kind, kept + b"\0"))
+
+    def _add_shim_report(self, body: bytes) -> bool:
+        if body.startswith(row_order.REPORT):
+            self._order.add(body)
+        elif body.startswith(reports.WRITTEN):
+            self._written = hashlib.sha256(self._written + body).digest()
+        elif body.startswith(reports.OPEN_CURSOR):
+            self.open_cursors.add(body[len(reports.OPEN_CURSOR) :].decode(errors="replace"))
+        elif body.startswith(reports.SUBTRANSACTION):
+            self.locks.follow(body)
+        elif body.startswith(reports.REPORT):
+            self.reports.add(body)
+        else:
+            return False
+        return True
+
+    def _add_lock_call(self, call: str, must_wait: bool) -> None:
+        self._require_turn()
+        if must_wait:
+            self.awaited = call if self._is_in_round or self.revision > 1 else ""
+            if not self._is_in_round:
+                raise Repeat(requests.LOCKED)
+            return
+        if "xact" in call and self.revision > 1:
+            self.locks.add(call.partition(" ")[2])
+        if call not in self._lock_calls or "xact" not in call:
+            self._lock_calls.add(call)
+            self.facts.setdefault("locks", []).append(call)
+
+    def report_locks(self) -> None:
+        """After the step, tell the proxy if a rollback may have released advisory locks."""
+        if self.locks.may_have_shrunk and self.status in (requests.IN_BLOCK, requests.ABORTED):
+            self.facts["xact_locks"] = sorted(self.locks.held)
 
     def _write_skip_warnings(self) -> None:
         """For a whole database, VACUUM and ANALYZE name the tables that they skip in the order of `pg_class`."""

@@ -39,7 +39,8 @@ class Roles:
         if end_s <= timestamp_us / 1e6:
             return Reply(facts={"schemas": self._schemas})
         window = {"has_pins": True} if not self._store.staging.hold and self._store.window.head.pins else {}
-        return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid} | window)
+        revision = {"revision": self._store.staging.revision} if self._store.staging.revision > 1 else {}
+        return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid} | window | revision)
 
     def name_of(self, oid: int) -> str:
         """Return the current name of a session's role. Raises `SqlError` if the role is gone."""

@@ -46,6 +46,15 @@ class Draws:
         self._store.write_sequences({oid: value for oid, value in values.items() if value != self._current(oid)})
         self._values.update(values)
 
+    def save(self) -> Dict[int, str]:
+        """Return the argument for `restore`."""
+        return dict(self._values)
+
+    def restore(self, values: Dict[int, str]) -> None:
+        """Take back whatever has been drawn since `save`."""
+        self.revert(is_in_doubt=True)
+        self.set(values)
+
     def hide(self) -> None:
         """Until `resume`, give the sequences their values in the replicated state."""
         if not self._is_hidden:

@@ -61,9 +61,16 @@ class Transaction:
         reserves, self._timed_since_s, digests = options_of(request.session).reserves, 0, [b""]
 
         def check() -> None:
-            watch(backend)
-            if self.offset == end and is_timed and not reserves:  # The earlier steps have been in time once.
-                self._check_timeouts()
+            try:
+                if backend.interruption:
+                    raise backend.interruption
+                watch(backend)
+                if self.offset == end and is_timed and not reserves:  # The earlier steps have been in time once.
+                    self._check_timeouts()
+            except SqlError as error:
+                if request.sharing != requests.IN_ROUND or backend.revision < 2:
+                    raise
+                backend.interrupt(error)
 
         def step() -> _Messages:
             for kind, body in messages:
@@ -101,7 +108,7 @@ class Transaction:
         effects = self.step_effects & (SqlFields.READ_SEQUENCE | SqlFields.CHANGED_SESSION)
         if self.skips_from is not None and effects == SqlFields.READ_SEQUENCE:
             return False
-        return digest not in (b"", last.output.hash.digest())
+        return digest not in (b"", last.digest)
 
     def _run_step(self, request: Request, offset: int, step: _Messages) -> Result:
         backend, store, options = self.backend, self._store, options_of(request.session)
@@ -116,7 +123,10 @@ class Transaction:
         result = Result(store.limits, store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
         try:
             backend.run(step, result)
-            if backend.lane.shim.take_refusal():
+            was_refused = backend.lane.shim.take_refusal()
+            if backend.interruption:
+                raise backend.interruption
+            if was_refused:
                 raise Repeat(bytes([fields.stop]) if fields.stop else requests.WRITES)
         except Repeat as repeat:
             if not options.role or repeat.args[0] == requests.NEEDS_TURN:  # Then the server may be running on.
@@ -132,6 +142,7 @@ class Transaction:
         self.has_sequence_cursor = self.may_have_read_sequence and bool(fields.cursor_count)
         if options.role:
             store.unvoted.keep(result.add_extras())
+            result.report_locks()
         if self.step_effects & SqlFields.CHANGED_SESSION:
             result.facts["is_stateful"] = True
         if result.status != IDLE and not self.writes:
@@ -141,6 +152,8 @@ class Transaction:
                 result.facts["has_read"] = bool(fields.has_read)
         if options.role and result.status != IDLE:
             result.facts.update(has_locks=bool(fields.first_lock), has_cursors=bool(had_cursors or fields.cursor_count))
+        if result.open_cursors and result.status == requests.IN_BLOCK:
+            result.facts["portals"] = sorted(result.open_cursors)
         if options.role and (is_probe or result.status != IDLE or fields.effects & SqlFields.CHANGED_SESSION):
             result.facts["timeouts"] = backend.timeouts
         return result

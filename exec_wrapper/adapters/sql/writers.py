@@ -1,22 +1,27 @@
 """Executes rounds: the steps of several open transactions, one after the other (C1 to C4)."""
 
 import hashlib
-from typing import TYPE_CHECKING, Callable, Dict, List, Optional, Tuple
+import logging
+import time
+from itertools import takewhile
+from typing import TYPE_CHECKING, Callable, Container, Dict, List, Optional, Set, Tuple
 
 from exec_wrapper.adapters.shim import SqlFields
 from exec_wrapper.adapters.sql.pool import Pool
 from exec_wrapper.adapters.sql.readers import Readers
-from exec_wrapper.adapters.sql.results import Repeat, Result, failure
+from exec_wrapper.adapters.sql.results import EFFECTS_PART, STATUS_PART, Repeat, Result, failure
 from exec_wrapper.adapters.sql.sequences import Draws
 from exec_wrapper.adapters.sql.transaction import Transaction, Watch
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply, Request
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
-from exec_wrapper.protocol.sql.wire import CANCELED, SqlError, message
+from exec_wrapper.protocol.sql.wire import CANCELED, CONFLICT, SqlError, message, read_messages
 
 if TYPE_CHECKING:
     from exec_wrapper.adapters.sql.postgresql_store import SqlStore
+
+_logger = logging.getLogger(__name__)
 
 _SAVE, _RELEASE, _UNDO = (b'%s "spare step";' % one for one in (b"SAVEPOINT", b"RELEASE", b"ROLLBACK TO"))
 _FAIL_OUTSIDE = [(ToServer.QUERY, _UNDO + _RELEASE + CANCELED().statement() + b"\0")]
@@ -28,32 +33,40 @@ class _Writer:
         self.transaction, self.session, self.status = transaction, session, IDLE
         self.has_savepoint = False
         """Whether the hidden savepoint of its last step is still to be released."""
+        self.is_doomed = False
+        """A rebuild has restored its locks, but not its cursors or settings. It keeps the locks until it is told."""
 
 
 class Writers:
     """The open transactions of the rounds. One thread at a time may use it. After an exception, `close` must follow."""
 
-    def __init__(self, store: "SqlStore", pool: Pool, readers: Readers, watch: Callable[[bytes], Watch]) -> None:
-        """`watch` returns the check for an attempt."""
+    def __init__(
+        self, store: "SqlStore", pool: Pool, readers: Readers, watch: Callable[[bytes], Watch], timeout_s: float
+    ) -> None:
+        """`watch` returns the check for an attempt. A round or a rebuild starts no step after `timeout_s`."""
+        self._timeout_s, self._deadline_s = timeout_s, 0.0
         self._store, self._pool, self._readers, self._watch = store, pool, readers, watch
         self._open: Dict[bytes, _Writer] = {}
+        self._lost: Set[bytes] = set()
+        """Those whose locks could not be restored. No other step runs before the proxy has rolled them back (C5)."""
         self._limits, self.draws = store.limits, Draws(store)
         self.base: Optional[bytes] = None
         """The ordered round that the connections reflect, followed by `_records`. None calls for a rebuild."""
         self._records = b""
-        self._is_stale = self._is_in_doubt = self._has_lock_calls = False
+        self._is_in_doubt = self._has_lock_calls = self._was_interrupted = False
         self._committed_bytes = 0
         self._latest: Optional[Tuple[Request, Reply]] = None
 
     def __bool__(self) -> bool:
         return bool(self._open)
 
-    def close(self, base: Optional[bytes] = None, is_stale: bool = False) -> None:
-        """Roll everything back. With `is_stale`, rounds on `base` are refused."""
+    def close(self, base: Optional[bytes] = None) -> None:
+        """Roll everything back."""
         while self._open:
             self._pool.abandon(self._open.popitem()[1].transaction.backend)
         was_in_doubt, self._is_in_doubt = self._is_in_doubt, False
-        self.base, self._records, self._latest, self._is_stale = base, b"", None, is_stale
+        self.base, self._records, self._latest, self._lost = base, b"", None, set()
+        self._deadline_s = time.monotonic() + self._timeout_s
         self.draws.revert(was_in_doubt)
 
     def can_run(self, request: Request) -> bool:
@@ -69,8 +82,15 @@ class Writers:
         if self._latest is not None and self._latest[0] == request:
             return self._latest[1]
         records, steps = rounds.split_round(request)
-        if self._is_stale or not all(map(self._repeat, rounds.read_steps(records[len(self._records) :]))):
+        self._deadline_s = time.monotonic() + self._timeout_s
+        for record in rounds.read_steps(records[len(self._records) :]):
+            self._repeat(record)
+        self._records, self._latest = records, None
+        if self._lost and self._store.staging.revision < 2:
             raise Repeat(requests.STALE)
+        leaving = [one.key for one in takewhile(_rolls_back, steps)] if self._lost else []
+        if self._lost.difference(leaving) and len(leaving) < len(steps):
+            return Reply(requests.STALE, facts={"lost": sorted(key.hex() for key in self._lost)})
         is_ordered, replies = request.action == requests.ORDERED_ROUND, self._run_all(steps)
         assert is_ordered or not any(one.may_commit for one in steps), "C2: only an ordered round commits"
         reply = Reply(requests.EXECUTED_ROUND, rounds.join_replies(replies))
@@ -78,29 +98,69 @@ class Writers:
         if is_ordered:
             self._save(request, done, reply, timestamp_us)
         else:
-            self._records, self._latest = records + b"".join(step.record(one) for step, one in done), (request, reply)
+            self._records += b"".join(step.record(one) for step, one in done)
+            if not self._was_interrupted:  # Otherwise another replica may have the result, so a repeat tries again.
+                self._latest = request, reply
         return reply
 
-    def restore(self, record: RoundStep) -> bool:
-        """Repeat a step of the window at its old place. Return whether it has had the same result."""
+    def restore(self, record: RoundStep) -> None:
+        """Repeat a step of the window at its old place."""
         self.draws.set({oid: before for oid, before, _ in record.drawn})
-        return self._repeat(record._replace(may_commit=False))
+        self._repeat(record._replace(may_commit=False))
 
-    def _repeat(self, record: RoundStep) -> bool:
-        self._has_lock_calls = False
+    def lose(self, process_ids: Container[int]) -> None:
+        """Give up the transactions of these connections."""
+        for key in [key for key, one in self._open.items() if one.transaction.backend.process_id in process_ids]:
+            self._lose(key, "it locks a row that an update has replaced")
+
+    def _lose(self, key: bytes, reason: str) -> None:
+        _logger.warning("an open transaction cannot be rebuilt, because %s", reason)
+        self._lost.add(key)
+        if key in self._open:
+            self._pool.abandon(self._open.pop(key).transaction.backend)
+
+    def _repeat(self, record: RoundStep) -> None:
+        if record.key not in self._lost:
+            values, is_late = self.draws.save(), time.monotonic() > self._deadline_s
+            if not is_late and self._reproduces_locks(record):
+                return
+            self._lose(record.key, "that takes too long" if is_late else "a step has another result")
+            self.draws.restore(values)
+        self.draws.resume()
+        self.draws.set({oid: after for oid, _, after in record.drawn})
+        if self._store.staging.revision > 1 and record.digest[STATUS_PART] == IDLE:
+            self._lost.remove(record.key)
+
+    def _reproduces_locks(self, record: RoundStep) -> bool:
+        """Repeat a step. Its rows may come in another order. That does no harm if it has left nothing behind."""
+        self._has_lock_calls, writer = False, self._open.get(record.key)
+        logged_bytes = writer.transaction.backend.lane.sql.logged_bytes if writer else 0
         try:
             reply = self._run_step(record._replace(attempt=b""), is_timed=False)
         except (SqlError, Repeat):
             return False
-        return reply.digest == record.digest and reply.facts.get("drawn", ()) == record.drawn
+        if reply.facts.get("drawn", ()) != record.drawn:
+            return False
+        if reply.digest == record.digest:
+            return True
+        if reply.digest[EFFECTS_PART] != record.digest[EFFECTS_PART] or not (writer := self._open.get(record.key)):
+            return False
+        writer.is_doomed |= any(map(reply.facts.get, ("has_cursors", "is_stateful", "locks")))
+        writer.is_doomed |= ToClient.PORTAL_SUSPENDED in dict(read_messages([reply.output]))
+        fields = writer.transaction.backend.lane.sql
+        return not fields.has_locked and fields.logged_bytes == logged_bytes
 
     def _run_all(self, steps: List[RoundStep]) -> List[Reply]:
         replies, output_bytes = [], 0
-        self._has_lock_calls, self._committed_bytes = False, 0
+        self._has_lock_calls, self._was_interrupted, self._committed_bytes = False, False, 0
         for index, step in enumerate(steps):
-            if output_bytes > self._limits.page_bytes // 2 or (
-                step.may_commit and self._committed_bytes > self._limits.committed_bytes_max
-            ):
+            is_full = output_bytes > self._limits.page_bytes // 2 or time.monotonic() > self._deadline_s
+            if step.key in self._lost:
+                self._lost.remove(step.key)
+                reply = Reply(IDLE, digest=bytes(STATUS_PART.start) + IDLE)
+            elif step.key in self._open and self._open[step.key].is_doomed and not _rolls_back(step):
+                reply = failure(CONFLICT())
+            elif is_full or (step.may_commit and self._committed_bytes > self._limits.committed_bytes_max):
                 reply = Reply(requests.POSTPONED)
             elif step.session and self._store.window.is_full:
                 reply = Reply(requests.NEEDS_ALL)
@@ -116,8 +176,9 @@ class Writers:
 
     def _save(self, request: Request, done: List[Tuple[RoundStep, Reply]], reply: Reply, timestamp_us: int) -> None:
         """The proxy puts the steps that may commit first, so the others have seen the whole update."""
-        store, before = self._store, rounds.read_steps(request.tail[: request.staged_bytes] if self._open else b"")
-        earlier, later = [one.encode() for one in before if one.key in self._open], list[bytes]()
+        store, keys = self._store, self._open.keys() | self._lost
+        before = rounds.read_steps(request.tail[: request.staged_bytes] if keys else b"")
+        earlier, later = [one.encode() for one in before if one.key in keys], list[bytes]()
         for step, own in done:
             if step.key in self._open:
                 (earlier if step.may_commit else later).append(step.record(own))
@@ -127,8 +188,8 @@ class Writers:
         ):
             store.include_result(hashlib.sha256(reply.output).digest())
         store.prepare(self.draws.take(), release_locks=self.close)
-        store.extend_window(timestamp_us, self._open, request.attempt, b"".join(earlier), b"".join(later))
-        self.base, self._records, self._latest = request.attempt if self._open else NO_BASE, b"", None
+        store.extend_window(timestamp_us, keys, request.attempt, b"".join(earlier), b"".join(later))
+        self.base, self._records, self._latest = request.attempt if keys else NO_BASE, b"", None
 
     # ── one step ──
 
@@ -153,19 +214,24 @@ class Writers:
         backend, fields = writer.transaction.backend, writer.transaction.backend.lane.sql
         fields.forbids_locks, fields.names_holders, fields.holders.count = self._has_lock_calls, step.names_holders, 0
         had_cursors, logged_bytes, self._is_in_doubt = fields.cursor_count, fields.logged_bytes, True
+        fields.has_locked = fields.is_irreversible = False
+        effects = fields.effects
         self.draws.resume()
         try:
             result = self._execute(writer, step, request, watch, is_timed)
             if result.status not in rounds.EXECUTED or result.output.size > self._limits.page_bytes:
                 raise Repeat(requests.NEEDS_TURN)
-        except Repeat as repeat:
-            if not backend.is_ready:
+        except (Repeat, SqlError) as error:
+            is_interrupted, backend.interruption = error is backend.interruption, None
+            if not backend.is_ready or not (is_interrupted or isinstance(error, Repeat)):
                 raise
-            fields.logged_bytes = logged_bytes
-            return self._undo(writer, step, failure(repeat), bool(had_cursors))
+            self._was_interrupted |= is_interrupted
+            fields.logged_bytes, backend.on_wait = logged_bytes, lambda: None
+            return self._undo(writer, step, error, bool(had_cursors), effects)
         if result.status == ABORTED and writer.has_savepoint:
             failed = backend.run(_FAIL_OUTSIDE, Result(self._limits))
             result.output.write(failed.messages_of(ToClient.PARAMETER_STATUS))
+            result.report_locks()
         writer.status = result.status
         writer.has_savepoint &= result.status == IN_BLOCK
         self.draws.note(backend, step.data, result)
@@ -211,9 +277,10 @@ class Writers:
         self._roll_back_step(writer)
         return b""
 
-    def _undo(self, writer: _Writer, step: RoundStep, reply: Reply, had_cursors: bool) -> Reply:
-        """A rollback neither moves a cursor back nor undoes PREPARE."""
-        backend = writer.transaction.backend
+    def _undo(self, writer: _Writer, step: RoundStep, error: Exception, had_cursors: bool, effects: int) -> Reply:
+        """A rollback neither moves a cursor back nor undoes PREPARE. `effects` are those before the step."""
+        backend, reply = writer.transaction.backend, failure(error)
+        fields, is_undone = backend.lane.sql, False
         if holders := backend.lane.sql.holders.get():
             keys = (key.hex() for key, one in self._open.items() if one.transaction.backend.process_id in holders)
             reply.facts["holders"] = sorted(keys)
@@ -221,15 +288,23 @@ class Writers:
             self.draws.undo(backend)
             del self._open[step.key]
             self._pool.abandon(backend)
-        elif (
-            writer.has_savepoint and not had_cursors and not writer.transaction.step_effects & SqlFields.CHANGED_SESSION
-        ):
+            is_undone = True
+        elif writer.has_savepoint:
             self._roll_back_step(writer)
-        else:
-            raise Repeat(reply.status, reply.facts)
+            fields.effects &= effects | ~SqlFields.CHANGED_SESSION
+            if backend.revision < 2:
+                is_undone = not (had_cursors or writer.transaction.step_effects & SqlFields.CHANGED_SESSION)
+            else:
+                is_undone = not (fields.has_moved_cursors or fields.is_irreversible)
+        if not is_undone:
+            raise error if isinstance(error, SqlError) else Repeat(reply.status, reply.facts)
         self._is_in_doubt = False
         return reply
 
     def _roll_back_step(self, writer: _Writer) -> None:
         writer.transaction.backend.query(_UNDO + b"DISCARD SEQUENCES")
         self.draws.undo(writer.transaction.backend)
+
+
+def _rolls_back(step: RoundStep) -> bool:
+    return step.data == requests.prologue(step.data) + message(ToServer.QUERY, b"ROLLBACK\0")

@@ -26,6 +26,9 @@ HOLD = bytes(8)
 """The key under which a large update is staged. While it exists, other transactions get `BUSY`."""
 WINDOW = bytes(7) + b"\1"
 """The key under which the window is staged."""
+REVISION, REVISION_KEY = 2, bytes(7) + b"\2"
+"""The latest revision of the replies, and the key under which a state has its own. A state without one has revision 1,
+and is answered as release 0.4.0 does, so that images of both kinds can vote together."""
 NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
 """In place of a pin: the read has only one request; each step reads the latest state."""
 NEVER = 2**64 - 1
@@ -187,26 +190,30 @@ class Reply(NamedTuple):
     output: bytes = b""
     """One page of the messages for the client, without ReadyForQuery."""
     digest: bytes = b""
-    """Of all pages."""
+    """Of all pages. From revision 2, also of what the step has written; see `Result.digest`."""
     facts: Dict[str, Any] = {}
     """What the proxy must know, if it applies:
 
     failed_at   the number of Parse, Close and executed statements before an error
     inspected   for each `INSPECT`: the parameter types in hexadecimal, and the signature
     locks       the calls of advisory lock functions
+    xact_locks  if some may have been released: the advisory locks that the transaction still has
     is_strict   the transaction's isolation level is above READ COMMITTED
     is_stateful the step has changed its session
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
-    has_cursors a cursor was open before or after the step, in a transaction that only reads
+    has_cursors a cursor was open before or after the step; at revision 1, not for a writer with the turn
+    portals     the names of the open cursors
     has_read    the step has used a table, in a transaction that only reads
     timeouts    the `Timeouts` after the step, or where it would wait
     is_nowait   the statement that would wait has NOWAIT
-    awaited     with `LOCKED`, in a round: the advisory lock
+    awaited     with `LOCKED`: the advisory lock; at revision 1, only in a round
     holders     with `BLOCKED`, if the step asks: the keys of the transactions for which it would wait
+    lost        with `STALE`: the keys of the only transactions that are lost; other steps must follow their rollbacks
     index       with `UNDONE`: the step that was the cause
     reply       with `UNDONE`: its packed reply in hexadecimal
     drawn       with `Options.reserves`, or in a round: a `Drawn` for each sequence that was used
     role        for `VERIFIER`: the role's OID
+    revision    for `VERIFIER`: that of the state, unless it is 1
     progress    with `BUSY`: a text that changes while the large update is being staged
     setup       the statements that restore the session from now on
     schema      with `setup`: the OID of the session's temporary schema, or 0

@@ -24,6 +24,8 @@ from replica_manager.proxy.postgresql.notifications import Inbox, codec_of
 from replica_manager.proxy.postgresql.session import Answer, Session
 from replica_manager.proxy.postgresql.steps import Step
 
+_STARTED_S = time.time()
+"""A proxy loads this module when it starts."""
 _STATES = {IDLE: "idle", IN_BLOCK: "idle in transaction", ABORTED: "idle in transaction (aborted)"}
 _SETTING = re.compile(r"SELECT pg_catalog\.set_config\('(application_name|client_encoding)', E?'(.*)', false\)")
 _TERMINATED = partial(SqlError, "57P01", "terminating connection due to administrator command")
@@ -171,6 +173,9 @@ class Client:
         if kind == extras.SIZES:
             sizes, self._notice = await unvoted.sizes(self._cell)
             return sizes
+        if kind == extras.PROXY:
+            usage = max(one._inbox.usage for one in self._clients.values())
+            return json.dumps({"start time": _timestamp(_STARTED_S), "queue usage": usage}).encode()
         if kind == extras.CHANNELS:
             return json.dumps([channel.decode() for channel in self._inbox.channels]).encode()
         return json.dumps([one._activity() for one in self._clients.values()]).encode()
@@ -204,13 +209,15 @@ class Client:
             target._session.cancel()
             return b""
         target._end(_TERMINATED())
-        try:
-            if wait_ms and target is not self:
+        warning = b""
+        while wait_ms and target is not self and not target._closed.is_set():  # The replicas have returned true.
+            try:
                 await asyncio.wait_for(target._closed.wait(), wait_ms / 1000)
-        except TimeoutError:
-            text = f"backend with PID {process_id} did not terminate within {wait_ms} milliseconds"
-            return SqlError("01000", text).encode("WARNING")
-        return b""
+            except TimeoutError:
+                text = f"backend with PID {process_id} did not terminate within {wait_ms} milliseconds"
+                warning = SqlError("01000", text).encode("WARNING")
+                target._end(_TERMINATED())
+        return warning
 
 
 def _timestamp(time_s: float) -> str | None:

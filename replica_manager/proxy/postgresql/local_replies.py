@@ -5,9 +5,10 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from exec_wrapper.protocol.sql.kinds import Target, ToClient, ToServer
+from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.statements import name_of
-from exec_wrapper.protocol.sql.wire import SqlError, decode_error, message, read_messages
+from exec_wrapper.protocol.sql.wire import HEAD, SqlError, columns, decode_error, message, read_messages
 from replica_manager.proxy.postgresql.steps import Step
 
 CURSORS_MAX = 64
@@ -16,6 +17,10 @@ _ACKNOWLEDGEMENTS = {
     ToServer.BIND: message(ToClient.BIND_COMPLETE),
     ToServer.CLOSE: message(ToClient.CLOSE_COMPLETE),
 }
+_FORMATS = ("client_encoding", "DateStyle", "IntervalStyle", "TimeZone")
+_SETS_FORMAT = re.compile(rf"SELECT pg_catalog\.set_config\('({'|'.join(_FORMATS)})'")
+_TIMELESS_TYPES = {16, 17, 19, 20, 21, 23, 25, 26, 114, 700, 701, 1042, 1043, 1700, 2950, 3802}
+"""Of `_FORMATS`, only the first affects numbers, strings, booleans, JSON and UUIDs."""
 _FORWARD = re.compile(rb"(?:next |(?:forward )?(all |[1-9]\d{0,17} )?)(?:from |in )?")
 
 
@@ -53,6 +58,23 @@ class HeldCursors:
     def __init__(self) -> None:
         self.by_name: dict[bytes, tuple[bytes, Iterator[bytes]] | str] = {}
         """The description and the remaining rows, or why the replicas could not read them."""
+        self._formats: dict[str, str] = {}
+        """The statements that set `_FORMATS` in the session."""
+        self._read_with: dict[bytes, dict[str, str]] = {}
+        self.changed_formats: set[str] = set()
+        """Those that the open transaction has set."""
+
+    def follow(self, reply: Reply, output: Iterable[bytes]) -> None:
+        """Note what a step has done that would make the kept rows wrong."""
+        if "setup" in reply.facts:
+            found = (_SETS_FORMAT.match(one) for one in reply.facts["setup"] if isinstance(one, str))
+            self._formats = {one[1]: one.string for one in found if one}
+        elif self.by_name and "is_stateful" in reply.facts:
+            reports = (body for kind, body in read_messages(output) if kind == ToClient.PARAMETER_STATUS)
+            self.changed_formats.update(one.partition(b"\0")[0].decode() for one in reports)
+        for name in reply.facts.get("portals", ()):
+            if name.encode() in self.by_name:
+                self.by_name[name.encode()] = "another cursor has been opened with its name"
 
     def add(self, cursors: list[tuple[str, int]], output: Spool, *, may_have_failed: bool = True) -> None:
         """Keep the cursors that a reply lists."""
@@ -64,6 +86,8 @@ class HeldCursors:
             )
             error = error_in(output.pages(start, end)) if may_have_failed else None
             self.by_name[name.encode()] = error.text if error else (next(messages, b""), messages)
+            self._read_with[name.encode()] = self._formats
+        self._read_with = {name: self._read_with[name] for name in self.by_name}
 
     def name_conflict(self, step: Step) -> SqlError | None:
         """Return the error for a step that declares one of these cursors again. The server no longer knows them."""
@@ -104,7 +128,11 @@ class HeldCursors:
 
     def _readable(self, name: bytes) -> tuple[bytes, Iterator[bytes]]:
         if isinstance(cursor := self.by_name[name], str):
-            raise SqlError("0A000", f"this cursor WITH HOLD could not be read at the end of its transaction: {cursor}")
+            raise SqlError("0A000", f"this cursor WITH HOLD cannot be read after its transaction: {cursor}")
+        is_timeless = all(one.type in _TIMELESS_TYPES for one in columns(cursor[0][HEAD.size :]))
+        for setting in _FORMATS[:1] if is_timeless else _FORMATS:
+            if setting in self.changed_formats or self._formats.get(setting) != self._read_with[name].get(setting):
+                raise SqlError("0A000", f"{setting} has changed since this cursor WITH HOLD was read; set it back")
         return cursor
 
 

@@ -27,6 +27,11 @@ class Inbox:
         """The size, the sender and the remaining notifications of each."""
         self._size = 0
 
+    @property
+    def usage(self) -> float:
+        """The share of its limit that the queue takes."""
+        return self._size / QUEUE_BYTES_MAX
+
     def listen(self, channel: bytes) -> None:
         """Carry out a LISTEN that has committed."""
         self.channels[channel] = None

@@ -272,6 +272,7 @@ class Session:
         else:
             self._record_open(step, reply)
         output: Iterable[bytes] = spool.pages() if spool else [reply.output]
+        self._cursors.follow(reply, spool.pages() if spool else output)
         if cursors := facts.get("cursors"):
             if spool is None:
                 (spool := Spool()).write(reply.output)
@@ -350,6 +351,7 @@ class Session:
 
     def _end_transaction(self) -> None:
         self.transaction.end()
+        self._cursors.changed_formats.clear()
         self.timers.limit_transaction(0)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql.extras import with_inputs
-from exec_wrapper.protocol.sql.requests import OPTIONS, SESSION_BYTES_MAX, Options, Reservation, Timeouts
+from exec_wrapper.protocol.sql.requests import OPTIONS, REVISION, SESSION_BYTES_MAX, Options, Reservation, Timeouts
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
@@ -56,7 +56,12 @@ class SessionState:
     def context(self) -> bytes:
         """Return the body of a step's `CONTEXT`."""
         if self._context[0] != self._locks.version:
-            context = {"pid": self._process_id, "sequences": self._sequences, **self._locks.view(self._process_id)}
+            context = {
+                "pid": self._process_id,
+                "revision": REVISION,
+                "sequences": self._sequences,
+                **self._locks.view(self._process_id),
+            }
             self._context = self._locks.version, json.dumps(context, separators=(",", ":")).encode()
         return with_inputs(self._context[1], self.inputs) if self.inputs else self._context[1]
 

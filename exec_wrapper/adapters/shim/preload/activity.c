@@ -3,22 +3,40 @@
  */
 
 enum { GET_ACTIVITY_OID = 2022, TERMINATE_BACKEND_OID = 2096, CANCEL_BACKEND_OID = 2171, LISTENING_CHANNELS_OID = 3035 };
-enum { WARNING_LEVEL = 19, WARNING_CODE = 1 << 6, QUERY_CANCELED = 5 | 7 << 6 | 1 << 18 | 4 << 24, USE_EXPECTED_COLUMNS = 1 };
+enum { QUERY_CANCELED = 5 | 7 << 6 | 1 << 18 | 4 << 24, USE_EXPECTED_COLUMNS = 1 };
+enum { START_TIME_OID = 2560, QUEUE_USAGE_OID = 3296 };
 enum { NUMERIC_VALUE_OUT_OF_RANGE = 2 | 2 << 6 | 3 << 24 };
 struct set_result { int tag; void *context, *expected; int allowed_modes, mode, is_done; void *rows; };
 
 /* The caller must call SPI_finish. After an error, the rollback restores the user. */
-static const struct tuple_table *query_sessions(const char *function, const struct argument *process) {
-    char statement[128];
+static const struct tuple_table *query_as_superuser(const char *statement) {
     uint32_t user;
     int context;
     SERVER(void (*)(uint32_t *, int *), "GetUserIdAndSecContext")(&user, &context);
-    sprintf(statement, "SELECT * FROM spare_capture.%s('%u', '%d')", function, user, process && !process->is_null ? (int)process->value : -1);
     SERVER(void (*)(uint32_t, int), "SetUserIdAndSecContext")(BOOTSTRAP_SUPERUSER, context | LOCAL_USERID_CHANGE);
     SERVER(int (*)(void), "SPI_connect")();
     SERVER(int (*)(const char *, bool, long), "SPI_execute")(statement, false, 0);
     SERVER(void (*)(uint32_t, int), "SetUserIdAndSecContext")(user, context);
     return *SERVER(struct tuple_table **, "SPI_tuptable");
+}
+
+static const struct tuple_table *query_sessions(const char *function, const struct argument *process) {
+    char statement[128];
+    sprintf(statement, "SELECT * FROM spare_capture.%s('%u', '%d')", function, SERVER(uint32_t (*)(void), "GetUserId")(),
+            process && !process->is_null ? (int)process->value : -1);
+    return query_as_superuser(statement);
+}
+
+/* Returns a field of the input `PROXY`. Its type must be passed by value. The client's search path applies. */
+static long ask_proxy(const char *field, const char *type) {
+    char statement[320];
+    bool is_null;
+    sprintf(statement, "SELECT pg_catalog.jsonb_object_field_text(spare_capture.input('P')::pg_catalog.jsonb, '%s')::pg_catalog.%s"
+            " WHERE pg_catalog.jsonb_exists(pg_catalog.spare_context(), 'revision')", field, type);
+    const struct tuple_table *found = query_as_superuser(statement);
+    if (!found->count) RAISE(ERROR_LEVEL, FEATURE_NOT_SUPPORTED, "this proxy cannot report its %s; upgrade it", field);
+    long value = SERVER(long (*)(void *, void *, int, bool *), "SPI_getbinval")(found->rows[0], found->description, 1, &is_null);
+    return SERVER(int (*)(void), "SPI_finish")(), value;
 }
 
 static long return_rows(struct function_call *call, const char *function, const struct argument *process, int flags) {
@@ -47,6 +65,8 @@ static long signal_session(void *call, bool terminates, long wait_ms) {
 
 static long on_get_activity(void *call) { return return_rows(call, "activity", arguments_of(call), 0); }
 static long on_listening_channels(void *call) { return return_rows(call, "channels", NULL, USE_EXPECTED_COLUMNS); }
+static long on_start_time(void *call) { return ask_proxy("start time", "timestamptz"); }
+static long on_queue_usage(void *call) { return ask_proxy("queue usage", "float8"); }
 static long on_cancel_backend(void *call) { return signal_session(call, false, 0); }
 static long on_terminate_backend(void *call) { return signal_session(call, true, arguments_of(call)[1].value); }
 
@@ -55,4 +75,7 @@ static void show_sessions_of_proxy(void) {
     replace_builtin(LISTENING_CHANNELS_OID, on_listening_channels);
     replace_builtin(CANCEL_BACKEND_OID, on_cancel_backend);
     replace_builtin(TERMINATE_BACKEND_OID, on_terminate_backend);
+    if (page->revision < 2) return;
+    replace_builtin(START_TIME_OID, on_start_time);
+    replace_builtin(QUEUE_USAGE_OID, on_queue_usage);
 }

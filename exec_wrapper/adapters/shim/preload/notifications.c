@@ -6,6 +6,7 @@
 
 enum { PG_NOTIFY_OID = 3036, CHANNEL_BYTES = 64, PAYLOAD_BYTES = 8000, STACK_FRAME_BYTES = 4096 };
 enum { TRIGGER_OPERATION = 3, TRIGGER_ROW = 4, TRIGGER_TIMING = 0x18, PROGRAM_LIMIT_EXCEEDED = 5 | 4 << 6 };
+enum { WARNING_LEVEL = 19, WARNING_CODE = 1 << 6 };
 struct channel_statement { int tag; const char *channel, *payload; };
 struct heap_row { uint32_t size; uint16_t place[3]; uint32_t table; void *header; };
 struct trigger_call { int tag, event; void *relation; struct heap_row *row; };
@@ -14,6 +15,7 @@ struct argument { long value; bool is_null; };
 struct pending { struct pending *earlier, *later; uint32_t subtransaction, size; size_t total_size; char report[]; };
 
 static long (*utility_without_channels)(EIGHT_WORDS);
+static void digest_notification(const char *channel, const char *payload);
 static struct pending no_pending, *last_pending = &no_pending;
 
 #define RAISE(level, code, ...) do { \
@@ -44,7 +46,15 @@ static void describe_changed_row(char *text) {
     }
 }
 
+static void warn_of_lost_notification(void) {
+    static bool has_warned;
+    if (!has_warned) RAISE(WARNING_LEVEL, WARNING_CODE, "the notifications of a management command reach no listener");
+    has_warned = true;
+}
+
 static void add_pending(char kind, const char *channel, const char *payload) {
+    if (!self.lane_page) return kind == 'A' ? warn_of_lost_notification() : (void)0;
+    if (kind == 'A') digest_notification(channel, payload);
     char row[48] = "", report[sizeof row + CHANNEL_BYTES + PAYLOAD_BYTES + 2];
     describe_changed_row(row);
     uint32_t size = sprintf(report, "!%c%s%c%s%c%s", kind, row, 0, channel, 0, payload);

@@ -101,7 +101,7 @@ struct shared_page {
     int32_t timeouts_ms[TIMEOUT_COUNT];
     int64_t statement_deadline_ns; /* on the real monotonic clock, or 0 */
     uint32_t first_lock;           /* the subtransaction that has taken the oldest explicit lock, or 0 */
-    uint32_t cursor_count;         /* 0 unless a transaction that only reads, or is in the rounds, has an open cursor */
+    uint32_t cursor_count;         /* 0 without an open cursor; at revision 1, also for a writer with the turn */
     uint8_t is_probe;              /* refuses any use of a table */
 
     /* See sharing.c. */
@@ -116,6 +116,10 @@ struct shared_page {
     struct ids sequences;        /* those that the connection has used */
     struct ids unshared_tables;  /* those whose writers need the turn */
     uint32_t shared_bytes_max, notification_bytes_max; /* see sql/limits.py */
+    uint8_t revision;            /* see `REVISION` in requests.py */
+    uint8_t has_locked;          /* the step has asked for an explicit lock */
+    uint8_t is_irreversible;     /* it has changed its session in a way that survives a rollback */
+    uint8_t has_moved_cursors;   /* they are not as they were at the last hidden savepoint */
 };
 
 static struct shared_page *process_page;

@@ -41,11 +41,12 @@ static void refuse_local_object(const char *name) {
 static long check_function(EIGHT_WORDS) {
     static const char *const prefixes[] = {
         "pg_stat_", "txid_current", "txid_status", "pg_current_xact_id", "pg_current_snapshot", "pg_current_wal",
-        "pg_postmaster_start_time", "pg_conf_load_time", "pg_export_snapshot", "pg_relation_file", "setseed",
+        "pg_conf_load_time", "pg_export_snapshot", "pg_relation_file", "setseed",
         "pg_blocking_pids", "pg_safe_snapshot_blocking_pids", NULL};
     if ((int)a == OAT_FUNCTION_EXECUTE && (uint32_t)c < FIRST_LOCAL_OID && is_client_statement()) {
         char *name = SERVER(char *(*)(uint32_t), "get_func_name")(c);
         if (name && !strcmp(name, "pg_lock_status")) refuse_local_object("pg_locks");
+        if (page->revision < 2 && is_listed(name, "|pg_postmaster_start_time|")) refuse_local_object(name);
         for (const char *const *one = prefixes; name && *one; one++)
             if (!strncmp(name, *one, strlen(*one)) && !is_listed(name, "|pg_stat_get_activity|pg_stat_clear_snapshot|"))
                 refuse_local_object(name);
@@ -89,6 +90,8 @@ static char *tree_text(void *tree) { return SERVER(char *(*)(void *), "nodeToStr
 /* ── where rows get their order ── */
 
 static int sources_of_query(const char *query, int depth);
+static bool mixes_rows(const char *query);
+static void *with_sorted_branches(void *tree, const char *query);
 
 static int sources_of_view(uint32_t view, int depth) {
     void *relation = SERVER(void *(*)(uint32_t, int), "relation_open")(view, ACCESS_SHARE_LOCK);
@@ -149,6 +152,7 @@ static int sources_of_query(const char *query, int depth) {
     FOR_EACH_NODE(entry, query, "rtable") found |= sources_of_entry(entry, depth);
     bool reads_table = found & FROM_TABLE;
     if (found & FROM_CTE) FOR_EACH_NODE(cte, query, "cteList") found |= sources_of_cte(cte, reads_table, depth);
+    if (found & FROM_UNION_ALL && page->revision >= 2 && mixes_rows(query)) found &= ~FROM_UNION_ALL;
     return found;
 }
 
@@ -192,6 +196,8 @@ static long plan_with_order(EIGHT_WORDS) {
         (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "return"))) { /* In Turkish, I is not the capital of i. */
         char *query = tree_text((void *)a); /* The planner changes the tree. */
         is_open = tree_has(query, "canSetTag") && describe_open_order(query, report);
+        if (!is_open && page->revision >= 2 && !(c & CURSOR_OPT_FAST_PLAN) && strstr(query, "{SETOPERATIONSTMT"))
+            a = (long)with_sorted_branches((void *)a, query);
         SERVER(void (*)(void *), "pfree")(query);
     }
     struct plan_head *plan = (struct plan_head *)inner_planner(a, b, c, d, e, f, g, h);
@@ -211,7 +217,7 @@ static long run_with_order(EIGHT_WORDS) {
     return 0;
 }
 
-static void observe_channels(void), name_cursors(void), show_sessions_of_proxy(void);
+static void name_cursors(void), show_sessions_of_proxy(void);
 
 /* Follows `observe_sql_session`. Only the connections of clients have a lane. */
 static void observe_sql_queries(void) {

@@ -24,7 +24,7 @@ struct output_methods { void *reset; int (*flush)(void); void *others[2]; int (*
 static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
 static int (*put_message)(char, const char *, size_t);
 static int64_t real_ns(clockid_t clock);
-static void report_sequences(void);
+static void report_sequences(void), report_digest(char kind);
 
 /* ---- Timeouts ---- */
 
@@ -58,6 +58,7 @@ static void require_turn(bool is_nowait) {
 }
 
 static void note_lock(void) {
+    page->has_locked = true;
     if (!page->first_lock) page->first_lock = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();
 }
 
@@ -69,13 +70,39 @@ static void release_later_locks(int event, uint32_t subtransaction) {
     if (event == SUBXACT_EVENT_ABORT && page->first_lock >= subtransaction) page->first_lock = 0;
 }
 
-static void forget_cursor(void *unused) { page->cursor_count--; }
+struct cursor { struct memory_callback on_close; const struct portal *portal; struct cursor *previous, *next; };
+static struct cursor cursors = {.previous = &cursors, .next = &cursors};
+
+static void forget_cursor(void *closed) {
+    struct cursor *cursor = closed;
+    cursor->previous->next = cursor->next, cursor->next->previous = cursor->previous;
+    page->cursor_count--;
+}
 
 static void note_cursor(const struct portal *portal) {
-    struct memory_callback *callback = SERVER(void *(*)(void *, size_t), "MemoryContextAlloc")(portal->memory, sizeof *callback);
-    callback->call = forget_cursor;
-    SERVER(void (*)(void *, void *), "MemoryContextRegisterResetCallback")(portal->memory, callback);
+    if (cursors.next->portal == portal) return; /* One of its functions runs a query. */
+    struct cursor *cursor = SERVER(void *(*)(void *, size_t), "MemoryContextAlloc")(portal->memory, sizeof *cursor);
+    *cursor = (struct cursor){{forget_cursor, cursor}, portal, &cursors, cursors.next};
+    cursors.next->previous = cursor, cursors.next = cursor;
+    SERVER(void (*)(void *, void *), "MemoryContextRegisterResetCallback")(portal->memory, &cursor->on_close);
     page->cursor_count++;
+}
+
+/* The proxy keeps the cursors WITH HOLD, so the server would let a function open another with such a name. */
+static void report_cursors(void) {
+    char report[80];
+    for (struct cursor *one = cursors.next; one != &cursors && page->revision >= 2; one = one->next)
+        if (*one->portal->name != '<') put_message('N', report, sprintf(report, "!P%.63s", one->portal->name));
+}
+
+/* A portal has its status and its position in about 210 bytes, which the server allocates as 256. */
+static uint64_t hash_cursors(void) {
+    uint64_t hash = 0;
+    for (struct cursor *one = cursors.next; one != &cursors; one = one->next) {
+        size_t size = 1UL << (63 - __builtin_clzl(SERVER(size_t (*)(const void *), "GetMemoryChunkSpace")(one->portal)));
+        hash = SERVER(uint64_t (*)(const void *, int, uint64_t), "hash_bytes_extended")(one->portal, size, hash);
+    }
+    return hash;
 }
 
 /* The server remembers the whole query of a PREPARE, which may have others with the same name that have not run. */
@@ -115,7 +142,7 @@ static long on_client_query(EIGHT_WORDS) {
     const struct portal *portal = *SERVER(struct portal **, "ActivePortal");
     if (page->is_probe) stop_at_tables(query->planned);
     inner_executor_start(a, b, c, d, e, f, g, h);
-    if (portal && *portal->name && (is_restricted() || page->sharing == IN_ROUND)) note_cursor(portal);
+    if (portal && *portal->name && (is_restricted() || page->sharing == IN_ROUND || page->revision >= 2)) note_cursor(portal);
     bool checks_foreign_key = SERVER(bool (*)(void), "InNoForceRLSOperation")();
     struct row_mark **marks = checks_foreign_key || b & EXPLAIN_ONLY ? NULL : query->executor->marks;
     for (unsigned at = 0; marks && at < query->executor->table_count; at++)
@@ -171,9 +198,29 @@ static void report_custom_settings(void) {
     for (int at = 0; count != known_count && at < count; at++)
         if (!strcmp(all[at]->description ?: "", "GUC placeholder variable"))
             custom_count++, put_message('=', all[at]->name, strlen(all[at]->name));
-    if (custom_count > known_custom_count) page->effects |= CHANGED_SESSION, known_custom_count = custom_count;
+    if (custom_count > known_custom_count)
+        page->effects |= CHANGED_SESSION, page->is_irreversible = true, known_custom_count = custom_count;
     known_count = count;
     if (is_copy) SERVER(void (*)(void *), "pfree")(all);
+}
+
+/* A DEFERRABLE query would wait for the open writer, whose commit may be queued behind it. Its snapshot is safe without
+ * that, because serializable writers never overlap. The settings get variables that only SET and SHOW use. */
+static bool is_deferrable, is_deferrable_by_default;
+
+static void move_setting(bool *former, bool *own, const char *name) {
+    enum { SETTING_WORDS_MAX = 32 };
+    int count = -1;
+    struct setting **all = SERVER(struct setting **(*)(int *), "get_guc_variables")(&count);
+    while (strcmp((*all)->name, name)) all++;
+    bool **word = (bool **)*all;
+    while (*word != former)
+        if (++word == (bool **)*all + SETTING_WORDS_MAX) abort();
+    *word = own, *own = *former, *former = false;
+}
+
+static void reset_deferrable(void) {
+    if (!SERVER(bool (*)(void), "IsTransactionOrTransactionBlock")()) is_deferrable = is_deferrable_by_default;
 }
 
 /* ---- Installation ---- */
@@ -198,8 +245,10 @@ static int on_flush(void) {
 
 static int on_message(char kind, const char *body, size_t size) {
     last_kind = kind;
+    report_digest(kind);
+    if (kind == 'C' || kind == 'Z') reset_deferrable();
     if (stays_read_only && kind == 'C') *SERVER(bool *, "XactReadOnly") = true, stays_read_only = false;
-    if (kind == 'Z') report_custom_settings(), report_sequences();
+    if (kind == 'Z') report_custom_settings(), report_sequences(), report_cursors();
     if (kind != 'D' && kind != 'd') report_timeouts(strchr("CsIZ", kind));
     return put_message(kind, body, size);
 }
@@ -220,6 +269,9 @@ static void observe_client(void) {
     replace_builtin(NEXTVAL_OID, reporting_nextval_oid);
     replace_builtin(SETVAL_OID, reporting_setval_oid);
     replace_builtin(SETVAL3_OID, reporting_setval3_oid);
+    move_setting(EXPORTED("XactDeferrable"), &is_deferrable, "transaction_deferrable");
+    move_setting(EXPORTED("DefaultXactDeferrable"), &is_deferrable_by_default, "default_transaction_deferrable");
+    is_deferrable = is_deferrable_by_default;
     page->first_lock = page->cursor_count = page->is_probe = page->was_refused = 0;
     report_timeouts(true);
 }

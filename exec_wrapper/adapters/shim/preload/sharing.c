@@ -77,10 +77,31 @@ static long note_row(void *arguments) {
     return given->call.first;
 }
 
+/* The adapter learns in which subtransaction each advisory lock is taken, and which of these are rolled back. */
+static uint32_t last_locking;
+
+static void report_subtransaction(char kind, uint32_t subtransaction) {
+    char report[16];
+    if (self.lane_page && page->revision >= 2) put_message('N', report, sprintf(report, "%%%c%u", kind, subtransaction));
+}
+
+static void release_advisory_locks(int event, uint32_t subtransaction) {
+    if (event != SUBXACT_EVENT_ABORT || last_locking < subtransaction) return;
+    report_subtransaction('-', subtransaction);
+    last_locking = subtransaction - 1;
+}
+
+static void release_all_advisory_locks(int event) {
+    if (event == XACT_EVENT_COMMIT || event == XACT_EVENT_ABORT) release_advisory_locks(SUBXACT_EVENT_ABORT, 1);
+}
+
 /* spare_note_lock(must_wait) */
 static long note_advisory_lock(void *arguments) {
     if (page->sharing == IN_ROUND && page->forbids_locks) stop_step(POSTPONED);
     if (page->sharing == IN_ROUND && ((struct function_call *)arguments)->first) stop_step(LOCKED);
+    uint32_t subtransaction = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();
+    if (subtransaction > last_locking) last_locking = subtransaction;
+    report_subtransaction('+', subtransaction);
     return 0;
 }
 
@@ -156,10 +177,18 @@ static void check_latest(void) {
     if (page->reads_latest && *SERVER(int *, "XactIsoLevel") > READ_COMMITTED) stop_step(NEEDS_PIN);
 }
 
+/* The last savepoint of a step that can be undone is the hidden one, and DISCARD SEQUENCES follows its rollback. */
+static void compare_cursors(const char *tag) {
+    static uint64_t at_savepoint;
+    if (!strcmp(tag, "SAVEPOINT")) at_savepoint = hash_cursors();
+    if (!strcmp(tag, "DISCARD SEQUENCES")) page->has_moved_cursors = at_savepoint != hash_cursors();
+}
+
 static long on_shared_utility(EIGHT_WORDS) {
     const char *tag = tag_of(a);
     if (page->sharing != EXCLUSIVE && !is_restricted()) check_shared_command(a);
     if (!strncmp(tag, "DISCARD", strlen("DISCARD"))) report_sequences();
+    if (page->sharing == IN_ROUND) compare_cursors(tag);
     if (!strcmp(tag, "COPY")) page->has_read = true, check_latest();
     impose_active_snapshot();
     unshared_utility(a, b, c, d, e, f, g, h);
@@ -225,4 +254,6 @@ static void share_database(void) {
     unshared_run = chain_hook(EXPORTED("ExecutorRun_hook"), on_shared_run, EXPORTED("standard_ExecutorRun"));
     unshared_end = chain_hook(EXPORTED("ExecutorEnd_hook"), on_shared_end, EXPORTED("standard_ExecutorEnd"));
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(check_commit, NULL);
+    SERVER(void (*)(void *, void *), "RegisterXactCallback")(release_all_advisory_locks, NULL);
+    SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(release_advisory_locks, NULL);
 }

@@ -33,6 +33,8 @@ static void share_database(void);
 static void protect_store(void);
 static void confine_clients(void);
 static void allow_appending(void);
+static void digest_writes(void);
+static void observe_channels(void);
 static void watch_catalogs(void);
 static void break_ties(void);
 static long on_executor_start(EIGHT_WORDS);
@@ -80,6 +82,9 @@ static long on_utility(EIGHT_WORDS) {
     defines |= is_listed(tag, "|REINDEX|") && strcasestr((const char *)b, "concurrently");
     if (is_listed(tag, "|SET|RESET|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|DECLARE CURSOR|LISTEN|"))
         page->effects |= CHANGED_SESSION;
+    page->is_irreversible |= is_listed(tag, "|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|");
+    /* The server allows it in a read, whose lock the store's own vacuum would then wait for. */
+    if (page->revision >= 2 && is_restricted() && is_listed(tag, "|ANALYZE|")) refuse_write(tag);
     bool drops_temporary = is_listed(tag, "|DISCARD ALL|DISCARD TEMP|") && temporary_schema() >= FIRST_AGREED_OID;
     if (defines || drops_temporary || is_listed(tag, "|TRUNCATE TABLE|VACUUM|REINDEX|")) {
         if (is_restricted()) refuse_write(tag);
@@ -147,8 +152,9 @@ static void observe_sql_session(void) {
         *(void **)EXPORTED("get_relation_info_hook") = on_planned_relation;
         *(void **)EXPORTED("object_access_hook") = on_object_access;
         SERVER(void (*)(void *, void *), "RegisterXactCallback")(on_transaction, NULL);
-        if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client();
+        if (self.lane_page) use_temporary_schema(page->temporary_schema), observe_client(), digest_writes();
         else allow_appending();
+        if (!self.lane_page && page->revision >= 2) observe_channels();
         share_database();
         protect_store();
         watch_catalogs();

@@ -2,6 +2,8 @@
  *
  * The replicas vote on the order of a view that does not store its sort keys; see sql/view_order.py. Ties would be in
  * the order of each replica's files. The query is changed in its text form; see queries.c.
+ *
+ * The branches of a UNION ALL are sorted in the same way. Sorting the whole result would mix them.
  */
 
 /* The server's own references count from 1, and a query has at most 1,664 columns. */
@@ -109,6 +111,51 @@ static void *without_ties(void *tree) {
     const char *field = tree_field(query, "sortClause");
     APPEND(changed, "%.*s(%s) %s", (int)(field - rest), rest, keys->data, tree_skip(field));
     return may_lose_keys ? tree_of(changed->data) : tree;
+}
+
+/* Whether a query joins or groups rows, so that the plan decides their order. */
+static bool mixes_rows(const char *query) {
+    const char *from = tree_field(query, "jointree");
+    return tree_count(from, "fromlist") > 1 || !strncmp(tree_field(from, "fromlist"), "({JOINEXPR ", 11) ||
+           tree_has(query, "groupClause") || tree_has(query, "distinctClause") || is_set(query);
+}
+
+/* These two copy the text from `rest` to `changed` as far as they change it, and return the new rest. An outer query
+ * may leave columns unused, and those must not be computed. */
+static const char *sort_branch(const char *query, struct text_buffer *changed, const char *rest, bool has_outer) {
+    struct text_buffer *keys = new_text();
+    FOR_EACH_NODE(target, query, "targetList") {
+        const char *field = tree_field(target, "ressortgroupref");
+        long reference = atol(field) ?: FIRST_ADDED_REFERENCE + tree_number(target, "resno");
+        if (tree_has(target, "resjunk") || !add_key(keys, tree_field(target, "expr"), reference, has_outer)) continue;
+        APPEND(changed, "%.*s%ld ", (int)(field - rest), rest, reference);
+        rest = tree_skip(field);
+    }
+    if (!*keys->data) return rest;
+    const char *field = tree_field(query, "sortClause");
+    APPEND(changed, "%.*s(%s) ", (int)(field - rest), rest, keys->data);
+    return tree_skip(field);
+}
+
+static const char *sort_branches(const char *query, struct text_buffer *changed, const char *rest, bool has_outer, int depth) {
+    if (!query || depth > EXAMINED_DEPTH_MAX || tree_has(query, "sortClause") || tree_has(query, "limitCount") ||
+        tree_has(query, "hasAggs") || tree_has(query, "hasRecursive") || mixes_rows(query)) return rest;
+    if (!tree_has(query, "setOperations")) return sort_branches(only_source(query, query), changed, rest, true, depth + 1);
+    FOR_EACH_NODE(entry, query, "rtable") {
+        const char *branch = tree_field(entry, "subquery");
+        if (*branch != '{') continue;
+        if ((sources_of_query(branch, 1) & ~FROM_CTE) != FROM_TABLE)
+            rest = sort_branches(branch, changed, rest, has_outer, depth + 1);
+        else if (!tree_has(branch, "limitCount") && !tree_has(branch, "hasDistinctOn") && !tree_has(branch, "setOperations"))
+            rest = sort_branch(branch, changed, rest, has_outer);
+    }
+    return rest;
+}
+
+static void *with_sorted_branches(void *tree, const char *query) {
+    struct text_buffer *changed = new_text();
+    const char *rest = sort_branches(query, changed, query, false, 0);
+    return rest == query ? tree : (APPEND(changed, "%s", rest), tree_of(changed->data));
 }
 
 static long plan_without_ties(EIGHT_WORDS) {

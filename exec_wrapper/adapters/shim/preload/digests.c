@@ -1,0 +1,118 @@
+/* Reports a digest of the rows that each statement writes, and of its notifications, so that a replay can be checked.
+ * See docs/internals/rules/postgresql.md, T3.
+ *
+ * The digest is the sum of the hashes of new rows minus those of old ones. It thus depends neither on the order in which
+ * a replica finds rows, nor on their intermediate versions. It uses their text, because replicas copy that and not their
+ * bytes. The hooks are those of the heap, because a table that is new or being rewritten fires no trigger.
+ */
+
+enum { TID_OID = 27, SUBXACT_EVENT_START = 0, TM_OK = 0, SMALL_BLOCK_BYTES = 8192 };
+struct subtransaction_start { uint64_t statement, digest; };
+
+static struct table_methods plain_heap;
+static uint64_t statement_digest, statement_number;
+
+static uint64_t hash_value(const char *text, uint64_t seed) {
+    return SERVER(uint64_t (*)(const char *, int, uint64_t), "hash_bytes_extended")(text ?: "", text ? strlen(text) + 1 : 0, seed);
+}
+
+static void digest_notification(const char *channel, const char *payload) {
+    statement_digest += hash_value(payload, hash_value(channel, 1));
+}
+
+/* A replay may give a new table another id, and the names of temporary schemas and of transient tables contain ids. */
+static uint64_t hash_name(const char *name, uint64_t seed) {
+    return hash_value(name && strncmp(name, "pg_temp_", strlen("pg_temp_")) ? name : NULL, seed);
+}
+
+/* The row is in `slot`, or else at `place`. REFRESH CONCURRENTLY stores such places, which differ between replicas. */
+static uint64_t hash_row(struct relation *table, void *slot, const void *place) {
+    static void *memory;
+    if (table->oid < FIRST_AGREED_OID) return 0;
+    if (!memory)
+        memory = SERVER(void *(*)(void *, const char *, size_t, size_t, size_t), "AllocSetContextCreateInternal")(
+            *SERVER(void **, "TopMemoryContext"), "row digests", 0, SMALL_BLOCK_BYTES, SMALL_BLOCK_BYTES);
+    void **current = SERVER(void **, "CurrentMemoryContext"), *outer = *current;
+    struct heap_row stored, *row = &stored;
+    int buffer = 0;
+    *current = memory;
+    if (slot) {
+        row = SERVER(void *(*)(void *, bool, bool *), "ExecFetchSlotHeapTuple")(slot, false, NULL);
+    } else {
+        memcpy(stored.place, place, sizeof stored.place);
+        if (!SERVER(bool (*)(void *, void *, void *, int *, bool), "heap_fetch")(table, SERVER(void *, "SnapshotAnyData"), row, &buffer, false))
+            abort();
+    }
+    uint32_t schema = SERVER(uint32_t (*)(uint32_t), "get_rel_namespace")(table->oid);
+    uint64_t hash = hash_name(SERVER(char *(*)(uint32_t), "get_namespace_name")(schema), 0);
+    hash = hash_name(SERVER(char *(*)(void *), "SPI_getrelname")(table), hash);
+    for (int column = 1; column <= *(int *)table->columns; column++) {
+        uint32_t type = SERVER(uint32_t (*)(void *, int), "SPI_gettypeid")(table->columns, column);
+        if (!type || type == TID_OID) continue;
+        const char *value = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(row, table->columns, column);
+        if (value) hash = hash_value(value, hash + column);
+    }
+    if (buffer) SERVER(void (*)(int), "ReleaseBuffer")(buffer);
+    *current = outer;
+    SERVER(void (*)(void *), "MemoryContextReset")(memory);
+    return hash;
+}
+
+static void digest_insert(void *table, void *slot, long command, long options, void *bulk) {
+    ((__typeof__(&digest_insert))plain_heap.tuple_insert)(table, slot, command, options, bulk);
+    statement_digest += hash_row(table, slot, NULL);
+}
+
+static void digest_upsert(void *table, void *slot, long token, bool has_succeeded) {
+    ((__typeof__(&digest_upsert))plain_heap.tuple_complete_speculative)(table, slot, token, has_succeeded);
+    if (has_succeeded) statement_digest += hash_row(table, slot, NULL);
+}
+
+static void digest_copy(void *table, void **slots, int count, long command, long options, void *bulk) {
+    ((__typeof__(&digest_copy))plain_heap.multi_insert)(table, slots, count, command, options, bulk);
+    for (int at = 0; at < count; at++) statement_digest += hash_row(table, slots[at], NULL);
+}
+
+static int digest_delete(void *table, void *place, long c, long d, long e, long f, long g, long h) {
+    int result = ((__typeof__(&digest_delete))plain_heap.tuple_delete)(table, place, c, d, e, f, g, h);
+    if (result == TM_OK) statement_digest -= hash_row(table, NULL, place);
+    return result;
+}
+
+static int digest_update(void *table, void *place, void *slot, long d, long e, long f, long g, long h, long i, long j) {
+    uint16_t former[3];
+    memcpy(former, place, sizeof former);
+    int result = ((__typeof__(&digest_update))plain_heap.tuple_update)(table, place, slot, d, e, f, g, h, i, j);
+    if (result == TM_OK) statement_digest += hash_row(table, slot, NULL) - hash_row(table, NULL, former);
+    return result;
+}
+
+/* What a block with EXCEPTION has written before its error depends on the order of rows. */
+static void undo_digest(int event) {
+    static struct subtransaction_start *starts;
+    static int capacity;
+    int level = SERVER(int (*)(void), "GetCurrentTransactionNestLevel")();
+    if (level >= capacity && !(starts = realloc(starts, (capacity = 2 * level) * sizeof *starts))) abort();
+    if (event == SUBXACT_EVENT_START) starts[level] = (struct subtransaction_start){statement_number, statement_digest};
+    if (event == SUBXACT_EVENT_ABORT) statement_digest = starts[level].statement == statement_number ? starts[level].digest : 0;
+}
+
+/* Called before the server sends a message. The report precedes CommandComplete or PortalSuspended. */
+static void report_digest(char kind) {
+    char report[32];
+    if (page->revision < 2 || !strchr("CsEZ", kind)) return;
+    if (statement_digest && strchr("Cs", kind)) put_message('N', report, sprintf(report, "!W%016lx", statement_digest));
+    statement_digest = 0, statement_number++;
+}
+
+static void digest_writes(void) {
+    if (page->revision < 2) return;
+    struct table_methods *heap = heap_methods();
+    plain_heap = *heap;
+    replace_constant(&heap->tuple_insert, digest_insert);
+    replace_constant(&heap->tuple_complete_speculative, digest_upsert);
+    replace_constant(&heap->multi_insert, digest_copy);
+    replace_constant(&heap->tuple_delete, digest_delete);
+    replace_constant(&heap->tuple_update, digest_update);
+    SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(undo_digest, NULL);
+}

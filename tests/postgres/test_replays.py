@@ -1,0 +1,150 @@
+"""A replay or a rebuild reproduces what a transaction has done, or fails that transaction alone."""
+
+import psycopg
+import pytest
+
+from exec_wrapper.protocol.sql import requests
+from tests.postgres.conftest import rows, sqlstate, value
+from tests.postgres.test_concurrency import ALL, BUMP, await_lock_wait
+from tests.postgres.test_concurrency import sessions as sessions
+from tests.postgres.test_concurrency import threads as threads
+from tests.postgres.test_waiting import run
+from tests.tiers import long
+
+pytestmark = pytest.mark.db
+FIRST, CURSOR = "(SELECT n FROM t WHERE id = 1)", "DECLARE c CURSOR FOR SELECT id FROM t"
+LOCK = "SELECT FROM t WHERE id = {} FOR UPDATE NOWAIT".format
+
+
+def rebuild_all(replicas):
+    replicas.do(lambda: [one.forget_transactions() for one in replicas.adapters])
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        f"INSERT INTO notes SELECT {FIRST}",
+        f"CREATE TEMP TABLE saved AS SELECT {FIRST}",
+        long(f"UPDATE t SET n = {FIRST} WHERE id = 2"),
+        long(f"DELETE FROM t WHERE id = 2 + {FIRST}"),
+        long(f"INSERT INTO t VALUES (4, {FIRST}) ON CONFLICT DO NOTHING"),
+        long(f"DO 'BEGIN INSERT INTO notes SELECT {FIRST}; BEGIN PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN END; END'"),
+        long(f"CREATE MATERIALIZED VIEW saved AS SELECT {FIRST}"),
+        f"INSERT INTO notes VALUES (1); SELECT pg_notify('jobs', {FIRST}::text)",
+    ],
+)
+def test_a_late_replay_fails_only_if_it_would_write_something_else(sessions, write):
+    saver, other = sessions(2, idle_s=0.1)
+    run(saver, "BEGIN", write)
+    other.execute("INSERT INTO t VALUES (9, 9)")
+    run(saver, "ANALYZE notes", "ROLLBACK", "BEGIN", write)
+    other.execute(BUMP(1))
+    assert sqlstate(saver, "ANALYZE notes") == "40001"
+
+
+def test_a_rebuild_that_writes_another_row_fails_only_its_transaction(replicas, sessions):
+    saver, worker, other = sessions(3)
+    run(saver, "BEGIN", "INSERT INTO notes SELECT id FROM t LIMIT 1")
+    run(worker, "BEGIN", LOCK(3), "SELECT id FROM t LIMIT 1", "SELECT nextval('s')")
+    other.execute(BUMP(1))
+    rebuild_all(replicas)
+    assert sqlstate(saver, "COMMIT") == "40001"
+    assert sqlstate(other, LOCK(3)) == "55P03"
+    run(worker, BUMP(3), "COMMIT")
+    assert rows(other, f"SELECT ({ALL}), nextval('s'), (TABLE notes)") == [([1, 0, 1], 2, None)]
+
+
+def test_a_transaction_whose_cursor_cannot_be_rebuilt_keeps_its_locks_until_it_is_told(replicas, sessions):
+    batch, other = sessions(2)
+    run(batch, "BEGIN", CURSOR, "FETCH c", LOCK(3))
+    other.execute(BUMP(1))
+    rebuild_all(replicas)
+    other.execute(BUMP(2))
+    assert sqlstate(other, LOCK(3)) == "55P03"
+    assert sqlstate(batch, "COMMIT") == "40001"
+    other.execute(BUMP(3))
+
+
+def test_waits_and_timeouts_disturb_no_cursor(sessions, threads):
+    batch, other, slow = sessions(3)
+    run(batch, "BEGIN", CURSOR, "FETCH c")
+    run(other, BUMP(1), "BEGIN", BUMP(3))
+    run(slow, "BEGIN", BUMP(2), "SAVEPOINT a")
+    assert sqlstate(slow, f"{BUMP(2)}; SET LOCAL statement_timeout = 50; SELECT pg_sleep(600)") == "57014"
+    run(slow, "ROLLBACK TO a", "COMMIT")
+    waiting = threads.submit(batch.execute, BUMP(3))
+    await_lock_wait(slow)
+    other.execute("COMMIT")
+    waiting.result()
+    assert rows(batch, "FETCH ALL c") == [(2,), (3,)]
+    batch.execute("COMMIT")
+    assert value(other, ALL) == [1, 1, 2]
+
+
+@pytest.mark.parametrize("move", ["MOVE c", long("DO $$ DECLARE c refcursor := 'c'; BEGIN MOVE c; END $$")])
+def test_a_blocked_step_moves_its_cursor_once(sessions, threads, move):
+    batch, other, observer = sessions(3)
+    run(batch, "BEGIN", CURSOR + " ORDER BY id", "FETCH c")
+    run(other, "BEGIN", BUMP(3))
+    waiting = threads.submit(batch.execute, f"{move}; {BUMP(3)}")
+    await_lock_wait(observer)
+    other.execute("COMMIT")
+    waiting.result()
+    assert rows(batch, "FETCH ALL c") == [(3,)]
+
+
+def test_a_key_share_lock_follows_a_row_without_a_key_through_a_rebuild(replicas, sessions):
+    holder, other = sessions(2)
+    other.execute("INSERT INTO notes VALUES ('a'), ('z')")
+    run(holder, "BEGIN", "SELECT FROM notes WHERE note = 'a' FOR KEY SHARE")
+    run(other, *["UPDATE notes SET note = note || 'a' WHERE note < 'z'"] * 2)
+    rebuild_all(replicas)
+    assert rows(other, "TABLE notes FOR UPDATE SKIP LOCKED") == [("z",)]
+    holder.execute("COMMIT")
+
+
+@pytest.mark.long
+def test_a_lock_whose_row_cannot_be_followed_fails_only_its_holder(replicas, sessions):
+    holder, worker, other = sessions(3)
+    other.execute("INSERT INTO notes VALUES ('a'), ('aa'), ('z')")
+    run(holder, "BEGIN", "SELECT FROM notes WHERE note = 'a' FOR KEY SHARE")
+    run(worker, "BEGIN", "SELECT FROM notes WHERE note = 'z' FOR UPDATE")
+    other.execute("UPDATE notes SET note = note || 'a' WHERE note < 'z'")
+    rebuild_all(replicas)
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        holder.execute("SELECT")
+    assert rows(other, "TABLE notes FOR UPDATE SKIP LOCKED") == [("aa",), ("aaa",)]
+    worker.execute("COMMIT")
+
+
+def test_a_deferrable_query_does_not_wait_for_a_writer(replicas, sessions):
+    writer, reader = sessions(2)
+    run(writer, "BEGIN ISOLATION LEVEL SERIALIZABLE", BUMP(1))
+    replicas.log.clear()
+    for setting, mode in (("off", "DEFERRABLE"), ("on", "")):
+        reader.execute(f"SET default_transaction_deferrable = {setting}; SET statement_timeout = '60s'")
+        assert value(reader, "SHOW transaction_deferrable") == setting
+        reader.execute(f"BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY {mode}")
+        assert (value(reader, ALL), value(reader, "SHOW transaction_deferrable")) == ([0, 0, 0], "on")
+        reader.execute("COMMIT")
+    assert not any(is_ordered for request, is_ordered in replicas.log if request.action == requests.READ)
+    writer.execute("COMMIT")
+
+
+def test_a_reader_cannot_keep_a_lock_for_which_the_vacuum_would_wait(replicas, sessions):
+    [reader] = sessions(1)
+    reader.execute("CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS 'BEGIN ANALYZE t; END'")
+    run(reader, "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT f()")
+    assert [request.sharing for request, _ in replicas.log if request.session][-1] == requests.EXCLUSIVE
+    reader.execute("COMMIT")
+
+
+@pytest.mark.parametrize("concurrent_writers", [long(False), True])
+def test_a_rollback_of_any_subtransaction_releases_its_advisory_locks(sessions, concurrent_writers):
+    holder, other = sessions(2, idle_s=0.1, concurrent_writers=concurrent_writers)
+    lock = "pg_advisory_xact_lock({})".format
+    run(holder, "BEGIN", f"SELECT {lock(1)}; SAVEPOINT a; SELECT {lock(2)}", "ROLLBACK TO a")
+    holder.execute(f"""DO 'BEGIN PERFORM {lock(1)}, {lock(3)}; PERFORM 1 / 0;
+        EXCEPTION WHEN OTHERS THEN PERFORM {lock(4)}; END'""")
+    assert sqlstate(holder, f"SAVEPOINT b; SELECT {lock(5)}; SELECT 1 / 0") == "22012"
+    assert value(other, "SELECT array_agg(n) FROM generate_series(1, 5) n WHERE pg_try_advisory_lock(n)") == [2, 3, 5]
