@@ -1,13 +1,16 @@
 """Chooses and starts the adapter for a described service."""
 
 from pathlib import Path
-from typing import List
+from typing import TYPE_CHECKING, List, Union
 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description, read_description
 
+if TYPE_CHECKING:
+    from exec_wrapper.adapters.sql.adapter import SqlAdapter
 
-def start_adapter(description: Description) -> GenericAdapter:
+
+def start_adapter(description: Description) -> Union[GenericAdapter, "SqlAdapter"]:
     """Return the adapter for an HTTP service, or for a database that serves SQL clients."""
     if all(spec.kind != "sql" for spec in description.stores):
         return GenericAdapter(description)
@@ -16,6 +19,6 @@ def start_adapter(description: Description) -> GenericAdapter:
     return SqlAdapter(description)
 
 
-def create_adapter(arguments: List[str]) -> GenericAdapter:
+def create_adapter(arguments: List[str]) -> Union[GenericAdapter, "SqlAdapter"]:
     """The factory for `python3 -m exec_wrapper`; the optional argument is the path of the compiled description."""
     return start_adapter(read_description(Path(arguments[0]) if arguments else DESCRIPTION_PATH))

@@ -1,411 +1,92 @@
-"""The generic adapter: a `ServiceAdapter`, `Rewindable` and `ConcurrentReader` for an unmodified HTTP service.
+"""The generic adapter: a `ServiceAdapter`, `Rewindable` and `ConcurrentReader` for an unmodified HTTP service."""
 
-If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
-and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
-replica, so it must not stop the domain. A change that no request has caused is undone too, because no vote covers it.
-"""
-
-import hashlib
-import json
-import logging
 import os
 import time
-from functools import partial
-from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple, Union, cast
+from typing import Optional, Sequence
 
-from exec_wrapper.adapters.errors import (
-    Parked,
-    RequestFailed,
-    RequestTimeout,
-    WorkerCrashed,
-)
-from exec_wrapper.adapters.http.failures import RecentFailures
+from exec_wrapper.adapters.http.runner import Runner
+from exec_wrapper.adapters.http.runner import Work as Work
+from exec_wrapper.adapters.http.runner import member_contexts as member_contexts
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
-from exec_wrapper.adapters.outside.execution import Execution, Request
-from exec_wrapper.adapters.outside.keeper import Keeper
-from exec_wrapper.adapters.outside.ledger import Verdict
-from exec_wrapper.adapters.workers import dead_jobs
-from exec_wrapper.adapters.workers.workers import Workers
-from exec_wrapper.errors import AdapterError
-from exec_wrapper.protocol import groups
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     NO_READS_VARIABLE,
-    OUTSIDE_STORE,
     Description,
 )
-from exec_wrapper.protocol.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
+from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.outside_messages import MESSAGE_START
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, Notice
-from exec_wrapper.scrub.steps import Check
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
-from exec_wrapper.stores.redis import RedisStore
-from exec_wrapper.stores.redis.protocol import CommandFailed
-from exec_wrapper.stores.redis.server import DATABASES
-from exec_wrapper.stores.redis.server import NAME as REDIS
-from exec_wrapper.stores.service_state import RestartNeeded, changed_places
-from exec_wrapper.stores.store import UnsupportedChange
-
-_logger = logging.getLogger(__name__)
-
-Work = Callable[[RequestContext], http.HttpReply]
-_ATTEMPTS_MAX = 3
-"""How often a request is executed while timers keep writing during it."""
-_GROUP_REPLY_BYTES = 256 * 1024
-"""A group ends early once its replies have this size."""
+from exec_wrapper.service_adapter import RequestContext, Snapshot
 
 
-class GenericAdapter(Upkeep):
-    """Runs the service that a `Description` defines."""
+class GenericAdapter:
+    """Runs the service that a `Description` defines. Its `Upkeep` has the state, and its `Runner` the writes."""
 
     snapshot: Snapshot = "blocking"
 
     def __init__(self, description: Description) -> None:
         """Start the service with its durable state, and warm it up."""
-        self.service = description.name
-        self.version = description.version
-        self.state_format = description.state_format
-        super().__init__(description)
-        self._result_bytes_max = 2**31
-        self._is_snapshot_open = False
-        self._last_write: Optional[RequestContext] = None
-        self._failures = RecentFailures(lambda text: self._notices.append(Notice(REQUESTS_FAILING, text)))
+        self.service, self.version, self.state_format = description.name, description.version, description.state_format
+        upkeep = self._upkeep = Upkeep(description, clients=None)
+        runner = self._runner = Runner(upkeep)
+        self._description, self._state, self._service = description, upkeep.state, upkeep.service
         prefixes = [] if os.environ.get(NO_READS_VARIABLE) else description.read_prefixes
         self.read_prefixes: Sequence[bytes] = [prefix.encode() for prefix in prefixes]
-        self._workers = Workers(description.workers, self._call_redis, self._service.run_command, self._notices.append)
-        self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, self._notices.append)
-        self._ledger = self._keeper.ledger
+        self.lanes = upkeep.lane_count
+        self.execute, self.limit_results = runner.execute, runner.limit_results
+        self.prepare_next_request = runner.prepare_next_request
+        self.apply_updates, self.rewind = upkeep.apply_updates, upkeep.rewind
+        self.take_state, self.set_state = upkeep.take_state, upkeep.set_state
+        self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
+        self.use_notice_sender, self.take_notices = upkeep.use_notice_sender, runner.take_notices
         try:
-            self._state.start(self._service)
-            unmigrated = self._try_migration()
-            self._start_application()
-            self._warm_up(unmigrated)
+            upkeep.start()
         except BaseException:
             self.close()
             raise
 
-    def take_notices(self) -> List[Notice]:
-        """Return what the operator should learn about the service, once."""
-        own = [self._notices.popleft() for _ in range(len(self._notices))]
-        return own + self._exits.take_notices() + self._keeper.take_report()
+    def close(self) -> None:
+        """Stop the service. Changes that were not synced are lost."""
+        self._upkeep.close()
 
-    # ── requests ──
-
-    def limit_results(self, bytes_max: int) -> None:
-        """See `Rewindable`."""
-        self._result_bytes_max = self._keeper.result_bytes_max = bytes_max
-        self._exits.limit_items(bytes_max)
-        self._state.limit_updates(bytes_max)
-
-    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+    def sync(self) -> int:
         """See `ServiceAdapter`."""
-        members = groups.decode_envelope(request)
-        outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
-        self._lanes.note_update(outcome.update)
-        return outcome
-
-    def _execute_one(self, request: bytes, context: RequestContext) -> Outcome:
-        step = self._keeper.begin(request, context)
-        if isinstance(step, Verdict):
-            has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
-            if has_redis and request.startswith(PREFIX) and step.reply.status == 200:
-                reply, update = self._carry_out_with_dead_jobs(step, request, context)
-            else:
-                reply, update = self._carry_out(step, context)
-        else:
-            reply, update = self._perform(step, request)
-            self._last_write = context if update else None
-            if self._description.restart_after in ("request", "write" if update else None):
-                self._are_caches_stale = self._is_restart_due = True
-            self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
-        if self._state.cursor() <= context.sequence:
-            self._state.skip(context.sequence)
-        method, bytes_max = request[:5].partition(b" ")[0], self._result_bytes_max - len(update)
-        return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
-
-    def prepare_next_request(self) -> None:
-        """Use idle time to undo stray changes, and for the preparation that would delay the request after a write.
-
-        Calling this is optional.
-        """
-        context, self._last_write = self._last_write, None
-        if self._is_snapshot_open or self._lanes.is_read_only or not self._service.are_databases_running():
-            return
-        if self._is_restart_due:
-            self._prepare_service()
-        if context is not None:
-            self._undo_strays()
-            self._begin_request(context)
-        if context is not None or self._strays.is_check_due():
-            self._undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
-
-    def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
-        """Return either the work to run or, if the service is not needed, the reply."""
-        if wanted.job is not None:
-            return partial(self._workers.work, *wanted.job)
-        if wanted.payload.startswith(PREFIX):
-            return self._plan_operator_request(decode_operator_request(wanted.payload))
-        request = http.parse_request(wanted.payload)
-        if request is None:
-            return http.MALFORMED
-        return http.find_refusal(self._description.refusals, request) or self._sending(request)
-
-    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
-        if request is None:
-            return http.MALFORMED
-        kind, name, arguments, text = request
-        if kind == SCHEDULE:
-            schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
-            return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
-        if kind == JOB:
-            job = next((job for job in self._description.periodic if job.name == name), None)
-            if job is None:
-                return http.error_reply(404, "unknown-job", "The service has no periodic job %r." % name)
-            if job.request is not None:
-                return self._sending(own_request(job.request, self._description))
-            name, *arguments = job.command
-        commands = {command.name: command for command in self._description.commands}
-        if name not in commands:
-            known = ", ".join(sorted(commands)) or "none"
-            return http.error_reply(
-                404, "unknown-command", "The service has no command %r; it has: %s." % (name, known)
-            )
-        return lambda context: self._service.run_command(
-            commands[name], arguments, text, context, self._result_bytes_max
-        )
-
-    def _sending(self, request: http.HttpRequest) -> Work:
-        return lambda context: self._service.request(request, context, self._result_bytes_max)
-
-    def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
-        work, context = self._plan(execution.request), execution.ordered
-        if isinstance(work, http.HttpReply):
-            return self._carry_out(self._ledger.fail(execution, work), context)
-        disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
-        with self._strays.held():
-            for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-                self._prepare_service()
-                reply, update = self._attempt(work, execution)
-                may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
-                if not (self._strays.remember_writer() and update and may_repeat):
-                    break
-                # The update may include a timer's write, which other replicas make at another time.
-                _logger.info("repeating request %d, because a timer has written during it", context.sequence)
-                disturbed = update
-                self._strays.expect()
-                self.rewind(context.sequence)
-                execution = cast(Execution, self._ledger.begin(payload, context))
-        self._service.resume_application()
-        self._failures.count(reply)
-        if disturbed and disturbed != update:
-            own, places = set(self._places(update)), self._places(disturbed)
-            self._strays.report(changed_places([one for one in places if one not in own] or places))
-        return reply, update
-
-    def _places(self, update: bytes) -> List[str]:
-        return [label for label, _ in self._state.describe_update(update)] if update else []
-
-    def _attempt(self, work: Work, execution: Execution) -> Tuple[http.HttpReply, bytes]:
-        context = execution.ordered
-        self._begin_request(execution.request.context)
-        try:
-            verdict = self._run(work, execution)
-            if not verdict.keeps_changes:
-                return self._carry_out(verdict, context)
-            self._keeper.write(verdict)
-            messages = self._service.shim.database_messages
-            update = self._state.capture(context.sequence)
-            self._captured_messages = messages
-        except (RequestFailed, UnsupportedChange) as error:
-            _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
-            return self._carry_out(self._ledger.fail(execution, self._undo(error)), context)
-        if len(update) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
-            _logger.warning(
-                "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max",
-                context.sequence,
-                len(update),
-            )
-            self.rewind(context.sequence)
-            return self._carry_out(self._ledger.fail(execution, http.UPDATE_TOO_LARGE), context)
-        return verdict.reply, update
-
-    def _run(self, work: Work, execution: Execution) -> Verdict:
-        """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
-        try:
-            with self._exits.open_for(execution), self._unreplicated.during_request():
-                reply = work(execution.request.context)
-        except Parked:
-            return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
-        self._require_no_lost_write()
-        verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
-        if not verdict.keeps_changes:
-            self._are_caches_stale = True
-            with self._paused():
-                self._discard()
-        return verdict
-
-    def _interrupt(self, needs_changes: bool) -> bytes:
-        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left.
-
-        The application stays paused, because the start of a new worker would look like a timer's write.
-        """
-        self._service.kill_callers()
-        self._exits.has_used_workers = False
-        self._end_statements()
-        if not self._service.are_databases_running():
-            raise RequestFailed("a database has exited")
-        changes = self._state.peek() if needs_changes else b""
-        self._discard()
-        return changes
-
-    def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
-        """Make the changes of a verdict, while the stores hold none of the service. An idle poll touches nothing."""
-        if not verdict.writes:
-            return verdict.reply, b""
-        with self._working_on_stores():
-            if verdict.prefix:
-                self._undo_strays()
-                self._state.include(verdict.prefix, context.sequence)
-                self._are_caches_stale = True
-            self._keeper.write(verdict)
-            return verdict.reply, self._state.capture(context.sequence, [OUTSIDE_STORE])
-
-    def _carry_out_with_dead_jobs(
-        self, verdict: Verdict, payload: bytes, context: RequestContext
-    ) -> Tuple[http.HttpReply, bytes]:
-        """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
-        _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
-        dead_lists = [self._workers.dead_list(context.timestamp_us, database) for database in range(DATABASES)]
-        with self._working_on_stores():
-            self._undo_strays()
-            try:
-                reply = dead_jobs.operate(dead_lists, action, ids, verdict.reply, not self._ledger.is_held)
-            except CommandFailed as error:
-                self._discard()
-                return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
-            if reply.status == 200:
-                self._keeper.write(verdict)
-            update = self._state.capture(context.sequence, [REDIS, OUTSIDE_STORE])
-        if len(update) + sum(map(len, reply.body or ())) + http.ERROR_REPLY_BYTES_MAX > self._result_bytes_max:
-            self.rewind(context.sequence)
-            return http.UPDATE_TOO_LARGE, b""
-        return reply, update
-
-    def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
-        if self._description.workers and not self._service.are_databases_running():
-            self._prepare_stores()
-        return self._workers.waiting(timestamp_us)
-
-    def _call_redis(self, timestamp_us: int, database: int, *command: bytes) -> object:
-        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command, database=database)
-
-    # ── groups ──
-
-    def _execute_group(self, members: List[bytes], context: RequestContext) -> Outcome:
-        """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
-        outcome = None
-        if self._description.http_address and not self._ledger.is_held:
-            deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-            with self._strays.held():
-                for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-                    self._prepare_service()
-                    outcome = self._attempt_group(members, context)
-                    may_repeat = attempts_left and time.monotonic() < deadline_s
-                    if not (outcome and self._strays.remember_writer() and outcome.update and may_repeat):
-                        break
-                    # To give up would be a dissent, because the timers of other replicas fire at other times.
-                    _logger.info("repeating group %d, because a timer has written during it", context.sequence)
-                    self._strays.expect()
-                    self._service.kill_callers()
-                    self.rewind(context.sequence)
-            self._service.resume_application()
-        self._last_write = context if outcome else None
-        self._is_restart_due |= self._exits.has_used_workers or self._service.lacks_workers
-        if outcome is None:
-            self._state.skip(context.sequence)
-        return outcome or Outcome(groups.encode_replies([]), b"")
-
-    def _attempt_group(self, members: List[bytes], context: RequestContext) -> Optional[Outcome]:
-        try:
-            reply = groups.encode_replies(self._run_members(members, context))
-            update = self._state.capture_group(context.sequence, hashlib.sha256(context.seed + reply).digest())  # W3
-        except (Parked, RequestFailed, UnsupportedChange) as error:
-            _logger.info("undoing group %d: %s: %s", context.sequence, type(error).__name__, error)
-            self._service.kill_callers()  # They may remember the members that have succeeded.
-            self._exits.has_used_workers = False
-            self._end_statements()
-            self._undo(WorkerCrashed("a member waits for an answer") if isinstance(error, Parked) else error)
-            return None
-        if len(reply) + len(update) + http.ERROR_REPLY_BYTES_MAX <= self._result_bytes_max:
-            return Outcome(reply, update)
-        self._service.kill_callers()
-        self.rewind(context.sequence)
-        return None
-
-    def _run_members(self, members: List[bytes], context: RequestContext) -> List[bytes]:
-        replies: List[bytes] = []
-        deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
-        for member, own in zip(members, member_contexts(context, len(members))):  # noqa: B905 - for Python 3.9
-            if self._exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:
-                break
-            if time.monotonic() > deadline_s:  # The cell limits the total time.
-                raise RequestTimeout("its members together exceed the time for one request")
-            reply = self._run_member(cast(Execution, self._ledger.begin(member, own)))
-            self._failures.count(reply)
-            replies.append(http.canonical_reply(reply, b"POST", own.timestamp_us, self._result_bytes_max))
-        return replies
-
-    def _run_member(self, execution: Execution) -> http.HttpReply:
-        work = self._plan(execution.request)
-        if isinstance(work, http.HttpReply):
-            return work
-        self._begin_request(execution.ordered)
-        with self._exits.open_for(execution), self._unreplicated.during_request():
-            reply = work(execution.ordered)
-        self._require_no_lost_write()
-        verdict = self._ledger.finish(execution, reply, has_changes=False)
-        assert verdict.keeps_changes, "a group begins only while no request has the hold"
-        self._keeper.write(verdict)
-        messages = self._service.shim.database_messages
-        self._state.gather()
-        self._captured_messages = messages
-        return verdict.reply
+        return self.sync_before(self.cursor())
 
     # ── reads ──
 
     def begin_reads(self) -> None:
         """See `ConcurrentReader`. The stores stay read-only until another method needs them."""
-        self._last_write = None
-        if not self._lanes.is_read_only and self._lanes.is_usable:
-            with self._strays.held():
-                self._prepare_service()
-                self._begin_request(RequestContext(self.cursor(), 0, bytes(32)))
-                self._lanes.prevent_writes()
+        self._runner.last_write = None
+        if not self._upkeep.lanes.is_read_only and self._upkeep.lanes.is_usable:
+            with self._upkeep.strays.held():
+                self._upkeep.prepare_service()
+                self._upkeep.begin_request(RequestContext(self.cursor(), 0, bytes(32)))
+                self._upkeep.lanes.prevent_writes()
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
         """See `ConcurrentReader`. Any idle worker takes the request, so `lane` is not used."""
         parsed = None if request.startswith((PREFIX, MESSAGE_START)) else http.parse_request(request)
         if parsed is None:
             return None
-        bytes_max = self._result_bytes_max
+        bytes_max = self._runner.result_bytes_max
         reply = http.find_refusal(self._description.refusals, parsed)
         if reply is None:
-            with self._unreplicated.during_request():
-                reply = self._lanes.read(parsed, context, bytes_max)
+            with self._upkeep.unreplicated.during_request():
+                reply = self._upkeep.lanes.read(parsed, context, bytes_max)
         if reply is None:
             return None
-        self._failures.count(reply)
+        self._runner.failures.count(reply)
         return http.canonical_reply(reply, parsed.method, context.timestamp_us, bytes_max)
 
     def ready_lanes(self, wanted: int) -> int:
         """See `ConcurrentReader`."""
-        return self._lanes.ready_lanes(wanted)
+        return self._upkeep.lanes.ready_lanes(wanted)
 
     def end_reads(self, up_to: int) -> None:
         """See `ConcurrentReader`."""
-        if self._lanes.has_failed:
-            self._lanes.allow_writes()
+        if self._upkeep.lanes.has_failed:
+            self._upkeep.lanes.allow_writes()
         if self.cursor() <= up_to:
             self._state.skip(up_to)
 
@@ -416,88 +97,6 @@ class GenericAdapter(Upkeep):
         self.begin_reads()
         for request in self._description.warm_up:
             context = RequestContext(self.cursor(), time.time_ns() // 1000, os.urandom(32))
-            self._lanes.read(own_request(request, self._description), context, 0)
-        self._lanes.allow_writes()
-        self._are_caches_stale = True
-
-    # ── state ──
-
-    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
-        """See `ServiceAdapter`."""
-        with self._working_on_stores():
-            self._despite_strays(lambda: self._state.apply_updates(updates, up_to))
-        self._are_caches_stale |= bool(updates)
-
-    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
-        """See `ServiceAdapter`. The application is paused until the last part has been read."""
-        self._require_format(state_format)
-        self._prepare_stores()
-        parts = self._snapshot_parts(part_bytes_max)
-        next(parts)
-        return parts
-
-    def _snapshot_parts(self, part_bytes_max: int) -> Iterator[bytes]:
-        """Yield nothing of the snapshot first, so that the pause also ends if no part is ever read."""
-        with self._paused():
-            self._undo_strays()
-            self._is_snapshot_open = True
-            try:
-                parts = self._state.take_state(part_bytes_max)
-                yield b""
-                yield from parts
-            finally:
-                self._is_snapshot_open = False
-
-    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
-        """See `ServiceAdapter`."""
-        self._require_format(state_format)
-        self._prepare_stores()
-        self._lanes.stop_additional()
-        with self._paused():
-            self._state.set_state(point, parts)
-        # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
-        # new state.
-        unmigrated = self._try_migration()
-        if unmigrated is None and self._service.drop_caches(everywhere=True):
-            self._undo_start()
-        self._warm_up(unmigrated)
-
-    def cursor(self) -> int:
-        """See `ServiceAdapter`."""
-        return self._state.cursor()
-
-    def sync(self) -> int:
-        """See `ServiceAdapter`."""
-        return self.sync_before(self.cursor())
-
-    def sync_before(self, cursor: int) -> int:
-        """See `Rewindable`."""
-        with self._working_on_stores():
-            return self._despite_strays(lambda: self._state.sync_before(cursor))
-
-    def rewind(self, cursor: int) -> None:
-        """See `Rewindable`."""
-        try:
-            with self._working_on_stores():
-                self._state.rewind(cursor)
-        except RestartNeeded:
-            self._restart_databases()
-        self._are_caches_stale = True
-
-    def check_disk(self) -> Check:
-        """See `ServiceAdapter`."""
-        return self._state.check_disk()
-
-    def _require_format(self, state_format: int) -> None:
-        if state_format != self.state_format:
-            raise AdapterError(
-                "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
-                % (state_format, self.service, self.state_format)
-            )
-
-
-def member_contexts(context: RequestContext, count: int) -> Iterator[RequestContext]:
-    """Yield a time and a seed for each member of an envelope. The cell has reserved the times before its own."""
-    for index in range(count):
-        seed = hashlib.sha256(b"member %d " % index + context.seed).digest()
-        yield context._replace(timestamp_us=context.timestamp_us - (count - 1 - index) * groups.STEP_US, seed=seed)
+            self._upkeep.lanes.read(own_request(request, self._description), context, 0)
+        self._upkeep.lanes.allow_writes()
+        self._upkeep.are_caches_stale = True

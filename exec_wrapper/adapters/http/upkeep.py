@@ -6,7 +6,7 @@ import time
 from collections import deque
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Callable, Deque, Dict, Iterator, List, Optional, Tuple, TypeVar
+from typing import Callable, Deque, Dict, Iterator, List, Optional, Protocol, Sequence, Tuple, TypeVar
 
 from exec_wrapper.adapters.container.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.errors import (
@@ -24,13 +24,15 @@ from exec_wrapper.adapters.outside.exits import ServiceExits
 from exec_wrapper.adapters.shim import LANES_MAX
 from exec_wrapper.adapters.state import make_stores
 from exec_wrapper.adapters.strays import Strays
+from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     Description,
     live_directories,
 )
 from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
-from exec_wrapper.service_adapter import RequestContext, configured_lanes
+from exec_wrapper.scrub.steps import Check
+from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.service_state import RestartNeeded, ServiceState
@@ -50,37 +52,57 @@ _ERROR_REPLIES = {
 }
 
 
-class Upkeep:
-    """Owns a service's processes and stores, and keeps them consistent. `GenericAdapter` adds the requests."""
+class Clients(Protocol):
+    """The connections that an adapter itself keeps to a database."""
 
-    def __init__(self, description: Description) -> None:
-        """Start nothing yet."""
-        self._description = description
-        self._are_caches_stale = self._is_restart_due = False
+    def before_request(self) -> None:
+        """The service is about to execute a request, which may change anything."""
+
+    def hide_uncommitted(self) -> None:
+        """The stores are about to be read or changed. This replaces pausing the application."""
+
+    def disconnect(self) -> None:
+        """The databases are about to be restarted."""
+
+
+class Upkeep:
+    """Owns a service's processes and stores, and keeps them consistent. `Runner` executes the requests."""
+
+    def __init__(self, description: Description, clients: Optional[Clients]) -> None:
+        """Start nothing yet. Without `clients`, only the service's own processes use the stores."""
+        self.description, self._clients, self.is_snapshot_open = description, clients, False
+        self.are_caches_stale = self.is_restart_due = False
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
         self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
         """The `_version` of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
-        self._captured_messages = 0
+        self.captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
-        self._state = ServiceState(directory, make_stores(description), self._paused, live_directories=live)
-        self._service = Service(description)
-        self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
-        self._strays = Strays(self._service.shim, self._notices.append)
-        self.lanes = min(configured_lanes(), LANES_MAX)
-        self._lanes = Lanes(description, self._service, self._state.stores.values(), self.lanes)
-        self._exits = ServiceExits(description, self._service.shim, self._lanes.refuse)
-        self._service.exits = self._exits
+        self.state = ServiceState(directory, make_stores(description), self.paused, live_directories=live)
+        self.service = Service(description)
+        self.notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
+        self.strays = Strays(self.service.shim, self.notices.append)
+        self.lane_count = min(configured_lanes(), LANES_MAX)
+        self.lanes = Lanes(description, self.service, self.state.stores.values(), self.lane_count)
+        self.exits = ServiceExits(description, self.service.shim, self.lanes.refuse)
+        self.service.exits = self.exits
         self._send_notice: Callable[[Notice], bool] = lambda _notice: False
-        self._unreplicated = UnreplicatedFiles(description, self._service.container, self._notify_now)
+        self.unreplicated = UnreplicatedFiles(description, self.service.container, self._notify_now)
+
+    def start(self) -> None:
+        """Start the service with its durable state, and warm it up. After an exception, `close` must follow."""
+        self.state.start(self.service)
+        unmigrated = self._try_migration()
+        self._start_application()
+        self._warm_up(unmigrated)
 
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
-        with closing(self._service), closing(self._state), closing(self._exits), closing(self._unreplicated):
-            self._lanes.close()
-            self._service.stop_application()
+        with closing(self.service), closing(self.state), closing(self.exits), closing(self.unreplicated):
+            self.lanes.close()
+            self.service.stop_application()
 
     def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
         """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
@@ -88,16 +110,18 @@ class Upkeep:
 
     def _notify_now(self, notice: Notice) -> None:
         if not self._send_notice(notice):
-            self._notices.append(notice)
+            self.notices.append(notice)
 
-    def _begin_request(self, context: RequestContext) -> None:
+    def begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""
-        for store in self._state.stores.values():
+        if self._clients is not None:
+            self._clients.before_request()
+        for store in self.state.stores.values():
             begin_request = getattr(store, "begin_request", None)
             if begin_request is not None:
                 begin_request(context.seed)
 
-    def _prepare_service(self) -> None:
+    def prepare_service(self) -> None:
         """Afterwards the application runs, and neither its caches nor the stores hold a change without a request."""
         self._refresh_service()
         if self._is_cold and self._repeats_warm_up:
@@ -106,35 +130,35 @@ class Upkeep:
             self._repeats_warm_up &= not self._is_cold  # Its own undo has caused a restart, and would do so again.
 
     def _refresh_service(self) -> None:
-        if self._exits.has_used_workers:
-            self._exits.has_used_workers = False
-            self._service.kill_callers()
-        self._service.resume_application()  # Also in case a snapshot was abandoned.
-        self._prepare_stores()
-        if self._service.lacks_workers:
-            self._lanes.expire_caches()  # Undoing a parked request may have replaced files.
+        if self.exits.has_used_workers:
+            self.exits.has_used_workers = False
+            self.service.kill_callers()
+        self.service.resume_application()  # Also in case a snapshot was abandoned.
+        self.prepare_stores()
+        if self.service.lacks_workers:
+            self.lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
-        are_databases_quiet = 0 != self._captured_messages == self._service.shim.database_messages
-        self._undo_strays(are_databases_quiet and not self._are_caches_stale)
-        if not self._service.is_application_running():
+        are_databases_quiet = 0 != self.captured_messages == self.service.shim.database_messages
+        self.undo_strays(are_databases_quiet and not self.are_caches_stale)
+        if not self.service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
-            self._service.kill_application()
+            self.service.kill_application()
             self._start_application()
-        elif self._are_caches_stale and self._service.deleted_files().keys() - self._undone_files.keys():
-            self._service.kill_application()  # An update or an undo has replaced a file that it has open.
+        elif self.are_caches_stale and self.service.deleted_files().keys() - self._undone_files.keys():
+            self.service.kill_application()  # An update or an undo has replaced a file that it has open.
             self._start_application()
-        elif self._are_caches_stale and self._service.drop_caches(stale_files=self._take_undone_databases()):
+        elif self.are_caches_stale and self.service.drop_caches(stale_files=self._take_undone_databases()):
             self._undo_start()
-        if self._are_caches_stale:
-            self._lanes.expire_caches()
-        self._are_caches_stale = self._is_restart_due = False
+        if self.are_caches_stale:
+            self.lanes.expire_caches()
+        self.are_caches_stale = self.is_restart_due = False
 
     def _take_undone_databases(self) -> List[str]:
-        stores = (store for store in self._state.stores.values() if isinstance(store, FileStore))
+        stores = (store for store in self.state.stores.values() if isinstance(store, FileStore))
         return [path for store in stores for path in store.take_undone_databases()]
 
     def _start_application(self) -> None:
-        if self._service.start_application():
+        if self.service.start_application():
             self._undo_start()
 
     def _try_migration(self) -> Optional[str]:
@@ -142,16 +166,16 @@ class Upkeep:
 
         Returns why the state needs that upgrade, or an empty string; None if the application was not restarted.
         """
-        mark = self._state.stores.get(MigrationMark.name)
+        mark = self.state.stores.get(MigrationMark.name)
         if not (isinstance(mark, MigrationMark) and mark.is_foreign):
             return None
-        self._service.kill_application()
+        self.service.kill_application()
         cause = ""
         try:
-            self._service.migrate()
+            self.service.migrate()
         except StartFailed as error:
             cause = str(error)
-        self._service.start_application()
+        self.service.start_application()
         if places := self._undo_start():
             cause = cause or "its start changes %s" % places
         return cause and "the data needs `spare service upgrade` for this container image: %s" % cause
@@ -159,129 +183,139 @@ class Upkeep:
     def _undo_start(self) -> str:
         """What an application writes while it starts belongs to no request either. Return where it has written."""
         self._is_cold, places = True, ""
-        self._unreplicated.note_start()
-        self._service.shim.take_stray_writer()
-        temporary = self._service.deleted_files()
+        self.unreplicated.note_start()
+        self.service.shim.take_stray_writer()
+        temporary = self.service.deleted_files()
         try:
-            self._state.check_unchanged()
+            self.state.check_unchanged()
         except StrayChange as error:
             places = error.places
             _logger.warning("undoing what the service wrote while it started: %s", places)
-            with self._paused():
-                self._discard()
-                self._service.shim.take_stray_writer()
-            self._service.start_application()  # A rebuild of a database stops it.
+            with self.paused():
+                self.discard()
+                self.service.shim.take_stray_writer()
+            self.service.start_application()  # A rebuild of a database stops it.
         self._undone_files = {
-            link: None if link in temporary else _version(link) for link in self._service.deleted_files()
+            link: None if link in temporary else _version(link) for link in self.service.deleted_files()
         }
         return places
 
-    def _require_no_lost_write(self) -> None:
+    def require_no_lost_write(self) -> None:
+        """Raise `RequestFailed` if a request has written to a file that is no longer in a store."""
         for link, known in self._undone_files.items():
-            path = self._service.deleted_files().get(link) if known and _version(link) != known else None
+            path = self.service.deleted_files().get(link) if known and _version(link) != known else None
             if path:
                 raise RequestFailed(
                     "it has written to %s, which the service created while it started; create it in a step" % path
                 )
 
-    def _undo_strays(self, skips_databases: bool = False) -> None:
-        self._despite_strays(lambda: self._state.check_unchanged(skips_databases))
+    def undo_strays(self, skips_databases: bool = False) -> None:
+        """Undo the changes that no request has caused."""
+        self._despite_strays(lambda: self.state.check_unchanged(skips_databases))
 
     def _despite_strays(self, operation: Callable[[], Result]) -> Result:
         """Run an operation of the state. If it finds a stray change, undo that and run it again."""
-        self._strays.remember_writer()
+        self.strays.remember_writer()
         try:
             return operation()
         except StrayChange as error:
             places = error.places
-        self._are_caches_stale = True
-        with self._paused():
-            self._strays.report(places)
+        self.are_caches_stale = True
+        with self.paused():
+            self.strays.report(places)
             try:
-                self._discard()
+                self.discard()
                 return operation()
             except StrayChange:  # A statement was already on its way to a database.
-                self._service.kill_application()
-                self._end_statements()
-                if not self._revive_databases():
-                    self._discard()
+                self.service.kill_application()
+                self.end_statements()
+                if not self.revive_databases():
+                    self.discard()
                 return operation()
 
     @contextmanager
-    def _paused(self, is_needed: bool = True) -> Iterator[None]:
+    def paused(self, is_needed: bool = True) -> Iterator[None]:
         """Keep the application from writing while the stores are read or changed."""
-        is_outermost = is_needed and not self._service.is_paused
+        if is_needed and self._clients is not None:
+            self._clients.hide_uncommitted()
+        is_outermost = is_needed and self._clients is None and not self.service.is_paused
         if is_outermost:
-            self._service.pause_application()
+            self.service.pause_application()
         try:
             yield
         finally:
             if is_outermost:
-                self._service.resume_application()
+                self.service.resume_application()
 
-    def _undo(self, error: Exception) -> http.HttpReply:
+    def undo(self, error: Exception) -> http.HttpReply:
         """Stop whatever may still be working on a failed request, and undo its changes."""
-        self._are_caches_stale = True
+        self.are_caches_stale = True
         self._is_cold |= isinstance(error, WorkerCrashed)
         if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
-            self._service.kill_application()
-            self._end_statements()
-        if not self._revive_databases():
+            self.service.kill_application()
+            self.end_statements()
+        if not self.revive_databases():
             if isinstance(error, DiskFull):
-                self._state.revert_files()
-            self._discard()
-        self._service.resume_application()
+                self.state.revert_files()
+            self.discard()
+        self.service.resume_application()
         self._start_application()
-        self._strays.remember_writer()  # Nothing is left of what it has written.
+        self.strays.remember_writer()  # Nothing is left of what it has written.
         if isinstance(error, JobFailed):
             return http.error_reply(500, "job-failed", str(error))
         return next(reply for kind, reply in _ERROR_REPLIES.items() if isinstance(error, kind))
 
-    def _end_statements(self) -> None:
+    def end_statements(self) -> None:
         """A statement keeps running after its client dies, and could commit later."""
         try:
-            for store in self._state.stores.values():
+            for store in self.state.stores.values():
                 if isinstance(store, DatabaseStore):
                     store.allow_writes(disconnect=True)
         except StoreError as error:
             _logger.warning("%s", error)
-            self._service.kill_databases()
+            self.service.kill_databases()
 
-    def _prepare_stores(self) -> None:
-        self._lanes.allow_writes()
-        self._revive_databases()
+    def prepare_stores(self) -> None:
+        """Afterwards the stores run, and can be written."""
+        self.lanes.allow_writes()
+        self.revive_databases()
 
     @contextmanager
-    def _working_on_stores(self) -> Iterator[None]:
-        self._prepare_stores()
-        with self._paused(self._strays.are_expected):
+    def working_on_stores(self) -> Iterator[None]:
+        """Let the adapter itself change the stores."""
+        self.prepare_stores()
+        with self.paused(self.strays.are_expected):
             yield
 
-    def _revive_databases(self) -> bool:
+    def revive_databases(self) -> bool:
         """If a database has exited, stop the application and rebuild the state; return whether that was necessary."""
-        if self._service.are_databases_running():
+        if self.service.are_databases_running():
             return False
-        self._restart_databases()
+        self.restart_databases()
         return True
 
-    def _discard(self) -> bool:
+    def discard(self) -> bool:
+        """Undo the changes since the last capture, and return whether there were any."""
         try:
-            return self._state.discard()
+            return self.state.discard()
         except RestartNeeded:
-            self._restart_databases()
+            self.restart_databases()
             return True
 
-    def _restart_databases(self) -> None:
+    def restart_databases(self) -> None:
+        """Kill the service, and rebuild the content of its databases."""
+        if self._clients is not None:
+            self._clients.disconnect()
         _logger.warning("restarting the database and rebuilding its content")
-        self._lanes.stop_additional()
-        self._service.kill_application()
-        self._service.kill_databases()
-        self._state.start_databases(self._service.start_databases)
-        self._state.reopen()
+        self.lanes.stop_additional()
+        self.service.kill_application()
+        self.service.kill_databases()
+        self.state.start_databases(self.service.start_databases)
+        self.state.reopen()
 
     def _warm_up(self, failure: Optional[str]) -> None:
         """Warm up for a new state. Even if processes are replaced afterwards, the page cache stays warm."""
-        description = self._description
+        description = self.description
         replaces_workers = description.restart_after_warm_up and any(
             one.replace_workers for one in description.processes
         )
@@ -289,41 +323,112 @@ class Upkeep:
             bool(description.warm_up) and description.restart_after == "never" and not replaces_workers
         )
         # After a failure, the domain still serves: the cause may be in the state, which only a running cell can repair.
-        self._notices.append(Notice(WARM_UP_FAILED, failure or self._request_warm_up()))
+        self.notices.append(Notice(WARM_UP_FAILED, failure or self._request_warm_up()))
 
     def _request_warm_up(self) -> str:
         """Execute the warm-up requests and undo them. Return the last failure, if there is one."""
         failure, has_written = "", False
-        for request in self._description.warm_up:
-            context = RequestContext(self._state.cursor(), time.time_ns() // 1000, os.urandom(32))
+        for request in self.description.warm_up:
+            context = RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32))
             self._start_application()
-            self._begin_request(context)
+            self.begin_request(context)
             try:
-                status = self._service.request(own_request(request, self._description), context, 0).status
+                status = self.service.request(own_request(request, self.description), context, 0).status
             except RequestFailed as error:
                 failure = "the warm-up request for %s failed: %s" % (request.path, error)
                 _logger.warning("%s", failure)
-                self._undo(error)
+                self.undo(error)
                 self._repeats_warm_up = False  # Each restart could cost a timeout.
                 continue
             if status >= 500:
                 failure = "the warm-up request for %s returned status %d" % (request.path, status)
                 _logger.warning("%s", failure)
-            has_written |= self._discard()
-            self._are_caches_stale |= not self._repeats_warm_up
+            has_written |= self.discard()
+            self.are_caches_stale |= not self._repeats_warm_up
         self._is_cold = False
-        if has_written and self._description.restart_after_warm_up:
-            self._are_caches_stale = True
-            self._repeats_warm_up &= not any(one.restart_on_rewind for one in self._description.processes)
+        if has_written and self.description.restart_after_warm_up:
+            self.are_caches_stale = True
+            self._repeats_warm_up &= not any(one.restart_on_rewind for one in self.description.processes)
         elif has_written and self._has_undone_file_open():
-            self._service.kill_application()
+            self.service.kill_application()
             self._start_application()
             self._repeats_warm_up = False
         return failure
 
     def _has_undone_file_open(self) -> bool:
-        has_deleted = bool(self._service.deleted_files().keys() - self._undone_files.keys())
-        return has_deleted or not set(self._take_undone_databases()).isdisjoint(self._service.open_paths())
+        has_deleted = bool(self.service.deleted_files().keys() - self._undone_files.keys())
+        return has_deleted or not set(self._take_undone_databases()).isdisjoint(self.service.open_paths())
+
+    # ── state ──
+
+    def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
+        """See `ServiceAdapter`."""
+        with self.working_on_stores():
+            self._despite_strays(lambda: self.state.apply_updates(updates, up_to))
+        self.are_caches_stale |= bool(updates)
+
+    def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
+        """See `ServiceAdapter`. The application is paused until the last part has been read."""
+        self._require_format(state_format)
+        self.prepare_stores()
+        parts = self._snapshot_parts(part_bytes_max)
+        next(parts)
+        return parts
+
+    def _snapshot_parts(self, part_bytes_max: int) -> Iterator[bytes]:
+        """Yield nothing of the snapshot first, so that the pause also ends if no part is ever read."""
+        with self.paused():
+            self.undo_strays()
+            self.is_snapshot_open = True
+            try:
+                parts = self.state.take_state(part_bytes_max)
+                yield b""
+                yield from parts
+            finally:
+                self.is_snapshot_open = False
+
+    def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
+        """See `ServiceAdapter`."""
+        self._require_format(state_format)
+        self.prepare_stores()
+        self.lanes.stop_additional()
+        with self.paused():
+            self.state.set_state(point, parts)
+        # Restart everything: even data that a process caches forever, such as Django's content types, can differ in the
+        # new state.
+        unmigrated = self._try_migration()
+        if unmigrated is None and self.service.drop_caches(everywhere=True):
+            self._undo_start()
+        self._warm_up(unmigrated)
+
+    def cursor(self) -> int:
+        """See `ServiceAdapter`."""
+        return self.state.cursor()
+
+    def sync_before(self, cursor: int) -> int:
+        """See `Rewindable`."""
+        with self.working_on_stores():
+            return self._despite_strays(lambda: self.state.sync_before(cursor))
+
+    def rewind(self, cursor: int) -> None:
+        """See `Rewindable`."""
+        try:
+            with self.working_on_stores():
+                self.state.rewind(cursor)
+        except RestartNeeded:
+            self.restart_databases()
+        self.are_caches_stale = True
+
+    def check_disk(self) -> Check:
+        """See `ServiceAdapter`."""
+        return self.state.check_disk()
+
+    def _require_format(self, state_format: int) -> None:
+        if state_format != self.description.state_format:
+            raise AdapterError(
+                "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
+                % (state_format, self.description.name, self.description.state_format)
+            )
 
 
 def _version(path: str) -> Optional[Tuple[int, int, int]]:

@@ -1,13 +1,14 @@
-"""The generic adapter for a database that serves SQL clients. Management commands work as for any service."""
+"""The adapter for a database that serves SQL clients. Management commands work as for any service."""
 
 import logging
 import os
 import sys
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Callable, ContextManager, Iterator, Optional, Sequence, cast
+from typing import TYPE_CHECKING, Callable, Iterator, Optional, Sequence, cast
 
-from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.adapters.http.runner import Runner
+from exec_wrapper.adapters.http.upkeep import Upkeep
 from exec_wrapper.adapters.sql.authentication import request_decoder
 from exec_wrapper.adapters.sql.engine import Engine, NotInLane
 from exec_wrapper.adapters.sql.limits import Limits
@@ -30,7 +31,7 @@ from exec_wrapper.protocol.sql.requests import HOLD, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from exec_wrapper.protocol.wire import UNVOTED_PREFIX
-from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate
+from exec_wrapper.service_adapter import Outcome, RequestContext, SequencedUpdate, Snapshot
 from exec_wrapper.stores.store import StoreError, UnsupportedChange
 
 if TYPE_CHECKING:
@@ -56,23 +57,34 @@ _SWITCH_INTERVAL_S = 0.0002
 """While a detached read sorts rows, each system call of a commit would otherwise cost 5 ms."""
 
 
-class SqlAdapter(GenericAdapter):
-    """Executes the requests of the proxy."""
+class SqlAdapter:
+    """Executes the requests of the proxy. A `Runner` executes those of operators."""
 
+    snapshot: Snapshot = "blocking"
     detached_reads_max = DETACHED_READS_MAX
 
     def __init__(self, description: Description) -> None:
         """Start the database with its durable state."""
-        super().__init__(description)
+        self.service, self.version, self.state_format = description.name, description.version, description.state_format
+        upkeep = self._upkeep = Upkeep(description, clients=self)
+        runner = self._runner = Runner(upkeep)
+        self._state, self._service, self.limit_results = upkeep.state, upkeep.service, runner.limit_results
+        self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
+        self.use_notice_sender, self.take_notices = upkeep.use_notice_sender, runner.take_notices
         self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
-        self.lanes = max(_LANES_MIN, min(self.lanes, RUNNING_READS_MAX))
+        self.lanes = max(_LANES_MIN, min(upkeep.lane_count, RUNNING_READS_MAX))
         self._detach: Optional[Callable[[int], bool]] = None
         self._can_rebuild = True
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         options = next(spec.options for spec in description.stores if spec.name == self._store.name)
         self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
         self._roles = Roles(self._store)
-        self._engine = Engine(description, self._store, self._roles)
+        try:
+            upkeep.start()
+            self._engine = Engine(description, self._store, self._roles)
+        except BaseException:
+            upkeep.close()
+            raise
 
     def use_limits(self, limits: Limits) -> None:
         """Replace the internal limits, while no transaction is open."""
@@ -80,21 +92,20 @@ class SqlAdapter(GenericAdapter):
         vars(self._store.limits).update(vars(limits))
 
     def close(self) -> None:
-        """See `GenericAdapter`."""
-        if hasattr(self, "_engine"):
-            self._disconnect()
-        super().close()
+        """Stop the database. Changes that were not synced are lost."""
+        self.disconnect()
+        self._upkeep.close()
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """See `ServiceAdapter`."""
         if request.startswith(PREFIX + SCHEDULE.encode()):
-            return super().execute(request, context)
+            return self._runner.execute(request, context)
         if request.startswith(PREFIX) and not self._store.staging.hold:
             self._settle()
             wanted = decode_operator_request(request)
             if wanted is not None and wanted[:2] == (COMMAND, FINISH_UPGRADE):
                 return self._finish_upgrade(context)
-            return super().execute(request, context)
+            return self._runner.execute(request, context)
         decoded = self._decode(request)
         if decoded is None:
             refusal = _HELD if request.startswith(PREFIX) else _NOT_THE_FRONT
@@ -110,7 +121,7 @@ class SqlAdapter(GenericAdapter):
 
     def _finish_upgrade(self, context: RequestContext) -> Outcome:
         """Give the state the latest revision. Only the operator knows that no older image is left, or will return."""
-        self._revive_databases()
+        self._upkeep.revive_databases()
         self._store.raise_revision()
         update = self._state.capture(context.sequence, [self._store.name])
         return Outcome(
@@ -126,8 +137,8 @@ class SqlAdapter(GenericAdapter):
             return Outcome(reply.encode(), update)
         except (SqlError, Repeat, UnsupportedChange) as error:
             if request.action in (requests.COMMIT, requests.ORDERED_ROUND):
-                (self._engine.hide_uncommitted if self._store.ahead is None else self._disconnect)()
-                self._discard()
+                (self._engine.hide_uncommitted if self._store.ahead is None else self.disconnect)()
+                self._upkeep.discard()
             return Outcome(failure(error).encode(), b"")
         except (OSError, StoreError) as error:
             _logger.warning("undoing request %d: %s", context.sequence, error)
@@ -135,18 +146,13 @@ class SqlAdapter(GenericAdapter):
             return None
 
     def _recover(self, error: Exception) -> None:
-        self._disconnect()
+        self.disconnect()
         if isinstance(error, RebuildFailed):
-            self._restart_databases()
+            self._upkeep.restart_databases()
             return
-        self._end_statements()
-        if not self._revive_databases():
-            self._discard()
-
-    def _begin_request(self, context: RequestContext) -> None:
-        """A management command may change anything, so its update ends the window."""
-        self._store.window.end()
-        self._store.schema.publish_revision()
+        self._upkeep.end_statements()
+        if not self._upkeep.revive_databases():
+            self._upkeep.discard()
 
     def _answer(self, request: Request, context: RequestContext, is_alone: bool, detach: Detach = None) -> Reply:
         store, action = self._store, request.action
@@ -242,6 +248,11 @@ class SqlAdapter(GenericAdapter):
         """See `ConcurrentReader`."""
         return self.lanes
 
+    def end_reads(self, up_to: int) -> None:
+        """See `ConcurrentReader`."""
+        if self.cursor() <= up_to:
+            self._state.skip(up_to)
+
     def prepare_next_request(self) -> None:
         """Nothing runs between requests, so there is nothing to undo."""
 
@@ -254,47 +265,54 @@ class SqlAdapter(GenericAdapter):
         """See `ServiceAdapter`."""
         if updates:
             self._settle()
-        super().apply_updates(updates, up_to)
+        self._upkeep.apply_updates(updates, up_to)
 
     def rewind(self, cursor: int) -> None:
         """See `Rewindable`."""
         self._settle()
-        super().rewind(cursor)
+        self._upkeep.rewind(cursor)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """See `ServiceAdapter`. A commit in parts is not in the state yet; its next part executes it again."""
         if self._store.ahead is not None:
-            self._disconnect()
+            self.disconnect()
             try:
                 self._store.undo_ahead()
             except (StoreError, UnsupportedChange) as error:
                 _logger.warning("cannot undo a large commit for a snapshot: %s", error)
-        return super().take_state(point, state_format, part_bytes_max)
+        return self._upkeep.take_state(point, state_format, part_bytes_max)
 
     def set_state(self, point: int, state_format: int, parts: Iterator[bytes]) -> None:
         """See `ServiceAdapter`."""
         self._settle()
-        super().set_state(point, state_format, parts)
+        self._upkeep.set_state(point, state_format, parts)
 
-    def _restart_databases(self) -> None:
-        self._disconnect()
-        super()._restart_databases()
-
-    def _paused(self, is_needed: bool = True) -> ContextManager[None]:  # type: ignore[override]
-        """Snapshots and compactions use this."""
-        if is_needed and self._store.ahead is None:
-            with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
-                self._engine.hide_uncommitted()
-        elif is_needed:
-            self._settle()
-        return super()._paused(is_needed=False)
+    def sync(self) -> int:
+        """See `ServiceAdapter`."""
+        return self.sync_before(self.cursor())
 
     def _settle(self) -> None:
-        self._disconnect()
+        self.disconnect()
         if self._store.ahead is not None:
-            self._discard()
+            self._upkeep.discard()
         self._state.may_compact = True
 
-    def _disconnect(self) -> None:
+    # ── for the upkeep; see `Clients` ──
+
+    def before_request(self) -> None:
+        """A management command may change anything, so its update ends the window."""
+        self._store.window.end()
+        self._store.schema.publish_revision()
+
+    def hide_uncommitted(self) -> None:
+        """Snapshots and compactions need this."""
+        if self._store.ahead is not None:
+            self._settle()
+            return
+        with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
+            self._engine.hide_uncommitted()
+
+    def disconnect(self) -> None:
+        """End all connections of clients."""
         with suppress(StoreError):  # The server has exited, and the store will be rebuilt.
             self._engine.close()

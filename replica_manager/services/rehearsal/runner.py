@@ -566,7 +566,7 @@ class Rehearsal:
         for name in written & self._result.store_writes.keys():
             self._result.store_writes[name] += 1
         if reply.status >= 500 and reply.headers(ERROR_HEADER.decode().lower()):
-            marker = f"undoing request {self._transcript.cursor - 1}: "  # logged by `GenericAdapter`
+            marker = f"undoing request {self._transcript.cursor - 1}: "  # logged by the adapter's `Runner`
             before, _, after = self._warm.instance.console().rpartition(marker)
             evidence = after.partition("\n")[0] if before else printable(reply.body.strip())
             own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]

@@ -63,7 +63,7 @@ class Site:
 
     def read_in_every_lane(self, expression: str) -> list[bytes | None]:
         deadline = time.monotonic() + 300
-        while self.adapter._lanes.ready_count() < LANES:
+        while self.adapter._upkeep.lanes.ready_count() < LANES:
             assert time.monotonic() < deadline, "the additional lane does not start"
             self.adapter.begin_reads()
             self.adapter.ready_lanes(LANES)

@@ -1,0 +1,362 @@
+"""Executes ordered requests on a service: those of clients, management commands, jobs, and groups.
+
+If the service cannot complete a request, or the request's changes cannot be replicated, the adapter undoes the request
+and returns a fixed error reply with an empty update. Any client can send such a request, and it fails on every correct
+replica, so it must not stop the domain. A change that no request has caused is undone too, because no vote covers it.
+"""
+
+import hashlib
+import json
+import logging
+import time
+from functools import partial
+from typing import Callable, Dict, Iterator, List, Optional, Tuple, Union, cast
+
+from exec_wrapper.adapters.errors import (
+    Parked,
+    RequestFailed,
+    RequestTimeout,
+    WorkerCrashed,
+)
+from exec_wrapper.adapters.http.failures import RecentFailures
+from exec_wrapper.adapters.http.service import own_request
+from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside.execution import Execution, Request
+from exec_wrapper.adapters.outside.keeper import Keeper
+from exec_wrapper.adapters.outside.ledger import Verdict
+from exec_wrapper.adapters.workers import dead_jobs
+from exec_wrapper.adapters.workers.workers import Workers
+from exec_wrapper.protocol import groups
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import (
+    OUTSIDE_STORE,
+)
+from exec_wrapper.protocol.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
+from exec_wrapper.protocol.wire import REQUESTS_FAILING, Notice
+from exec_wrapper.service_adapter import Outcome, RequestContext
+from exec_wrapper.stores.redis import RedisStore
+from exec_wrapper.stores.redis.protocol import CommandFailed
+from exec_wrapper.stores.redis.server import DATABASES
+from exec_wrapper.stores.redis.server import NAME as REDIS
+from exec_wrapper.stores.service_state import changed_places
+from exec_wrapper.stores.store import UnsupportedChange
+
+_logger = logging.getLogger(__name__)
+
+Work = Callable[[RequestContext], http.HttpReply]
+_ATTEMPTS_MAX = 3
+"""How often a request is executed while timers keep writing during it."""
+_GROUP_REPLY_BYTES = 256 * 1024
+"""A group ends early once its replies have this size."""
+
+
+class Runner:
+    """Runs one request at a time on the service of an `Upkeep`."""
+
+    def __init__(self, upkeep: Upkeep) -> None:
+        description, notify = upkeep.description, upkeep.notices.append
+        self._upkeep, self._description, self._state, self._service = upkeep, description, upkeep.state, upkeep.service
+        self.result_bytes_max = 2**31
+        self.last_write: Optional[RequestContext] = None
+        self.failures = RecentFailures(lambda text: notify(Notice(REQUESTS_FAILING, text)))
+        self._workers = Workers(description.workers, self._call_redis, self._service.run_command, notify)
+        self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
+        self._ledger = self._keeper.ledger
+
+    def take_notices(self) -> List[Notice]:
+        """Return what the operator should learn about the service, once."""
+        own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
+        return own + self._upkeep.exits.take_notices() + self._keeper.take_report()
+
+    # ── requests ──
+
+    def limit_results(self, bytes_max: int) -> None:
+        """See `Rewindable`."""
+        self.result_bytes_max = self._keeper.result_bytes_max = bytes_max
+        self._upkeep.exits.limit_items(bytes_max)
+        self._state.limit_updates(bytes_max)
+
+    def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        """See `ServiceAdapter`."""
+        members = groups.decode_envelope(request)
+        outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
+        self._upkeep.lanes.note_update(outcome.update)
+        return outcome
+
+    def _execute_one(self, request: bytes, context: RequestContext) -> Outcome:
+        step = self._keeper.begin(request, context)
+        if isinstance(step, Verdict):
+            has_redis = isinstance(self._state.stores.get(REDIS), RedisStore)  # A directory may have that name too.
+            if has_redis and request.startswith(PREFIX) and step.reply.status == 200:
+                reply, update = self._carry_out_with_dead_jobs(step, request, context)
+            else:
+                reply, update = self._carry_out(step, context)
+        else:
+            reply, update = self._perform(step, request)
+            self.last_write = context if update else None
+            if self._description.restart_after in ("request", "write" if update else None):
+                self._upkeep.are_caches_stale = self._upkeep.is_restart_due = True
+            self._upkeep.is_restart_due |= self._upkeep.exits.has_used_workers or self._service.lacks_workers
+        if self._state.cursor() <= context.sequence:
+            self._state.skip(context.sequence)
+        method, bytes_max = request[:5].partition(b" ")[0], self.result_bytes_max - len(update)
+        return Outcome(http.canonical_reply(reply, method, context.timestamp_us, bytes_max), update)
+
+    def prepare_next_request(self) -> None:
+        """Use idle time to undo stray changes, and for the preparation that would delay the request after a write.
+
+        Calling this is optional.
+        """
+        context, self.last_write = self.last_write, None
+        if (
+            self._upkeep.is_snapshot_open
+            or self._upkeep.lanes.is_read_only
+            or not self._service.are_databases_running()
+        ):
+            return
+        if self._upkeep.is_restart_due:
+            self._upkeep.prepare_service()
+        if context is not None:
+            self._upkeep.undo_strays()
+            self._upkeep.begin_request(context)
+        if context is not None or self._upkeep.strays.is_check_due():
+            self._upkeep.undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
+
+    def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
+        """Return either the work to run or, if the service is not needed, the reply."""
+        if wanted.job is not None:
+            return partial(self._workers.work, *wanted.job)
+        if wanted.payload.startswith(PREFIX):
+            return self._plan_operator_request(decode_operator_request(wanted.payload))
+        request = http.parse_request(wanted.payload)
+        if request is None:
+            return http.MALFORMED
+        return http.find_refusal(self._description.refusals, request) or self._sending(request)
+
+    def _plan_operator_request(self, request: Optional[OperatorRequest]) -> Union[Work, http.HttpReply]:
+        if request is None:
+            return http.MALFORMED
+        kind, name, arguments, text = request
+        if kind == SCHEDULE:
+            schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
+            return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
+        if kind == JOB:
+            job = next((job for job in self._description.periodic if job.name == name), None)
+            if job is None:
+                return http.error_reply(404, "unknown-job", "The service has no periodic job %r." % name)
+            if job.request is not None:
+                return self._sending(own_request(job.request, self._description))
+            name, *arguments = job.command
+        commands = {command.name: command for command in self._description.commands}
+        if name not in commands:
+            known = ", ".join(sorted(commands)) or "none"
+            return http.error_reply(
+                404, "unknown-command", "The service has no command %r; it has: %s." % (name, known)
+            )
+        return lambda context: self._service.run_command(
+            commands[name], arguments, text, context, self.result_bytes_max
+        )
+
+    def _sending(self, request: http.HttpRequest) -> Work:
+        return lambda context: self._service.request(request, context, self.result_bytes_max)
+
+    def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
+        work, context = self._plan(execution.request), execution.ordered
+        if isinstance(work, http.HttpReply):
+            return self._carry_out(self._ledger.fail(execution, work), context)
+        disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
+        with self._upkeep.strays.held():
+            for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+                self._upkeep.prepare_service()
+                reply, update = self._attempt(work, execution)
+                may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
+                if not (self._upkeep.strays.remember_writer() and update and may_repeat):
+                    break
+                # The update may include a timer's write, which other replicas make at another time.
+                _logger.info("repeating request %d, because a timer has written during it", context.sequence)
+                disturbed = update
+                self._upkeep.strays.expect()
+                self._upkeep.rewind(context.sequence)
+                execution = cast(Execution, self._ledger.begin(payload, context))
+        self._service.resume_application()
+        self.failures.count(reply)
+        if disturbed and disturbed != update:
+            own, places = set(self._places(update)), self._places(disturbed)
+            self._upkeep.strays.report(changed_places([one for one in places if one not in own] or places))
+        return reply, update
+
+    def _places(self, update: bytes) -> List[str]:
+        return [label for label, _ in self._state.describe_update(update)] if update else []
+
+    def _attempt(self, work: Work, execution: Execution) -> Tuple[http.HttpReply, bytes]:
+        context = execution.ordered
+        self._upkeep.begin_request(execution.request.context)
+        try:
+            verdict = self._run(work, execution)
+            if not verdict.keeps_changes:
+                return self._carry_out(verdict, context)
+            self._keeper.write(verdict)
+            messages = self._service.shim.database_messages
+            update = self._state.capture(context.sequence)
+            self._upkeep.captured_messages = messages
+        except (RequestFailed, UnsupportedChange) as error:
+            _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
+            return self._carry_out(self._ledger.fail(execution, self._upkeep.undo(error)), context)
+        if len(update) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
+            _logger.warning(
+                "undoing request %d: its update of %d bytes exceeds [limits] frame_bytes_max",
+                context.sequence,
+                len(update),
+            )
+            self._upkeep.rewind(context.sequence)
+            return self._carry_out(self._ledger.fail(execution, http.UPDATE_TOO_LARGE), context)
+        return verdict.reply, update
+
+    def _run(self, work: Work, execution: Execution) -> Verdict:
+        """Execute a request until it ends or needs an answer. Undo its changes unless the verdict keeps them."""
+        try:
+            with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
+                reply = work(execution.request.context)
+        except Parked:
+            return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
+        self._upkeep.require_no_lost_write()
+        verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
+        if not verdict.keeps_changes:
+            self._upkeep.are_caches_stale = True
+            with self._upkeep.paused():
+                self._upkeep.discard()
+        return verdict
+
+    def _interrupt(self, needs_changes: bool) -> bytes:
+        """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left.
+
+        The application stays paused, because the start of a new worker would look like a timer's write.
+        """
+        self._service.kill_callers()
+        self._upkeep.exits.has_used_workers = False
+        self._upkeep.end_statements()
+        if not self._service.are_databases_running():
+            raise RequestFailed("a database has exited")
+        changes = self._state.peek() if needs_changes else b""
+        self._upkeep.discard()
+        return changes
+
+    def _carry_out(self, verdict: Verdict, context: RequestContext) -> Tuple[http.HttpReply, bytes]:
+        """Make the changes of a verdict, while the stores hold none of the service. An idle poll touches nothing."""
+        if not verdict.writes:
+            return verdict.reply, b""
+        with self._upkeep.working_on_stores():
+            if verdict.prefix:
+                self._upkeep.undo_strays()
+                self._state.include(verdict.prefix, context.sequence)
+                self._upkeep.are_caches_stale = True
+            self._keeper.write(verdict)
+            return verdict.reply, self._state.capture(context.sequence, [OUTSIDE_STORE])
+
+    def _carry_out_with_dead_jobs(
+        self, verdict: Verdict, payload: bytes, context: RequestContext
+    ) -> Tuple[http.HttpReply, bytes]:
+        """Like `_carry_out`, for an operator's request about the outbox, which also covers the dead list."""
+        _, action, ids, _ = cast(OperatorRequest, decode_operator_request(payload))
+        dead_lists = [self._workers.dead_list(context.timestamp_us, database) for database in range(DATABASES)]
+        with self._upkeep.working_on_stores():
+            self._upkeep.undo_strays()
+            try:
+                reply = dead_jobs.operate(dead_lists, action, ids, verdict.reply, not self._ledger.is_held)
+            except CommandFailed as error:
+                self._upkeep.discard()
+                return http.error_reply(500, "job-failed", "Redis has refused a command: %s" % error), b""
+            if reply.status == 200:
+                self._keeper.write(verdict)
+            update = self._state.capture(context.sequence, [REDIS, OUTSIDE_STORE])
+        if len(update) + sum(map(len, reply.body or ())) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
+            self._upkeep.rewind(context.sequence)
+            return http.UPDATE_TOO_LARGE, b""
+        return reply, update
+
+    def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
+        if self._description.workers and not self._service.are_databases_running():
+            self._upkeep.prepare_stores()
+        return self._workers.waiting(timestamp_us)
+
+    def _call_redis(self, timestamp_us: int, database: int, *command: bytes) -> object:
+        return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command, database=database)
+
+    # ── groups ──
+
+    def _execute_group(self, members: List[bytes], context: RequestContext) -> Outcome:
+        """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
+        outcome = None
+        if self._description.http_address and not self._ledger.is_held:
+            deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
+            with self._upkeep.strays.held():
+                for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+                    self._upkeep.prepare_service()
+                    outcome = self._attempt_group(members, context)
+                    may_repeat = attempts_left and time.monotonic() < deadline_s
+                    if not (outcome and self._upkeep.strays.remember_writer() and outcome.update and may_repeat):
+                        break
+                    # To give up would be a dissent, because the timers of other replicas fire at other times.
+                    _logger.info("repeating group %d, because a timer has written during it", context.sequence)
+                    self._upkeep.strays.expect()
+                    self._service.kill_callers()
+                    self._upkeep.rewind(context.sequence)
+            self._service.resume_application()
+        self.last_write = context if outcome else None
+        self._upkeep.is_restart_due |= self._upkeep.exits.has_used_workers or self._service.lacks_workers
+        if outcome is None:
+            self._state.skip(context.sequence)
+        return outcome or Outcome(groups.encode_replies([]), b"")
+
+    def _attempt_group(self, members: List[bytes], context: RequestContext) -> Optional[Outcome]:
+        try:
+            reply = groups.encode_replies(self._run_members(members, context))
+            update = self._state.capture_group(context.sequence, hashlib.sha256(context.seed + reply).digest())  # W3
+        except (Parked, RequestFailed, UnsupportedChange) as error:
+            _logger.info("undoing group %d: %s: %s", context.sequence, type(error).__name__, error)
+            self._service.kill_callers()  # They may remember the members that have succeeded.
+            self._upkeep.exits.has_used_workers = False
+            self._upkeep.end_statements()
+            self._upkeep.undo(WorkerCrashed("a member waits for an answer") if isinstance(error, Parked) else error)
+            return None
+        if len(reply) + len(update) + http.ERROR_REPLY_BYTES_MAX <= self.result_bytes_max:
+            return Outcome(reply, update)
+        self._service.kill_callers()
+        self._upkeep.rewind(context.sequence)
+        return None
+
+    def _run_members(self, members: List[bytes], context: RequestContext) -> List[bytes]:
+        replies: List[bytes] = []
+        deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
+        for member, own in zip(members, member_contexts(context, len(members))):  # noqa: B905 - for Python 3.9
+            if self._upkeep.exits.has_used_workers or sum(map(len, replies)) >= _GROUP_REPLY_BYTES:
+                break
+            if time.monotonic() > deadline_s:  # The cell limits the total time.
+                raise RequestTimeout("its members together exceed the time for one request")
+            reply = self._run_member(cast(Execution, self._ledger.begin(member, own)))
+            self.failures.count(reply)
+            replies.append(http.canonical_reply(reply, b"POST", own.timestamp_us, self.result_bytes_max))
+        return replies
+
+    def _run_member(self, execution: Execution) -> http.HttpReply:
+        work = self._plan(execution.request)
+        if isinstance(work, http.HttpReply):
+            return work
+        self._upkeep.begin_request(execution.ordered)
+        with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
+            reply = work(execution.ordered)
+        self._upkeep.require_no_lost_write()
+        verdict = self._ledger.finish(execution, reply, has_changes=False)
+        assert verdict.keeps_changes, "a group begins only while no request has the hold"
+        self._keeper.write(verdict)
+        messages = self._service.shim.database_messages
+        self._state.gather()
+        self._upkeep.captured_messages = messages
+        return verdict.reply
+
+
+def member_contexts(context: RequestContext, count: int) -> Iterator[RequestContext]:
+    """Yield a time and a seed for each member of an envelope. The cell has reserved the times before its own."""
+    for index in range(count):
+        seed = hashlib.sha256(b"member %d " % index + context.seed).digest()
+        yield context._replace(timestamp_us=context.timestamp_us - (count - 1 - index) * groups.STEP_US, seed=seed)

@@ -1,0 +1,47 @@
+"""A state of release 0.4.0 is answered as by that release, until the operator finishes the upgrade."""
+
+import pytest
+
+from exec_wrapper.adapters.sql.adapter import FINISH_UPGRADE
+from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import message
+from replica_manager.proxy.postgresql.payloads import Signer
+from replica_manager.proxy.postgresql.transcript import new_step
+from tests.postgres.conftest import use_copies
+from tests.postgres.replicas import KEY
+
+pytestmark = pytest.mark.db
+SESSION = b'[{"user": "app", "database": "app"}, [], 0]'
+
+
+def ask(replicas, *fields, **named):
+    request = requests.Request(*fields, **named)
+    return requests.decode_reply(replicas.do(replicas._order, request, Signer(KEY).encode(request).data)[1])
+
+
+def command(replicas, name, *arguments):
+    payload = OperatorRequest(COMMAND, name, list(arguments)).encode()
+    return replicas.do(replicas._order, requests.Request(requests.COMMIT), payload)[1]
+
+
+def observe(replicas):
+    """Return the revision that a login reports, and whether the digest of a write covers more than its output."""
+    step = new_step() + message(b"Q", b"BEGIN; INSERT INTO t VALUES (1)\0")
+    reply = ask(replicas, requests.TRY, has_turn=True, session=SESSION, tail=step)
+    (output := Spool()).write(reply.output)
+    return ask(replicas, requests.VERIFIER, tail=b"app").facts.get("revision"), reply.digest != output.hash.digest()
+
+
+def test_replies_change_only_when_the_upgrade_is_finished(replicas):
+    ask(replicas, requests.UNSTAGE, requests.REVISION_KEY)
+    assert b"WARNING" not in command(replicas, "psql", "CREATE TABLE t (n int); NOTIFY jobs")
+    use_copies(replicas)
+    assert observe(replicas) == (None, False)
+    ask(replicas, requests.PIN, sharing=requests.BESIDE_READERS, pin=b"any name")
+    for _ in range(2):
+        assert b"has revision 2" in command(replicas, FINISH_UPGRADE)
+    replicas.do(replicas.rotate)
+    assert observe(replicas) == (2, True)
+    assert b"reach no listener" in command(replicas, "psql", "NOTIFY jobs")
