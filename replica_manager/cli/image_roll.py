@@ -61,7 +61,7 @@ def roll(
     from replica_manager.admin.operations import images_to_roll, roll_and_wait
     from replica_manager.admin.trusted import halt_and_wait
     from replica_manager.protocol.image_sets import images_in
-    from replica_manager.state.standby.images import require_on_standby
+    from replica_manager.state.standby.images import require_on_standby, roll_out_warning
 
     limit_s = timeout_s or 2 * config.timeouts.boot_ms / 1000 * len(config.server) + MARGIN_S
     if halt:
@@ -81,6 +81,8 @@ def roll(
     images = images_to_roll(config, wanted, servers)
     _require_equal_votes(config, images)
     require_on_standby(config, [image for one in images.values() for image in images_in(one)])
+    if warning := roll_out_warning(config):
+        click.echo(warning, err=True)
     plan = [f"change server {server} to {image}" for server, image in images.items()]
     if not confirm_plan(plan, yes=yes, dry_run=dry_run, needs_answer=False):
         return ExitCode.OK

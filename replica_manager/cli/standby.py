@@ -120,6 +120,8 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: "Option
         pair = choose(decisions.recorded(cells), "promoting")
         plan = [f"stop the writes of cell {pair.primary} for good", f"make cell {pair.standby} serve"]
         plan += ["lose the writes that cannot be copied any more"] * accept_loss
+        if names := cells.differences():
+            cells.report(f"warning: cell {pair.standby} runs the service with other settings: {', '.join(names)}")
         if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK
         click.echo(decisions.promote(cells, accepts_loss=accept_loss))

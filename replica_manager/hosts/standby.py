@@ -51,6 +51,11 @@ def finish_pair(primary: Config, standby: Config | None, options: Options, repor
         Follower(primary, standby, request_of(standby, options), options, report).converge()
     except DeployError as error:
         report(f"warning: {error}\nthe follower is still installed; run the command again")
+    if pair.phase == "promoted":
+        report(
+            f"warning: a server of cell {pair.primary} whose disk is replaced or put back could serve again; "
+            "stop that cell soon, or make it a standby"
+        )
     if pair.phase == "promoted" and standby.front.is_enabled:
         then = "; `spare certificate status` there shows its certificates" * bool(standby.front.acme_directory)
         report(f"send the site's clients to the front of cell {standby.cell.name}{then}")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from replica_manager.client.voting_client import client_ports
 from replica_manager.lab.cell import LocalCell, kill_and_wait, spare_command
+from replica_manager.lab.follower_process import stop_follower
 from replica_manager.lab.loopback_ports import free_port
 from replica_manager.lab.proxy_process import wait_until_listening
 from tests.waiting import TIMEOUT_S, until
@@ -63,7 +64,8 @@ class Sites:
         """Create the standby, and run the follower at the primary's site. The deadline is that of the proxy there."""
         self._stack.callback(self.standby.down, purge=True)
         self.command("create", *options)
-        # The command has restarted the primary's proxy, and thus given it the far group.
+        # The command has started a follower and the primary's proxy, and thus given them the far group.
+        stop_follower(self.primary.config, self.standby.config)
         kill_and_wait([self.primary.record("proxy 0").identity])
         self.primary.start_member("proxy", 0, "--deadline-s", str(deadline_s))
         wait_until_listening(self.primary.record("proxy 0"))

@@ -8,7 +8,7 @@
  * quorum allows. The model leaves out the creation of a standby, a second standby, changes of keys, the agreed time,
  * the pieces of a range, alarms, mail, and the default mode. A change of role and its handover are one step, since a
  * cell executes nothing between them. A proxy's deadline is left out, because 504 is always safe. epochs.pml shows that
- * a handover cannot be forged, and effects.pml has the rest of the gateway.
+ * a handover cannot be forged, and effects.pml has the rest of the gateway. standby_copies.pml puts files back.
  *
  * Invariant: Until its promotion, the standby is an exact earlier state of the primary. A reply shows all that any
  *   reply had shown before its request began. The surviving cell has all that was shown, nothing of a request that got

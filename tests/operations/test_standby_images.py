@@ -52,6 +52,7 @@ def test_an_image_is_rolled_out_in_the_standby_first_while_replies_wait(make_cel
     a.ok("standby", "create", str(b.directory), "--wait")
     assert rolling.put_version(a, "patched") == rolling.put_version(b, "patched")
     assert "would get no more updates" in refusal(a, "image", "roll", "--yes")
+    assert "may misread" in b.spare("image", "roll", "--dry-run")[2]
     with following(a, b), writing(a):
         for cell in (b, a):
             cell.ok("image", "roll", "--yes")

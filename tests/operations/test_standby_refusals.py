@@ -9,11 +9,12 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
 from replica_manager.admin.byzantine.orders import give_request
 from replica_manager.lab.cell import kill_and_wait
+from replica_manager.lab.follower_process import stop_follower
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.standby_pair import primary_record, standby_record
 from tests.operations.live_cell import LiveCell
 from tests.operations.test_point_in_time import append
-from tests.operations.test_standby_commands import MakeCell, copied, following, refusal, two_cells
+from tests.operations.test_standby_commands import MakeCell, following, refusal, two_cells
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -62,7 +63,8 @@ def test_y9_an_outdated_record_detaches_neither_a_newer_nor_a_promoted_standby(m
     a.ok("standby", "detach", "--yes")
     a.ok("standby", "create", str(b.directory), "--fresh", "--yes")
     with on_another_workstation(a, b):
-        standby_record(a.config).write_bytes(old)
+        for record in (standby_record(a.config), primary_record(b.config)):
+            record.write_bytes(old)
         assert "newer standby" in refusal(a, "standby", "detach", "--yes")
     with on_another_workstation(a, b):
         a.ok(*promote)
@@ -70,23 +72,9 @@ def test_y9_an_outdated_record_detaches_neither_a_newer_nor_a_promoted_standby(m
     assert all(one["standby"]["is_retired"] for one in a.statuses())
 
 
-def test_a_standby_that_was_put_back_from_a_copy_is_not_called_complete(make_cell: MakeCell) -> None:
-    a, b, promote = pair(make_cell, "pbft", "--wait")
-    b.ok("cell", "down")
-    shutil.copytree(b.paths.state_dir, copy := b.directory / "copy")
-    b.ok("cell", "up")
-    with following(a, b):
-        copied(a, "acknowledged")
-    b.ok("cell", "down")
-    shutil.rmtree(b.paths.state_dir)
-    copy.rename(b.paths.state_dir)
-    b.ok("cell", "up")
-    assert "--accept-loss" in refusal(a, *promote)
-    assert "any later write is lost" in a.ok(*promote, "--accept-loss")
-
-
 def test_y4_the_operator_waits_too_and_a_crash_of_the_primary_loses_nothing(make_cell: MakeCell) -> None:
     a, b, promote = pair(make_cell, "pbft", "--wait")
+    stop_follower(a.config, b.config)
     with pytest.raises(ControlTimeout):
         give_request(a.config, encode_append(b"list", b"1"), 2)
     with following(a, b):

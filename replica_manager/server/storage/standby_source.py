@@ -35,6 +35,7 @@ from replica_manager.protocol.following import (
 )
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.offers import offer_of
+from replica_manager.records.standby_pair import Pair, StandbyError, as_primary, as_standby
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.storage.update_archive import UpdateArchive, open_archive
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -84,6 +85,15 @@ class _Note(msgspec.Struct, frozen=True):
     """The oldest position that the standby lacked, and when this server was there by the wall clock."""
 
 
+def _promotion_of(config: Config) -> Pair | None:
+    """On one machine, the record beside the cell file also stops a server that has lost its note, or never got it."""
+    try:
+        own, followed = as_primary(config), as_standby(config)
+    except StandbyError:
+        return None  # `spare cell up` reports that. A damaged record must not keep a server from restarting.
+    return own if own and own.phase == "promoted" and not (followed and followed.history > own.history) else None
+
+
 class StandbySource:
     """Owns the server's archive, which exists while the cell has a repository or a standby."""
 
@@ -104,6 +114,11 @@ class StandbySource:
         if is_born:
             remove_mark(self._file)
         self._note = self._read_note()
+        if not is_born and (pair := _promotion_of(config)) and pair.history >= self._note.history:
+            known = self._note if pair.history == self._note.history else _Note(pair.history, pair.standby, "followed")
+            if not known.is_retired:
+                self._note = replace(known, is_retired=True)
+                replace_file(self._file, msgspec.json.encode(self._note))
         if has_loss and self.is_followed:
             self._note = replace(self._note, state="ended")
             replace_file(self._file, msgspec.json.encode(self._note))

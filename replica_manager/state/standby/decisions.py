@@ -142,6 +142,9 @@ def create(sites: NewSites, pair: Pair | None, *, waits: bool) -> str:
         sites.archive_standby()  # The cell may have served during the backup.
         pair = sites.start_standby(_store(sites, pair))
         sites.forget_former_role()
+    elif waits and not pair.is_lossless:  # Clients must not begin to wait for a standby that cannot confirm anything.
+        sites.rehearse(pair, needs_majority=True)
+        sites.copy(pair, sites.look_at_primary(pair.history, None).position, is_patient=True)
     primary = sites.look_at_primary(pair.history, None)
     pair = _store(sites, replace(pair, phase="following", waits=pair.waits or waits or bool(primary.waits)))
     sites.connect(pair)
@@ -173,7 +176,7 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     choose(pair := recorded(sites), "promoting")
     _require_present(pair, standby := sites.look_at_standby(pair))
     primary = sites.look_at_primary(pair.history, standby.link)
-    is_repeated = pair.phase == "promoted"
+    is_repeated, is_past = pair.phase == "promoted", standby.role == "promoted" and pair.phase != "promoting"
     if standby.role == "following":
         pair = _prepare(sites, pair, primary, standby, accepts_loss)
     elif not pair.is_promoted:
@@ -184,11 +187,16 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     elif primary.state == "serving" and not primary.waits:
         pair = replace(pair, is_lossless=False)
     pair = _store(sites, choose(pair, "promoting"))
-    cut = sites.promote_standby(replace(pair, last_position=0) if accepts_loss else pair)
+    try:
+        cut = sites.promote_standby(replace(pair, last_position=0) if accepts_loss else pair)
+    except ControlError as error:
+        raise StandbyError(f"the promotion is recorded, but {error}", error.hint) from error
     pair = _store(sites, replace(pair, phase="promoted", is_lossless=pair.is_lossless and cut >= pair.last_position))
     _store(sites, replace(pair, is_fenced=_fence(sites, pair, is_repeated)))
     loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
     loss += f", as is any that {pair.primary} has taken in another history" * pair.has_diverged
+    if is_past:  # The cell may have got another state since.
+        return f"cell {pair.standby} was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
 
 
@@ -312,6 +320,8 @@ def check_detach(sites: Sites, *, force: bool) -> tuple[Pair, str]:
         hint = f"run `spare standby promote`, or add --force to lose any writes that only {pair.standby} has"
         hint = f"start cell {pair.standby} and repeat the command, " * (standby.role == "silent") + hint
         raise StandbyError(f"{doubt}, so {pair.standby} may have the last copy of some writes", hint)
+    if standby.role == "silent" and pair.phase == "following":
+        sites.report(f"warning: cell {pair.standby} does not answer; if it was promoted elsewhere, both will serve")
     return replace(pair, waits=pair.waits or bool(primary.waits)), doubt
 
 

@@ -12,7 +12,7 @@ from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.loader import load
 from replica_manager.config.schema import Config
 from replica_manager.protocol.following import IMAGES_MAX, Images, Question, Text
-from replica_manager.records.standby_pair import Pair, StandbyError, as_primary
+from replica_manager.records.standby_pair import Pair, StandbyError, as_primary, as_standby
 from replica_manager.state.standby.judgement import blocking_image
 from replica_manager.state.standby.primary import ANSWER_S, ASK_S, Connections, Voters
 
@@ -71,6 +71,16 @@ def require_on_standby(primary: Config, wanted: Collection[str]) -> None:
             f"the standby {pair.standby} does not run {min(missing)}, and would get no more updates",
             f"roll it out in cell {pair.standby} first" if fault_model(primary.cell).orders_as_standby else hint,
         )
+
+
+def roll_out_warning(config: Config) -> str:
+    """Return what to know before a roll-out in a standby. Images have no order, so only the operator can check it."""
+    if (pair := as_standby(config)) is None or pair.phase != "following":
+        return ""
+    return (
+        f"warning: an image that is older than that of cell {pair.primary} may misread its updates; "
+        "to return to an older image, begin with that cell"
+    )
 
 
 def _missing(primary: Config, pair: Pair, wanted: set[str]) -> set[str]:

@@ -134,6 +134,16 @@ class Cells:
         vouched = sorted(one for one in stated if one is not None)[fault_model(self.standby.cell).liars_max :]
         return SeenStandby("following", link, min(vouched, default=None))
 
+    def differences(self) -> list[str]:
+        """Return the settings with which the two cells would run the service differently."""
+
+        def settings(config: Config) -> dict[str, object]:
+            found = asdict(application_of(config))
+            named = {"listen": found.pop("is_http"), "determinism": found.pop("is_best_effort")}
+            return found | named | {"clock_start_us": bool(found["clock_start_us"])}
+
+        return [name for name, value in settings(self.primary).items() if value != settings(self.standby)[name]]
+
     def _standby_standings(self) -> list[Standing]:
         with contextlib.closing(Connections(self.standby)) as servers:
             found = servers.call_all(servers.everyone, Standing, "follow_check", **asdict(Question("", 0, "")))
@@ -265,17 +275,9 @@ class NewCells(Cells):
             raise StandbyError(
                 "a power cut could lose writes for which replies have waited", 'set durability = "sync" in both cells'
             )
-        if names := self._differences():
+        if names := self.differences():
             hint = f"copy these settings to {self.standby.path}"
             raise StandbyError(f"the cells would run the service differently: {', '.join(names)}", hint)
-
-    def _differences(self) -> list[str]:
-        def settings(config: Config) -> dict[str, object]:
-            found = asdict(application_of(config))
-            named = {"listen": found.pop("is_http"), "determinism": found.pop("is_best_effort")}
-            return found | named | {"clock_start_us": bool(found["clock_start_us"])}
-
-        return [name for name, value in settings(self.primary).items() if value != settings(self.standby)[name]]
 
     @contextlib.contextmanager
     def creating(self) -> Iterator[None]:

@@ -357,3 +357,9 @@ def test_a_timeout_releases_no_reply_and_stops_requests_until_the_standby_has_ca
     assert (client.take(Decided), client.sent(PRIMARY)) == ([Decided(0, UNDECIDED, b"", 1)], [])
     client.confirm(1)
     assert client.sent(PRIMARY) == [b"b"]
+
+
+def test_y10_a_position_that_was_confirmed_before_the_request_releases_no_reply(client: Client) -> None:
+    client.confirm(5)
+    client.answer(client.submit(b"a"), 5)
+    assert client.outcomes() == [UNDECIDED]

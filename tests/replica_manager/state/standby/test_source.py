@@ -11,10 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.following import Progress, Question, Standing
+from replica_manager.protocol.following import Assurance, Progress, Question, Standing
 from replica_manager.protocol.standby_health import state_of
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import Kind, Record
+from replica_manager.records.standby_pair import Pair, write_pair
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.storage import standby_source
 from replica_manager.server.storage.standby_source import Host, StandbySource
@@ -224,3 +225,47 @@ def test_a_new_timeline_keeps_the_updates_for_the_standby_but_not_for_the_archiv
             assert (await server.archive.holdings(is_serving=True)).ranges == ((1, 2),)
 
     asyncio.run(run(Server(directory, "vault")))
+
+
+def test_y10_only_a_comparison_in_this_run_counts(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async with server.running(is_born=True):
+            former = (await server.check(BASE)).run
+        async with server.running() as source:
+            await server.report(BASE, former)
+            await server.report(Link(0, ""))
+            assert not source.status().is_checked
+            await server.report(BASE)
+            assert source.status().is_checked
+            await source.report(Progress(HISTORY, "b", "one", 9, "", ((await server.check(BASE)).run,), "history"))
+            assert not source.status().is_checked
+
+    asyncio.run(run(Server(directory)))
+
+
+def test_y11_an_assurance_outlasts_neither_a_restart_nor_its_withdrawal(directory: Path) -> None:
+    async def run(server: Server) -> None:
+        async def after(*assurances: Assurance) -> int | None:
+            for one in assurances:
+                server.source.assure(one)
+            return (await server.check(BASE)).complete_at
+
+        async with server.running():
+            runs = ((await server.check(BASE)).run,)
+            assert await after(Assurance(5, runs), Assurance(7, runs)) == 5
+        async with server.running():
+            assert await after(Assurance(5, runs)) is None
+            runs = ((await server.check(BASE)).run,)
+            assert await after(Assurance(5, runs), Assurance(None), Assurance(5, runs)) is None
+
+    asyncio.run(run(Server(directory)))
+
+
+@pytest.mark.parametrize("phase", ["following", "promoted"])
+def test_a_server_with_a_new_disk_learns_of_the_promotion_from_the_record(directory: Path, phase: str) -> None:
+    async def run(server: Server) -> None:
+        write_pair(Pair(HISTORY, server.config.cell.name, "b", "", phase), server.config, None)
+        async with server.running():
+            assert server.pause.is_retired == (phase == "promoted")
+
+    asyncio.run(run(Server(directory)))

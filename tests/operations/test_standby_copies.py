@@ -1,0 +1,119 @@
+"""Pairs whose disks are lost, or whose files are put back from copies."""
+
+import contextlib
+import shutil
+
+import pytest
+
+from exec_wrapper.examples.key_value_commands import encode_append, encode_get
+from replica_manager.records.standby_pair import standby_record
+from tests.operations.test_point_in_time import BACKUP, append
+from tests.operations.test_standby_commands import copied, following, refusal, two_cells
+from tests.operations.test_standby_refusals import pair
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+@contextlib.contextmanager
+def undone(cell):
+    """Copy the cell's files, run the block, and put them back. The cell is down afterwards."""
+    cell.ok("cell", "down")
+    shutil.copytree(cell.paths.state_dir, copy := cell.directory / "copy")
+    cell.ok("cell", "up")
+    yield
+    cell.ok("cell", "down")
+    shutil.rmtree(cell.paths.state_dir)
+    copy.rename(cell.paths.state_dir)
+
+
+def test_y10_a_waiting_primary_that_was_put_back_executes_nothing(make_cell):
+    a, b, promote = pair(make_cell, "pbft", "--wait")
+    append(a, "create has left a follower")
+    with following(a, b):
+        with undone(a):
+            copied(a, "only on the standby")
+        a.ok("cell", "up")
+        a.wait("the refusal", lambda: a.status(0)["standby"]["refusal"] == "history", 60)
+        before = a.status(0)["delivered"]
+        with pytest.raises(TimeoutError):
+            a.send(encode_append(b"list", b"new"), patience_s=3)
+        assert a.status(0)["delivered"] == before
+    assert "last copy" in refusal(a, "standby", "detach", "--yes")
+    assert "--accept-loss" in refusal(a, *promote)
+    assert "another history" in a.ok(*promote, "--accept-loss")
+    assert b.send(encode_get(b"list"))[0].endswith(b"only on the standby")
+
+
+def test_y10_a_primary_does_not_start_from_files_that_predate_its_waiting(make_cell):
+    a, b = two_cells(make_cell, "pbft")
+    with undone(a):
+        a.ok("standby", "create", str(b.directory), "--wait")
+    assert "must wait" in refusal(a, "cell", "up")
+
+
+def test_y11_a_standby_that_was_put_back_is_not_called_complete(make_cell):
+    a, b, promote = pair(make_cell, "pbft", "--wait")
+    with undone(b):
+        copied(a, "acknowledged")
+    b.ok("cell", "up")
+    assert "had copied" in refusal(a, *promote)
+    a.ok("cell", "down")
+    assert "--accept-loss" in refusal(a, *promote)
+    assert "any later write is lost" in a.ok(*promote, "--accept-loss")
+
+
+def test_y11_a_restarted_standby_is_complete_once_it_has_been_compared(make_cell):
+    a, b, promote = pair(make_cell, "rebft", "--wait")
+    b.ok("cell", "down")
+    b.ok("cell", "up")
+    append(a, "acknowledged")
+    question = {"history": "", "after": 0, "chain": ""}
+    b.wait("the assurance", lambda: all(b.call(one, "follow_check", **question)["complete_at"] for one in b.servers))
+    a.ok("cell", "down")
+    shutil.rmtree(a.paths.state_dir)
+    assert "no acknowledged write is lost" in a.ok(*promote)
+    assert b.send(encode_get(b"list"))[0].endswith(b"acknowledged")
+
+
+@pytest.mark.parametrize("loss", ["majority", "state"])
+def test_a_refused_promotion_changes_nothing(make_cell, loss):
+    a, b, promote = pair(make_cell, "spare")
+    record = standby_record(a.config).read_bytes()
+    if loss == "majority":
+        b.kill("server 1")
+        b.kill("witness 0")
+    else:
+        b.down(purge=True)
+        b.up()  # without the checks of `spare cell up`
+    with following(a, b):
+        for flags in ((), ("--accept-loss",)):
+            assert {"majority": "no majority", "state": "is no standby"}[loss] in refusal(a, *promote, *flags)
+        append(a, "it still serves")
+    assert standby_record(a.config).read_bytes() == record
+
+
+def test_an_outdated_record_neither_prevents_a_promotion_nor_starts_the_former_primary(make_cell):
+    a, b, promote = pair(make_cell, "spare")
+    old = standby_record(a.config).read_bytes()
+    a.ok("standby", "detach", "--yes")
+    a.ok("standby", "create", str(b.directory), "--fresh", "--yes")
+    a.ok("cell", "down")
+    standby_record(a.config).write_bytes(old)
+    a.ok(*promote, "--accept-loss")
+    standby_record(a.config).write_bytes(old)
+    assert "must not serve" in refusal(a, "cell", "up")
+
+
+@pytest.mark.needs("restic")
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+def test_a_former_primary_uploads_its_last_updates_before_it_is_replaced(make_cell, mode, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    a, b = two_cells(make_cell, mode, rest=BACKUP)
+    a.ok("backup", "--init")
+    a.ok("backup")
+    a.ok("standby", "create", str(b.directory))
+    append(a, "the last write")
+    a.ok("standby", "promote", str(b.directory), "--yes")
+    b.ok("standby", "create", str(a.directory), "--fresh", "--yes")
+    a.ok("restore", "--to-file", str(file := tmp_path / "last.state"))
+    assert b"the last write" in file.read_bytes()
