@@ -153,7 +153,12 @@ class Records(NamedTuple):
 def _newer(one: Pair | None, other: Pair | None) -> Pair | None:
     if one is None or other is None:
         return one or other
-    found = max(one, other, key=lambda pair: (pair.history, get_args(Phase).index(pair.phase), pair.has_stopped))
+
+    def progress(pair: Pair) -> tuple[str, int, bool, bool]:
+        is_further = pair.has_stopped if pair.is_chosen else pair.is_lossless
+        return pair.history, get_args(Phase).index(pair.phase), pair.waits, is_further
+
+    found = max(one, other, key=progress)
     if one.history == other.history and one.is_chosen and other.is_chosen and one.is_promoted != other.is_promoted:
         return msgspec.structs.replace(found, is_lossless=False)
     return found

@@ -213,6 +213,9 @@ def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandb
         hint = "start all its servers, create the standby again, or add --accept-loss to lose the writes in between"
         _require_kept(pair, position, pair.last_position, hint)
     doubt = _doubt_about_standby(pair, primary, standby, position)
+    own = sites.records(pair.primary).own
+    if not (doubt or pair.is_chosen or primary.waits or (own and own.history == pair.history and own.is_lossless)):
+        doubt = f"the record of {pair.primary} is outdated, so a promotion may lose writes that it took without waiting"
     pair = replace(pair, is_lossless=not doubt, has_diverged=primary.lineage == "diverged")
     pair = replace(pair, last_position=max(pair.last_position, position))
     try:

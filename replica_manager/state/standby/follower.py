@@ -144,7 +144,7 @@ class Follower:
             contextlib.closing(Connections(self._standby)) as other,
         ):
             while not self.stop.wait(self._round_s):
-                if (voters := self._voters) and (link := self._link):
+                if self._pair.waits and (voters := self._voters) and (link := self._link):
                     assure(own, voters, other, self._pair, link)
 
     def _watch(self) -> None:

@@ -66,6 +66,8 @@ class Cells:
     reporter: Reporter
     new_socket: NewSocket | None = None
     """Makes the sockets that reach a standby in network namespaces."""
+    look_s: float = ASK_S
+    """How long a look waits for each server of the primary."""
 
     @property
     def standby(self) -> Config:
@@ -114,7 +116,7 @@ class Cells:
         else:
             with contextlib.closing(Connections(self.primary)) as servers:
                 question = Question(history, *(link or Link(0, "")))
-                found = servers.call_all(voters, Standing, "follow_check", **asdict(question))
+                found = servers.call_all(voters, Standing, "follow_check", self.look_s, **asdict(question))
             seen = seen_primary(found, len(voters.servers), voters.needed, history, link)
             seen = seen._replace(absent=_absence(servers))
         if fault_model(self.primary.cell).has_membership and (pairing := trusted_pairing(self.primary)):
@@ -248,6 +250,7 @@ class Cells:
 class NewCells(Cells):
     """The `NewSites` of a cell and the one that is to be its standby."""
 
+    look_s: float = ANSWER_S
     archive: Callable[[], object]
     start: Callable[[ImportedState], object]
     """Replaces the other cell by a new one that imports a state."""
