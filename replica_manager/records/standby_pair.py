@@ -65,8 +65,8 @@ class Pair(msgspec.Struct, frozen=True):
     """What the standby ran when it was created."""
     has_stopped: bool = False
     """Whether a planned switch has stopped the primary's writes at `last_position`."""
-    has_diverged: bool = False
-    """Whether the promotion has found the primary in another history, so that sequence numbers say nothing."""
+    may_differ: bool = False
+    """Whether the primary answered at the promotion, but could not show that it has the standby's history."""
 
     @property
     def is_chosen(self) -> bool:

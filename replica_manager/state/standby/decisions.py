@@ -194,7 +194,8 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     pair = _store(sites, replace(pair, phase="promoted", is_lossless=pair.is_lossless and cut >= pair.last_position))
     _store(sites, replace(pair, is_fenced=_fence(sites, pair, is_repeated)))
     loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
-    loss += f", as is any that {pair.primary} has taken in another history" * pair.has_diverged
+    if pair.may_differ and not pair.is_lossless:
+        loss += f", as is any that {pair.primary} has taken in another history"
     if is_past:  # The cell may have got another state since.
         return f"cell {pair.standby} was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
@@ -216,8 +217,8 @@ def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandb
     own = sites.records(pair.primary).own
     if not (doubt or pair.is_chosen or primary.waits or (own and own.history == pair.history and own.is_lossless)):
         doubt = f"the record of {pair.primary} is outdated, so a promotion may lose writes that it took without waiting"
-    pair = replace(pair, is_lossless=not doubt, has_diverged=primary.lineage == "diverged")
-    pair = replace(pair, last_position=max(pair.last_position, position))
+    pair = replace(pair, may_differ=primary.state != "silent" and primary.lineage != "continues")
+    pair = replace(pair, is_lossless=not doubt, last_position=max(pair.last_position, position))
     try:
         last = _switch_as_planned(sites, pair, primary, is_patient=bool(doubt) and not accepts_loss)
         return replace(pair, is_lossless=pair.phase != "promoted", last_position=last, has_stopped=True)
@@ -227,13 +228,13 @@ def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandb
         reason = f"a planned switch is not possible: {shortened(error)}"
     if doubt and not accepts_loss:
         keep = "repair the primary and repeat the command"
-        if pair.has_diverged and not pair.is_chosen:
+        if primary.lineage == "diverged" and not pair.is_chosen:
             keep = f"keep the state of {pair.primary} with `spare standby detach`"
         raise StandbyError(f"{reason}; {doubt}", f"{keep}, or add --accept-loss to lose those writes")
     if primary.state == "serving":
         sites.rehearse(pair, needs_majority=True)  # The fault may be the standby's.
     sites.report(reason)
-    if doubt and primary.state != "silent" and not pair.has_diverged:
+    if doubt and primary.state != "silent" and primary.lineage != "diverged":
         _salvage(sites, pair)
     return pair
 
@@ -257,7 +258,7 @@ def _doubt_about_standby(pair: Pair, primary: SeenPrimary, standby: SeenStandby,
 
 def _switch_as_planned(sites: Sites, pair: Pair, primary: SeenPrimary, *, is_patient: bool) -> int:
     """Stop the primary's writes, and return its last position. Most is copied first, so clients wait only briefly."""
-    if pair.has_diverged:
+    if primary.lineage == "diverged":
         raise StandbyError(f"cell {pair.primary} does not continue the history of {pair.standby}")
     goal = _position(pair.primary, primary)
     if primary.absent and not pair.primary_id:
