@@ -19,14 +19,14 @@ from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.listener import STOPPING
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
-from replica_manager.proxy.postgresql.route import NO_CLIENT
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
-from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
+from replica_manager.proxy.postgresql.waiter import NO_CLIENT
+from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 
 _BUFFER_BYTES = 1 << 16
-_role = ContextVar("role", default=0)
-"""The OID of the role whose password the task of a connection has checked. The name may pass to another role."""
+_login = ContextVar("login", default=(0, 1))
+"""The OID of the role whose password the task of a connection has checked, and the revision of the cell's state."""
 
 
 class Database:
@@ -57,6 +57,7 @@ class Database:
             readers_keep_turn,
             limits,
             asyncio.get_running_loop().time,
+            Waits(limits),
         )
         self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}
@@ -82,7 +83,7 @@ class Database:
         reply, _ = await self._cell.execute(Request(requests.VERIFIER, tail=role.encode()))
         self._schemas.update(reply.facts["schemas"])
         self._has_foreign_pins = "has_pins" in reply.facts and not self._pins.has_stored
-        _role.set(reply.facts.get("role", 0))
+        _login.set((reply.facts.get("role", 0), reply.facts.get("revision", 1)))
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:
@@ -96,7 +97,7 @@ class Database:
         """Serve a client until it leaves."""
         process_id = 1 + next(self._numbers) % (2**31 - 1)
         key = process_id.to_bytes(4) + os.urandom(4)
-        session = Session(self._shared, process_id, parameters, _role.get())
+        session = Session(self._shared, process_id, parameters, *_login.get())
         self._sessions[key] = session
         try:
             greeting = await session.greet()

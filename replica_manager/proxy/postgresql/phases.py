@@ -70,6 +70,11 @@ class Known:
     has_snapshot: bool = False
     """It has read a table above READ COMMITTED."""
     is_read_only: bool = False
+    may_hold_cursor: bool = False
+    """Its COMMIT may read the rows of a cursor WITH HOLD."""
+    cursors_at: int | None = None
+    unchecked_writes_at: int | None = None
+    """The number of commits before it opened a cursor, and before it wrote rows that a replay does not check."""
 
     # ── phases ──
 
@@ -165,6 +170,23 @@ class Known:
         self.has_read |= facts.get("has_read", False)
         self.has_snapshot |= self.is_strict and self.has_read
         self.has_plain_query = self.has_plain_query or (not has_written and step.has_query)
+
+    def note_unchecked(self, step: Step, commit_count: int, *, has_portal: bool, has_unchecked_writes: bool) -> None:
+        """Remember the state on which depends what the client has not seen, and no digest covers (T3)."""
+        if not (self.has_cursors or has_portal):
+            self.cursors_at = None
+        else:
+            self.may_hold_cursor |= b"hold" in step.data.lower()
+            self.cursors_at = commit_count if self.cursors_at is None else self.cursors_at
+        if has_unchecked_writes and self.unchecked_writes_at is None:
+            self.unchecked_writes_at = commit_count
+
+    def can_replay(self, commit_count: int, *, only_ends: bool) -> bool:
+        """Return whether a replay after this many commits would notice every difference that matters."""
+        uses_cursors = self.may_hold_cursor or not only_ends
+        return self.unchecked_writes_at in (None, commit_count) and (
+            not uses_cursors or self.cursors_at in (None, commit_count)
+        )
 
     def note_block(self) -> None:
         """The proxy has answered a BEGIN, or has aborted the transaction."""

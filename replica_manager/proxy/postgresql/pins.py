@@ -11,7 +11,7 @@ from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SqlError
-from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 
 
 class Reader(Protocol):
@@ -27,6 +27,8 @@ class Pin:
     """Names the state between two commits of this proxy."""
 
     name: bytes = field(default_factory=lambda: os.urandom(8))
+    commit_count: int = 0
+    """That of `Pins` in this state."""
     is_passed: bool = False
     is_stored: bool = False
     """The cell has confirmed that its window has the pin."""
@@ -45,6 +47,8 @@ class Pins:
         self._in_window: set[Pin] = set()
         """Unlike `_stored`, it keeps a pin until the cell has confirmed its release."""
         self._left = asyncio.Event()
+        self.commit_count = 0
+        """How many requests of this proxy may have committed a transaction."""
         self._awaited_count = 0
         self._is_checking = self._has_failed_release = False
 
@@ -52,6 +56,7 @@ class Pins:
         """Return the pin of the latest state."""
         async with self._committing:
             self._readers[reader] = self._current
+            self._current.commit_count = self.commit_count
         return self._current
 
     def leave(self, reader: Reader) -> None:
@@ -80,6 +85,10 @@ class Pins:
         """Return what an exclusive transaction would now have to wait for."""
         return {*self._queries, *self._readers.items()}
 
+    def readers_among(self, users: set[Hashable]) -> list[Reader]:
+        """Return those that still have the same pins."""
+        return [reader for reader, pin in self._readers.items() if (reader, pin) in users]
+
     async def await_change(self, *, is_urgent: bool) -> None:
         """Wait until one of the `users` leaves, but at most `Limits.check_s`. Idle readers give way if `is_urgent`."""
         self._awaited_count += is_urgent
@@ -91,8 +100,8 @@ class Pins:
         finally:
             self._awaited_count -= is_urgent
 
-    async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
-        """Like `Cell.execute`."""
+    async def execute(self, request: Request, *, may_commit: bool = False) -> tuple[Reply, Spool | None]:
+        """Like `Cell.execute`. A rollback is ordered like a commit, but lacks `may_commit`."""
         is_exclusive = request.action == requests.TRY and request.sharing == requests.EXCLUSIVE
         if is_exclusive and self._in_window.difference(self._readers.values()):
             # A new index would have to include the deleted rows that such a pin keeps, and could fail for them.
@@ -113,7 +122,13 @@ class Pins:
             if self._has_failed_release:
                 self._has_failed_release = False
                 self._cell.in_background(self.release_unused())
-            return await self._cell.execute(request)
+            try:
+                reply, output = await self._cell.execute(request)
+            except (UnknownOutcome, asyncio.CancelledError):
+                self.commit_count += may_commit
+                raise
+            self.commit_count += may_commit and reply.status in (requests.IDLE, requests.EXECUTED_ROUND)
+            return reply, output
 
     async def release_unused(self) -> None:
         """Drop all pins but those of this proxy's readers. If that fails, it is repeated after the next commit."""

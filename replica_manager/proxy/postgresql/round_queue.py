@@ -4,7 +4,6 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from graphlib import CycleError, TopologicalSorter
 from typing import Protocol
 
 from exec_wrapper.protocol.sql.requests import Reply
@@ -22,6 +21,15 @@ class Writer(Protocol):
     @property
     def has_locks(self) -> bool:
         """Whether its transaction has explicit locks."""
+        ...
+
+    @property
+    def has_lost_locks(self) -> bool:
+        """Whether those locks are gone, and its client has not yet been told."""
+        ...
+
+    def release(self) -> None:
+        """Leave the rounds."""
         ...
 
     def maybe_give_way(self) -> None:
@@ -108,12 +116,3 @@ def _within_limits(chosen: list[Entry], members: set[bytes], room: int, limits: 
             room, size = room - opens, size + one.size
             taken.append(one)
     return taken
-
-
-def find_cycle(waits: dict[Entry, list[Entry]]) -> list[Entry]:
-    """Return entries that wait for each other, if there are any."""
-    try:
-        TopologicalSorter(waits).prepare()
-    except CycleError as error:
-        return list(error.args[1])
-    return []

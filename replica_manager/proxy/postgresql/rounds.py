@@ -10,10 +10,11 @@ from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
+from replica_manager.proxy.postgresql.deadlocks import Awaited
 from replica_manager.proxy.postgresql.pins import Pins
-from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose, find_cycle
+from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose
 from replica_manager.proxy.postgresql.transcript import rollback_step
-from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn
+from replica_manager.proxy.postgresql.waiting import ASSUMED_DEADLOCK, AdvisoryLocks, Turn
 
 
 @dataclass(slots=True)
@@ -22,6 +23,8 @@ class _Member:
     """None once its rollback is queued."""
     joined_s: float
     has_unsaved_values: bool = False
+    is_lost: bool = False
+    """The replicas could not restore its locks, and accept nothing before its rollback."""
 
 
 class Rounds:
@@ -35,6 +38,8 @@ class Rounds:
         self._entries: list[Entry] = []
         self._outside: dict[Entry, asyncio.Future[None]] = {}
         """First steps that wait for admission."""
+        self._untold: list[Writer] = []
+        """They have lost explicit locks. Nobody writes until their clients know that (T4)."""
         self._base, self._records = NO_BASE, b""
         self._has_unsaved_values = self._must_order = self._is_closing = False
         self._is_sending = self._is_checking = self._awaits_turn = self.is_executing = False
@@ -87,6 +92,11 @@ class Rounds:
             self._members[key].writer = None
         return self.submit(entry)
 
+    def displace(self, entry: Entry) -> None:
+        """Make the transaction of a waiting step leave the rounds."""
+        assert not entry.is_decided, "C1: a step that was sent gets the reply of its round"
+        self._answer(entry, Reply(requests.STALE))
+
     # ── the turn ──
 
     @property
@@ -125,8 +135,13 @@ class Rounds:
         """See `Holder`."""
         return bool(self._outside)
 
+    @property
+    def is_draining(self) -> bool:
+        """Whether new writers wait until all members have ended."""
+        return self._awaited_s > self._idle_s
+
     def _is_open(self) -> bool:
-        if self._is_closing or self._awaited_s > self._idle_s:
+        if self._is_closing or self.is_draining or self._untold:
             return False
         waiting = {one.key for one in self._entries if not one.build or one.blocked_count > self._limits.starving_count}
         if not waiting and not self._turn.has_waiters:
@@ -147,15 +162,13 @@ class Rounds:
     async def _send_all(self) -> None:
         try:
             while True:
+                self._untold = self._untold and [one for one in self._untold if one.has_lost_locks]
                 if self._answer_without_round():
                     await asyncio.sleep(0)
                 self._admit()
-                chosen = choose(
-                    self._entries, self._members, self._limits.writers_max - len(self._members), self._limits
-                )
-                if self._is_closing:
-                    chosen = [one for one in chosen if one.key in self._members]
-                is_over = not self._members and all(one.awaited and not one.is_due for one in self._entries)
+                chosen = self._choose()
+                is_over = not (self._members or self._untold)
+                is_over = is_over and all(one.awaited and not one.is_due for one in self._entries)
                 if self._turn.holder is not self or self._awaits_turn:
                     return
                 if chosen or (is_over and (self._has_unsaved_values or self._base != NO_BASE)):
@@ -170,13 +183,22 @@ class Rounds:
         finally:
             self._is_sending = False
 
+    def _choose(self) -> list[Entry]:
+        entries, members = self._entries, self._members
+        if any(one.is_lost for one in members.values()):
+            return [one for one in entries if not one.wait and one.key in members and members[one.key].is_lost]
+        if self._untold:
+            entries = [one for one in entries if one.ends and not one.may_commit]
+        chosen = choose(entries, members, self._limits.writers_max - len(members), self._limits)
+        return [one for one in chosen if one.key in members] if self._is_closing else chosen
+
     def _answer_without_round(self) -> bool:
         is_closed, count = self._is_closing or self._turn.holder is not self, len(self._entries)
         for entry in list(self._entries):
             if entry.is_ready and entry.wait and entry.wait.interruption:  # Its round has ended without executing it.
                 self._answer(entry, entry.wait.interruption)
             elif entry.key in self._members:
-                if not entry.build and len(self._members) == 1:
+                if not entry.build and len(self._members) == 1 and not self._untold:
                     self._answer(entry, Reply(requests.NEEDS_TURN))
             elif not entry.wait:
                 self._answer(entry, Reply())
@@ -206,7 +228,8 @@ class Rounds:
         self.is_executing = self._must_order = True  # After a round without effect, the replicas must rebuild.
         try:
             reply, _ = await self._pins.execute(
-                rounds.round_request(name, self._base, self._records, steps, is_ordered)
+                rounds.round_request(name, self._base, self._records, steps, is_ordered),
+                may_commit=any(one.may_commit for one in chosen),
             )
         except SqlError as error:
             self._fail(chosen or due, error)
@@ -217,7 +240,9 @@ class Rounds:
                 entry.sent = None
                 if not is_quick:
                     self._quick.discard(entry.work)
-        if reply.status == requests.STALE:
+        if reply.status == requests.STALE and "lost" in reply.facts:
+            self._lose_some([bytes.fromhex(one) for one in reply.facts["lost"]])
+        elif reply.status == requests.STALE:
             self._lose_members()
         elif reply.status == requests.UNDONE:
             cause = chosen[reply.facts["index"]]
@@ -303,11 +328,26 @@ class Rounds:
         if is_unknown or not chosen or not all(one.wait for one in chosen):
             self._lose_members()
 
+    def _lose_some(self, keys: list[bytes]) -> None:
+        lost = [self._members[key] for key in keys if key in self._members]
+        if all(one.is_lost for one in lost):  # Their rollbacks have not helped.
+            self._lose_members()
+            return
+        for entry in list(self._entries):
+            if entry.wait and entry.key in keys:
+                self._answer(entry, Reply(requests.STALE))
+        for member in lost:
+            member.is_lost = True
+            if (writer := member.writer) is not None:
+                writer.release()
+                self._untold.append(writer)
+
     def _lose_members(self) -> None:
         members, self._members = self._members, {}
         for member in members.values():
             if member.writer is not None:
                 member.writer.lose_place(has_lost_values=member.has_unsaved_values)
+                self._untold.append(member.writer)
         for entry in list(self._entries):
             entry.is_due = True
             if entry.key in members:
@@ -331,8 +371,7 @@ class Rounds:
 
     def _check(self) -> None:
         self._is_checking = False
-        is_full = len(self._members) >= self._limits.writers_max
-        crowded = [one for one in self._entries if is_full and one.key not in self._members and not one.ends]
+        crowded = [one for one in self._entries if self._untold or self._lacks_room(one)]
         for entry in list(self._entries):
             if entry.sent and entry.wait:  # It runs again, so `pg_stat_activity` must not show its earlier wait.
                 entry.writer.awaited_lock = ""
@@ -340,12 +379,16 @@ class Rounds:
             if is_waiting and entry.wait and (error := entry.wait.error(math.inf)):
                 self._answer(entry, error)
             entry.is_due |= not entry.awaited and self._members.keys() <= {entry.key}  # No member can wake it.
-        self._break_cycle()
+        self._ask_for_holders()
         needs_turn = (self._turn.holder is self and self._turn.has_waiters) or not all(
             one.build for one in self._entries
         )
         self._awaited_s = self._awaited_s + self._limits.check_s if needs_turn else 0
-        if needs_turn or crowded:
+        if self._untold and (needs_turn or crowded or self._outside):
+            for writer in self._untold:
+                if writer.has_lost_locks:
+                    writer.maybe_give_way()
+        elif needs_turn or crowded:
             self._displace_members()
         if self._members or self._entries or self._outside or self._turn.holder is self:
             self._wake()
@@ -356,31 +399,39 @@ class Rounds:
             if member.writer is not None:
                 member.writer.maybe_give_way()
         for entry in list(self._entries):
-            is_late = entry.awaited and self._loop.time() - entry.blocked_since_s > self._idle_s
-            if is_late and entry.key in self._members and not entry.sent:
-                self._answer(entry, Reply(requests.STALE))
+            if entry.awaited and entry.key in self._members and not entry.is_decided:
+                waited_s = self._loop.time() - entry.blocked_since_s
+                if not entry.writer.has_locks and waited_s > self._idle_s:
+                    self.displace(entry)
+                elif entry.writer.has_locks and waited_s > self._limits.locked_idle_factor * self._idle_s:
+                    self._answer(entry, ASSUMED_DEADLOCK())
 
-    def _break_cycle(self) -> None:
-        """Replicas are asked for holders only late, because they may differ on the first lock that a step meets."""
-        leaving = [one for one in self._entries if not one.build]
+    def _lacks_room(self, entry: Entry) -> bool:
+        return len(self._members) >= self._limits.writers_max and entry.key not in self._members and not entry.ends
+
+    def _ask_for_holders(self) -> None:
+        """Replicas are asked only late, because they may differ on the first lock that a step meets."""
+        leaving = [one for one in self.writers if one.awaited_lock == "relation"]
+        leaving += [one.writer for one in self._entries if not one.build]
         before_s = self._loop.time() - (0 if leaving else self._limits.deadlock_s)
         blocked = [one for one in self._entries if one.blocked_since_s < before_s and not (one.is_due or one.sent)]
-        if len(waiting := blocked + leaving) < 2:
-            return
-        for entry in blocked:
-            entry.is_due, entry.names_holders = not (entry.names_holders or entry.awaited), True
-        waits = {one: [other for other in waiting if self._waits_for(one, other)] for one in waiting}
-        first = max(leaving, key=lambda one: one.writer.has_locks, default=None)
-        while cycle := find_cycle(waits):
-            if all(one.build for one in cycle):
-                victim = max(cycle, key=lambda one: one.blocked_since_s)
-                self._answer(victim, SqlError("40P01", "deadlock detected"))
-            else:
-                victim = next(one for one in cycle if one is not first and one.key in self._members)
-                self._answer(victim, Reply(requests.STALE))
-            waits[victim] = []
+        if len(blocked) + len(leaving) > 1:
+            for entry in blocked:
+                entry.is_due, entry.names_holders = not (entry.names_holders or entry.awaited), True
 
-    def _waits_for(self, entry: Entry, other: Entry) -> bool:
-        if entry.awaited:
-            return other.writer.process_id in self._locks.holders(entry.awaited, entry.writer.process_id)
-        return other.key in entry.holders if entry.build else other is not entry and other.key in self._members
+    @property
+    def writers(self) -> list[Writer]:
+        """The members that are not being rolled back."""
+        return [one.writer for one in self._members.values() if one.writer is not None]
+
+    def blockers(self, entry: Entry) -> tuple[Awaited, list[Writer]]:
+        """Return the members for which a step is known to wait."""
+        if not entry.build:
+            return Awaited.PLACE, [one for one in self.writers if one is not entry.writer]
+        if not entry.is_due:
+            return Awaited.ROW, [
+                one.writer for key, one in self._members.items() if key in entry.holders and one.writer
+            ]
+        waiting = {one.key for one in self._entries if not (one.is_due and one.build)}
+        is_stuck = self._lacks_room(entry) and waiting >= self._members.keys()  # Any member that ends makes room.
+        return Awaited.PLACE, self.writers if is_stuck else []

@@ -1,46 +1,25 @@
-"""Executes a step in the way that `routing` chooses, and waits for what that needs."""
+"""Executes a step in the way that `routing` chooses."""
 
 import asyncio
 import math
 import os
-import re
 from collections.abc import Awaitable, Callable
 
 from exec_wrapper.protocol.sql import extras, requests, rounds
-from exec_wrapper.protocol.sql.kinds import ToServer
-from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, IN_BLOCK, PROBE, READ, TRY, Reply, Request
+from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, READ, TRY, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
-from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error, message
+from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.proxy.postgresql.cell import Disagreement
 from replica_manager.proxy.postgresql.phases import Need, Phase
 from replica_manager.proxy.postgresql.round_queue import Entry
 from replica_manager.proxy.postgresql.routing import Demand, Way, choose_way, depends_on_state, record_refusal
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transaction import Transaction
-from replica_manager.proxy.postgresql.transcript import Transcript
-from replica_manager.proxy.postgresql.waiting import Wait
+from replica_manager.proxy.postgresql.waiter import Waiter, takes_lock
 
-NO_CLIENT = 0
-"""The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
-_MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
-"""Only a hint, which saves time."""
 _AGAIN = Reply(requests.POSTPONED), None
 Result = tuple[Reply, Spool | None]
 FindInput = Callable[[bytes], Awaitable[bytes]]
-
-
-async def run_apart(transaction: Transaction, data: bytes, action: bytes = READ) -> Reply:
-    """Execute messages that have no effect, outside the transaction."""
-    cell, state = transaction.shared.cell, transaction.state
-    transcript = Transcript(cell)
-    transcript.begin_step(state.context(), data)
-    try:
-        reply, _ = await cell.execute(await transcript.request(action, state.encoded, has_turn=False, reorders=False))
-    finally:
-        transcript.close()
-    if reply.status != IDLE and action == READ:
-        raise SqlError("54000", "too many statements are described at once")
-    return reply
 
 
 class Route:
@@ -49,23 +28,22 @@ class Route:
     def __init__(self, transaction: Transaction, step: Step, find_input: FindInput | None, *, only_ends: bool) -> None:
         self._own, self._step, self._find_input = transaction, step, find_input
         self._shared, self._turn, self._known = transaction.shared, transaction.shared.turn, transaction.known
-        statements, status = step.executed, transaction.status
         self._limits = self._shared.limits
-        is_limited = not only_ends and (status != ABORTED or len(statements) > 1)
-        self._wait = Wait(transaction.timeouts, self._limits, self._shared.now_s, is_limited=is_limited)
+        self._waiter = Waiter(transaction, step, only_ends=only_ends)
+        self._wait = self._waiter.wait
         has_written = transaction.transcript.writes
         self._demand = Demand(step, self._known, self._turn.locked, has_written=has_written, only_ends=only_ends)
         self._is_committing = False
-        self._entry: Entry | None = None
 
     @property
     def is_committing(self) -> bool:
         """Whether the cell has a request that may commit."""
-        return self._is_committing or bool(self._entry and self._entry.may_commit and self._entry.is_decided)
+        entry = self._waiter.entry
+        return self._is_committing or bool(entry and entry.may_commit and entry.is_decided)
 
     def interrupt(self, error: SqlError) -> bool:
         """Have the replicas cancel the step. Return False if a round has it, and the caller must await the outcome."""
-        entry, cell = self._entry, self._shared.cell
+        entry, cell = self._waiter.entry, self._shared.cell
         attempt = entry.sent.attempt if entry and entry.sent else self._own.transcript.attempt
         cell.in_background(cell.ask(Request(requests.CANCEL, attempt=attempt)))
         self._wait.interruption = error
@@ -104,6 +82,7 @@ class Route:
                 own.keeps_turn, own.awaited_lock = False, ""
             self._is_committing = False
             if reply.status in rounds.EXECUTED or reply.status in (requests.UNSYNCED, requests.COPYING):
+                self._check_locks(reply)
                 return reply, output
             if self._wait.interruption:
                 raise self._wait.interruption
@@ -113,7 +92,15 @@ class Route:
                 await self._add_input(reply.status)
             elif reply.status == requests.LOCKED:
                 self._wait.record(reply)
-                await self._await_unlock()
+                await self._waiter.await_unlock(reply.facts.get("awaited", ""))
+
+    def _check_locks(self, reply: Reply) -> None:
+        """The data of COPY cannot get a new list of advisory locks after its transaction has given way."""
+        own, locks = self._own, self._shared.locks
+        if "locks" in reply.facts and reply.status != IDLE and own.seen_locks != locks.version:
+            taken = (call.partition(" ")[2] for call in reply.facts["locks"] if "unlock" not in call)
+            if any(locks.holders(lock, own.process_id) for lock in taken):
+                raise CONFLICT()
 
     def _follow(self, way: Way) -> Awaitable[Result]:
         match way:
@@ -142,10 +129,7 @@ class Route:
         raise SqlError("0A000", "COPY FROM or a large statement cannot read sessions, channels or sizes")
 
     async def _request(self, action: bytes, *, has_turn: bool = False) -> Request:
-        assert not has_turn or self._own.has_turn, "T2: one transaction has the turn"
-        transcript, state = self._own.transcript, self._own.state
-        session = state.encode(transcript.reservations) if transcript.reservations else state.encoded
-        return await transcript.request(action, session, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
+        return await self._own.request(action, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
 
     # ── reading ──
 
@@ -153,12 +137,13 @@ class Route:
     def _reads_latest(self) -> bool:
         """Whether each statement sees what is committed when it starts."""
         own = self._own
-        return own.is_concurrent and own.transcript.essential is not None and not self._known.is_strict
+        return own.is_concurrent and not self._known.is_strict and own.status != requests.UNSYNCED
 
     def _maybe_drop_queries(self) -> None:
         own = self._own
         is_unused = own.pin is not None and own.pin.is_passed and not (self._known.has_read or self._known.has_locks)
-        if is_unused or (self._reads_latest and own.transcript.step_offset > self._limits.tail_bytes):
+        is_long = own.transcript.step_offset > self._limits.tail_bytes or not own.transcript.skips_queries
+        if is_unused or (self._reads_latest and is_long):
             self._drop_queries()
 
     def _drop_queries(self) -> None:
@@ -169,6 +154,7 @@ class Route:
         own = self._own
         if needs_pin:
             self._drop_queries()
+            own.unpin()
             result = await self._read_on_pin()
             if not result[0].facts.get("is_strict"):
                 self._turn.release(own)
@@ -204,13 +190,14 @@ class Route:
                 return reply, None
             is_passing |= self._turn.is_exclusive and not own.has_turn
         assert own.pin is not None
+        own.check_replay(only_ends=self._demand.only_ends)
         if own.pin.is_stored:
             own.pinned_bytes = min(own.pinned_bytes, own.transcript.step_offset)
         request = (await self._request(READ))._replace(pin=own.pin.name, pinned_bytes=own.pinned_bytes)
         reply, output = await self._shared.cell.execute(request)
         if is_passing:
             own.unpin()
-        if not self._demand.takes_locks and (reply.status == requests.LOCKED or _takes_lock(reply)):
+        if not self._demand.takes_locks and (reply.status == requests.LOCKED or takes_lock(reply)):
             self._demand.takes_locks = True
             return _AGAIN
         return reply, output
@@ -233,7 +220,7 @@ class Route:
 
         own.keeps_turn, had_turn = self._demand.takes_locks, own.has_turn
         while True:
-            if (may_write or not may_pass()) and (reply := await self._await(turn.take(own), may_pass)):
+            if (may_write or not may_pass()) and (reply := await self._waiter.await_turn(may_pass)):
                 return reply
             await own.take_pin()
             if own.has_turn or passes_all or not turn.is_exclusive:
@@ -247,7 +234,7 @@ class Route:
 
     async def _stop_reading(self) -> None:
         own, known, demand = self._own, self._known, self._demand
-        if self._reads_latest and not own.transcript.writes:
+        if self._reads_latest and own.transcript.essential is not None and not own.transcript.writes:
             self._drop_queries()
         elif own.transcript.has_begun and not own.transcript.writes:
             known.require(Need.TURN)
@@ -260,13 +247,19 @@ class Route:
         demand.writes |= not demand.reorders
         demand.has_stopped_reading = True
 
+    @property
+    def _rolls_back(self) -> bool:
+        return self._demand.only_ends and (
+            self._own.status == ABORTED or self._step.executed[0].head[0] in (b"rollback", b"abort")
+        )
+
     async def _run_in_round(self) -> Result:
         own, step, transcript = self._own, self._step, self._own.transcript
         is_next = transcript.step_offset == transcript.round_bytes
-        rolls_back = self._demand.only_ends and (
-            own.status == ABORTED or step.executed[0].head[0] in (b"rollback", b"abort")
+        may_commit, session = (
+            self._demand.may_end and not self._rolls_back,
+            b"" if own.may_be_member else own.state.encoded,
         )
-        may_commit, session = self._demand.may_end and not rolls_back, b"" if own.may_be_member else own.state.encoded
         flags = may_commit, may_commit and self._demand.only_ends and is_next, step.is_bare or not is_next
 
         def build() -> rounds.RoundStep:
@@ -286,7 +279,7 @@ class Route:
         entry.work = hash(frozenset(one.work for one in step.executed))
         entry.ends = self._demand.only_ends or not self._demand.has_block
         try:
-            reply = await self._submit(entry)
+            reply = await self._waiter.await_round(entry)
         finally:
             if not self._shared.rounds.may_have(entry):
                 self._known.end_membership()
@@ -302,11 +295,11 @@ class Route:
         own = self._own
         self._known.require(Need.TURN)
         if self._known.need is Need.ALL:
-            await self._await_readers(math.inf)
+            await self._waiter.await_readers(math.inf)
         own.awaited_lock = "transactionid"
         if (
             not own.may_be_member
-            or (await self._submit(self._new_entry())).status == requests.STALE
+            or (await self._waiter.await_round(self._new_entry())).status == requests.STALE
             or not own.may_be_member
         ):
             await self._lose_place()
@@ -331,38 +324,29 @@ class Route:
     def _new_entry(self) -> Entry:
         return Entry(self._own, self._own.transcript.key, asyncio.get_running_loop().create_future(), wait=self._wait)
 
-    async def _submit(self, entry: Entry) -> Reply:
-        try:
-            if not (given := self._shared.rounds.admit(entry)).done() and (reply := await self._await(given)):
-                return reply
-            self._entry = entry
-            return await self._shared.rounds.submit(entry)
-        finally:
-            self._entry = None
-            self._shared.rounds.withdraw(entry)
-
     async def _run_with_turn(self, *, is_exclusive: bool) -> Result:
         own, turn, known = self._own, self._turn, self._known
         assert own.has_turn or not known.has_locks, "T4: explicit locks keep the turn"
         known.require(Need.TURN)
         patience_s = self._limits.patience_s
         while True:
-            if reply := await self._await(turn.take(own)):
+            if reply := await self._waiter.await_turn():
                 return reply, None
             if turn.is_exclusive or not is_exclusive:
                 break
             turn.is_exclusive = True
             try:
-                has_waited = await self._await_readers(math.inf if known.has_locks else patience_s)
+                has_waited = await self._waiter.await_readers(math.inf if known.has_locks else patience_s)
             except BaseException:
                 turn.is_exclusive = False
                 raise
             if has_waited:
                 break
             own.release()
-            await self._await_readers(math.inf)
+            await self._waiter.await_readers(math.inf)
             await own.await_rollback()
             patience_s *= 2  # New readers cannot starve it.
+        own.check_replay(only_ends=self._demand.only_ends)
         known.use_turn(has_turn=own.has_turn, is_exclusive=turn.is_exclusive)
         if turn.is_exclusive:
             own.transcript.sharing = requests.EXCLUSIVE
@@ -373,104 +357,4 @@ class Route:
         action = READ if not self._demand.writes else COMMIT if self._demand.may_end else TRY
         request = await self._request(action, has_turn=True)
         self._is_committing = action == COMMIT
-        return await self._shared.pins.execute(request)
-
-    # ── waiting ──
-
-    async def _await(self, given: asyncio.Future[None], may_pass: Callable[[], bool] | None = None) -> Reply | None:
-        """Wait for the turn or the rounds. Return the reply to a step that needs neither after all (T8)."""
-        own, turn, wait = self._own, self._turn, self._wait
-        must_wait, is_probed, own.awaited_lock = not given.done(), not own.state.image.has_probes, "transactionid"
-        try:
-            while not given.done() and not (may_pass and may_pass()):
-                if (await asyncio.wait([given], timeout=self._limits.check_s))[0] or (may_pass and may_pass()):
-                    break
-                held_s = turn.held_s
-                if not is_probed and (
-                    held_s > self._limits.patience_s or wait.error(held_s) or _MAY_LIMIT_WAIT.search(self._step.data)
-                ):
-                    is_probed, limit = True, asyncio.create_task(self._limit_probe())
-                    try:
-                        if (reply := await self._probe()) is not None:
-                            return reply
-                    finally:
-                        limit.cancel()
-                if not given.done() and (error := wait.error(turn.held_s)):
-                    raise error
-        finally:
-            given.cancel()
-            own.awaited_lock = ""
-        if must_wait or own.seen_locks != self._shared.locks.version:
-            own.renew_step(self._step.data)
-        return None
-
-    async def _await_readers(self, limit_s: float) -> bool:
-        """Return whether the readers of this moment have ended within the limit."""
-        pins, started_s, is_probed = self._shared.pins, self._shared.now_s(), not self._own.state.image.has_probes
-        awaited, self._own.awaited_lock = pins.users(), "relation"
-        while awaited:
-            if (waited_s := self._shared.now_s() - started_s) > limit_s:
-                return False
-            if waited_s > self._limits.check_s and not is_probed:
-                is_probed = True
-                await self._probe_apart()
-            if waited_s > self._limits.check_s and (error := self._wait.error(waited_s)):
-                raise error
-            await pins.await_change(is_urgent=self._own.process_id != NO_CLIENT)
-            if not (awaited := awaited & pins.users()):
-                self._own.renew_step(self._step.data)
-        self._own.awaited_lock = ""
-        return True
-
-    async def _limit_probe(self) -> None:
-        """A probe may be queued behind the statement that it waits for."""
-        while True:
-            await asyncio.sleep(self._limits.grace_s)
-            if self._is_turn_in_use and (error := self._wait.error(self._turn.held_s)):
-                self._own.cancel_step(error)
-
-    @property
-    def _is_turn_in_use(self) -> bool:
-        holder = self._turn.holder
-        return holder is not None and holder is not self._own and holder.is_executing
-
-    async def _probe_apart(self) -> None:
-        if len(self._step.data) <= self._limits.step_bytes and self._own.status != requests.COPYING:
-            reply = await run_apart(self._own, message(ToServer.QUERY, b"BEGIN\0") + self._step.data, PROBE)
-            self._wait.record(reply, is_complete=False)
-
-    async def _probe(self) -> Reply | None:
-        """Execute a step until it uses a table, and note its limits there. Return its reply if it uses none."""
-        own, step = self._own, self._step
-        if len(step.data) > self._limits.step_bytes or not own.renew_step(step.data):
-            return None
-        if own.pin or (own.transcript.writes and own.transcript.has_begun):  # Its earlier steps cannot be probed.
-            await self._probe_apart()
-            return None
-        reply, _ = await self._shared.cell.execute(await self._request(PROBE))
-        if reply.status not in (IDLE, IN_BLOCK):
-            self._wait.record(reply)
-            return reply if reply.status == requests.LOCKED else None
-        if (own.seen_locks != self._shared.locks.version or self._is_turn_in_use) and _takes_lock(reply):
-            return None
-        is_valid = "timeouts" in reply.facts and "pages" not in reply.facts and not own.transcript.writes
-        return reply if is_valid and not any(one.may_write for one in step.executed) else None
-
-    async def _await_unlock(self) -> None:
-        """Wait until the advisory locks change."""
-        own, locks, version = self._own, self._shared.locks, self._own.seen_locks
-        if own.status == requests.COPYING or not own.transcript.drop_step():
-            raise SqlError("55P03", "a large statement cannot wait for an advisory lock; take the lock before it")
-        if not own.has_locks:
-            own.give_way()
-        own.begin_step(self._step.data)
-        own.idle_since_s, own.awaited_lock = self._shared.now_s(), "advisory"
-        while not (error := self._wait.error(math.inf)) and version == locks.version:
-            await locks.change_after(version, self._limits.check_s)
-        own.idle_since_s, own.awaited_lock = None, ""
-        if error:
-            raise error
-
-
-def _takes_lock(reply: Reply) -> bool:
-    return any("unlock" not in call for call in reply.facts.get("locks", ()))
+        return await self._shared.pins.execute(request, may_commit=self._is_committing and not self._rolls_back)

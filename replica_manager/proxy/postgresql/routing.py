@@ -50,7 +50,8 @@ class Situation(NamedTuple):
     is_turn_free: bool
     was_exclusive: bool
     """Its transcript has run exclusively."""
-    can_drop_queries: bool
+    skips_queries: bool
+    """A replay on the latest state would check no result that depends on it."""
     is_staged: bool
     transcript_bytes: int
     reservation_count: int
@@ -110,11 +111,11 @@ def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
         return Way.EXCLUSIVE
     if not situation.is_concurrent or known.is_strict:
         return Way.PIN
-    if demand.step.last_kind == ToServer.FLUSH or not situation.can_drop_queries:
-        return Way.PIN
-    if demand.takes_locks:
+    if demand.step.last_kind == ToServer.FLUSH or situation.status == requests.UNSYNCED:
+        return Way.PIN  # The parts of a pipeline are one query.
+    if demand.takes_locks or (known.phase is Phase.ON_PIN and (known.has_locks or known.has_cursors)):
         return Way.STOP_READING
-    return Way.BRIEF_PIN if needs_place else Way.LATEST
+    return Way.BRIEF_PIN if needs_place or not situation.skips_queries else Way.LATEST
 
 
 def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limits) -> bool:

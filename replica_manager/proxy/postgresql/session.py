@@ -18,6 +18,7 @@ from exec_wrapper.protocol.sql.requests import (
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import (
     CANCELED,
+    CONFLICT,
     SESSION_TOO_LARGE,
     STATEMENT_TIMEOUT,
     SqlError,
@@ -25,12 +26,13 @@ from exec_wrapper.protocol.sql.wire import (
     read_messages,
 )
 from replica_manager.proxy.postgresql import local_replies
-from replica_manager.proxy.postgresql.route import FindInput, Route, run_apart
+from replica_manager.proxy.postgresql.phases import Phase
+from replica_manager.proxy.postgresql.route import FindInput, Route
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.timers import Timers
 from replica_manager.proxy.postgresql.transaction import Shared as Shared
-from replica_manager.proxy.postgresql.transaction import Transaction
+from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
 
 _FATAL_CODES = ("08004", "08007", "57P01", "25P04", "22", "28", "3D", "42")
 """Outside a step's output, the last four classes mean that a replica could not restore the session (T6)."""
@@ -44,12 +46,14 @@ _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b
 class Session:
     """A `SqlError` from a method ends the connection. Errors of statements are part of the answers."""
 
-    def __init__(self, shared: Shared, process_id: int, parameters: dict[str, str], role: int = 0) -> None:
+    def __init__(
+        self, shared: Shared, process_id: int, parameters: dict[str, str], role: int = 0, revision: int = 1
+    ) -> None:
         """See `SessionState` for the arguments."""
         self._shared, self._locks, self._process_id = shared, shared.locks, process_id
         self.identity, self.end = (process_id, role), self._end
         self.find_input: FindInput | None = None
-        self._state = SessionState(self._locks, process_id, parameters, role)
+        self._state = SessionState(self._locks, process_id, parameters, role, revision)
         self._cursors, self.timers = local_replies.HeldCursors(), Timers(self._end)
         self.transaction = Transaction(shared, self._state, process_id, self.cancel, self._end)
         self.is_copy_canceled = False
@@ -261,6 +265,8 @@ class Session:
             savepoints = []  # It is unknown which of them have run.
             self._locks.forget_savepoints(self._process_id)
         self._locks.record(self._process_id, facts.get("locks", ()), savepoints)
+        if "xact_locks" in facts:
+            self._locks.keep_only(self._process_id, facts["xact_locks"])
         if reply.status == ABORTED:
             self._locks.note_error(self._process_id)
         if "failed_at" not in facts:
@@ -285,10 +291,9 @@ class Session:
     def _record_open(self, step: Step, reply: Reply) -> None:
         facts, known, transcript = reply.facts, self.transaction.known, self.transaction.transcript
         self.transaction.status, transcript.has_begun = reply.status, True
-        known.record(step, reply, has_written=transcript.writes)
-        self.transaction.note_progress()
+        self.transaction.record(step, reply)
         if known.is_strict or reply.status not in (IN_BLOCK, ABORTED):
-            transcript.essential = None
+            transcript.essential, transcript.skips_queries = None, False
         if self.transaction.may_be_member:
             self._state.record({"sequences": facts["sequences"]} if "sequences" in facts else {})
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
@@ -321,6 +326,8 @@ class Session:
     def _fail(self, step: Step, error: SqlError) -> Answer:
         """Abort the transaction because of a step without a result. If possible, its savepoints stay usable."""
         known, statements = self.transaction.known, step.executed
+        if known.phase is Phase.LOST:  # After any other error, the client could believe that it still has its locks.
+            error = CONFLICT()
         tag, has_effect = self._ending(step) if known.is_in_block else b"", known.has_changed_session
         if tag == b"ROLLBACK" or (
             tag and error.code == "40001" and not (has_effect or self.transaction.transcript.writes)

@@ -18,21 +18,25 @@ class Image(NamedTuple):
     """See T8."""
     saves_rollbacks: bool = False
     """A rollback keeps sequence values and PREPARE statements (T5)."""
+    checks_writes: bool = False
+    """A replay compares the rows that each step writes, and its notifications."""
 
 
-def image_of(role: int) -> Image:
-    """Release 0.3.0 does not report the role."""
-    return Image(has_readers=bool(role), has_probes=bool(role), saves_rollbacks=bool(role))
+def image_of(role: int, revision: int) -> Image:
+    """Release 0.3.0 does not report the role. The state of release 0.4.0 has revision 1."""
+    return Image(has_readers=bool(role), has_probes=bool(role), saves_rollbacks=bool(role), checks_writes=revision > 1)
 
 
 class SessionState:
     """It changes only as the cell reports; see docs/internals/rules/postgresql.md, T1."""
 
-    def __init__(self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int) -> None:
+    def __init__(
+        self, locks: AdvisoryLocks, process_id: int, parameters: dict[str, str], role: int, revision: int
+    ) -> None:
         """`parameters` are those of the startup message. `role` is 0 if the image does not know `Options`."""
         assert OPTIONS not in parameters, "T6: no client chooses the role of its session"
         self._locks, self._process_id, self.role = locks, process_id, role
-        self.image = image_of(role)
+        self.image = image_of(role, revision)
         self._parameters = dict(sorted(parameters.items()))
         self._setup: list[object] = []
         self._sequences: dict[str, object] = {}

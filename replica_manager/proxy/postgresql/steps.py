@@ -91,6 +91,12 @@ class Step:
             one.is_query or ("has_read" in reply.facts and one.head[0] in _RUNS_QUERY) for one in self.executed[first:]
         )
 
+    def leaves_rows(self, reply: Reply) -> bool:
+        """Return whether a portal may have rows left after it."""
+        if self.keeps_portals and ("pages" in reply.facts or _SUSPENDED in reply.output):
+            return True
+        return not self.executed and bool(self.has_bound or self.needs_unnamed_portal)
+
     def sole_beginning(self, reply: Reply) -> bytes:
         """Return the BEGIN with which it starts, if that is its only effect."""
         begin = self.executed[0].beginning if self.executed and "has_read" in reply.facts else b""

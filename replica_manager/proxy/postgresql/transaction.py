@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql import requests
-from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, Reply, Timeouts
-from exec_wrapper.protocol.sql.wire import SqlError
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, READ, Reply, Request, Timeouts
+from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.limits import Limits
-from replica_manager.proxy.postgresql.phases import Known, Phase
+from replica_manager.proxy.postgresql.phases import Known, Need, Phase
 from replica_manager.proxy.postgresql.pins import Pin, Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.routing import Situation
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transcript import Transcript
-from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Rollback, Turn
+from replica_manager.proxy.postgresql.waiting import ASSUMED_DEADLOCK, AdvisoryLocks, Rollback, Turn, Waits
 
 
 class Shared(NamedTuple):
@@ -36,6 +36,7 @@ class Shared(NamedTuple):
     limits: Limits
     now_s: Callable[[], float]
     """The clock of the event loop."""
+    waits: "Waits[Transaction]"
 
 
 class Transaction:
@@ -69,6 +70,7 @@ class Transaction:
         """Of its first query, until it writes."""
         self._hindered_s = 0.0
         """How long its client has been idle while others were waiting, or after they had passed it."""
+        self._retries_with_turn = False
         self._writing_forms: list[int] = []
         self._rolled_back: asyncio.Event | None = None
         self._left_by_rollback: dict[str, Any] = {}
@@ -95,7 +97,7 @@ class Transaction:
             has_turn=holder is self,
             is_turn_free=holder is None,
             was_exclusive=transcript.sharing == requests.EXCLUSIVE,
-            can_drop_queries=transcript.essential is not None,
+            skips_queries=transcript.skips_queries,
             is_staged=transcript.is_staged,
             transcript_bytes=transcript.size,
             reservation_count=len(transcript.reservations),
@@ -117,6 +119,11 @@ class Transaction:
         return self.known.has_locks
 
     @property
+    def has_lost_locks(self) -> bool:
+        """See `Writer`."""
+        return self.known.phase is Phase.LOST and self.known.has_locks
+
+    @property
     def is_executing(self) -> bool:
         """See `Holder`."""
         return self.idle_since_s is None or self.status == requests.COPYING
@@ -135,10 +142,41 @@ class Transaction:
 
     def renew_step(self, data: bytes | bytearray) -> bool:
         """Give the last step the present time and advisory locks, if that is still possible."""
+        if self.status != requests.COPYING and self.transcript.has_staged_step(self.state.context()):
+            return True  # A new time is not worth staging it again.
         if self.status == requests.COPYING or not self.transcript.drop_step(was_sent=False):
             return False
         self.begin_step(data)
         return True
+
+    async def request(self, action: bytes, *, has_turn: bool = False, reorders: bool = False) -> Request:
+        """Return the request that executes the last step."""
+        assert not has_turn or self.has_turn, "T2: one transaction has the turn"
+        transcript, state = self.transcript, self.state
+        session = state.encode(transcript.reservations) if transcript.reservations else state.encoded
+        return await transcript.request(action, session, has_turn=has_turn, reorders=reorders)
+
+    def record(self, step: Step, reply: Reply) -> None:
+        """Take the reply to a step that leaves the transaction open."""
+        writes = self.transcript.writes
+        self.known.record(step, reply, has_written=writes)
+        self.known.note_unchecked(
+            step,
+            self._commit_count,
+            has_portal=step.leaves_rows(reply) and (writes or self.pin is not None),
+            has_unchecked_writes=writes and not self.state.image.checks_writes,
+        )
+        self.note_progress()
+
+    @property
+    def _commit_count(self) -> int:
+        return (self.pin or self.shared.pins).commit_count
+
+    def check_replay(self, *, only_ends: bool) -> None:
+        """Call this before a step on a pin or with the turn. Raises `SqlError` if it could change unchecked rows."""
+        if not self.known.can_replay(self._commit_count, only_ends=only_ends):
+            self._retries_with_turn = self.transcript.round_bytes > 0
+            raise CONFLICT()
 
     def drop_queries(self) -> bool:
         """If it has only read at READ COMMITTED, drop its plain queries and any unanswered step (T3)."""
@@ -170,8 +208,13 @@ class Transaction:
 
     def maybe_pass_turn(self) -> None:
         """See `Holder`. A reader has the turn only to spare itself a conflict if it writes later."""
-        if self.pin and not self.keeps_turn and (self.known.has_locks or not self.is_patient):
+        if self.can_pass_turn:
             self.shared.turn.release(self)
+
+    @property
+    def can_pass_turn(self) -> bool:
+        """Whether it gives the turn up as soon as it is slow."""
+        return bool(self.pin and not self.keeps_turn and (self.known.has_locks or not self.is_patient))
 
     @property
     def is_patient(self) -> bool:
@@ -185,6 +228,9 @@ class Transaction:
 
     def note_write(self) -> None:
         """Expect the session's next transaction with the same first query to write too, such as a retry."""
+        if self._retries_with_turn:
+            self._retries_with_turn = False
+            self.known.require(Need.TURN)
         if self._form:
             self._writing_forms = [*self._writing_forms, self._form][-self.shared.limits.writing_forms_max :]
             self._form = 0
@@ -193,11 +239,7 @@ class Transaction:
         """See `Reader`."""
         known = self.known
         moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
-        if is_awaited and self.awaited_lock == "transactionid":  # The holder of the turn may be the one that waits.
-            self._hindered_s += self.shared.limits.check_s
-            if self._hindered_s >= self.shared.idle_s:
-                self.unpin()
-        elif (is_awaited or moves_on) and self._has_hindered_too_long():
+        if (is_awaited or moves_on) and self._has_hindered_too_long():
             self.give_way()
             self.unpin()
 
@@ -212,10 +254,11 @@ class Transaction:
             if counted_s >= limit_s or self.is_over:
                 self._hindered_s = limit_s
                 return True
-        elif self.awaited_lock and self._hindered_s >= limit_s:
-            text = "deadlock assumed: others wait for this transaction; take advisory locks before all other locks"
-            self.cancel_step(SqlError("40P01", text))
-        elif self._hindered_s >= (limit_s := self.shared.limits.locked_idle_factor * limit_s):
+        elif self._hindered_s < (limit_s := self.shared.limits.locked_idle_factor * limit_s):
+            pass
+        elif self.awaited_lock:
+            self.cancel_step(ASSUMED_DEADLOCK())
+        else:
             text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
             self._end_session(SqlError("25P03", text))
         return False
@@ -344,3 +387,17 @@ class Transaction:
         self.restart()
         self.status, self.known = IDLE, Known()
         self._form, self._hindered_s = 0, 0.0
+
+
+async def run_apart(transaction: Transaction, data: bytes, action: bytes = READ) -> Reply:
+    """Execute messages that have no effect, outside the transaction."""
+    cell, state = transaction.shared.cell, transaction.state
+    transcript = Transcript(cell)
+    transcript.begin_step(state.context(), data)
+    try:
+        reply, _ = await cell.execute(await transcript.request(action, state.encoded, has_turn=False, reorders=False))
+    finally:
+        transcript.close()
+    if reply.status != IDLE and action == READ:
+        raise SqlError("54000", "too many statements are described at once")
+    return reply

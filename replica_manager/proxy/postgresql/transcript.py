@@ -7,9 +7,12 @@ import time
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import Drawn, Request, Reservation
-from exec_wrapper.protocol.sql.wire import message
+from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.wire import CONFLICT, message
 from replica_manager.proxy.postgresql.cell import Cell
 
+_COPY_BYTES_MAX = 80 * 1024 * 1024
+"""The proxy keeps a copy of this much of what it stages, which exceeds the largest message."""
 _ROLLBACK = message(ToServer.QUERY, b"ROLLBACK\0")
 _ROLLBACK_IN_ANY_STATE = message(ToServer.COPY_FAIL, b"\0") + _ROLLBACK + message(ToServer.SYNC) + _ROLLBACK
 """The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
@@ -35,6 +38,8 @@ class Transcript:
         """Whether the cell has executed a step."""
         self.essential: bytearray | None = bytearray(steps)
         """The steps other than plain queries, while the transaction has only read at READ COMMITTED."""
+        self.skips_queries = True
+        """Whether all its plain queries are marked, so that a replay can skip them."""
         self.attempt = os.urandom(8)
         self.key = key or self.attempt
         self.sharing = requests.EXCLUSIVE
@@ -46,8 +51,12 @@ class Transcript:
         self._context = b""
         self.reservations: list[Reservation] = []
         self._reserved_bytes = 0
-        self._answered: tuple[int, bytes] | None = None
-        """The size of the staged part, and the tail, when the cell has last executed a step."""
+        self._answered: tuple[bytes, int, bytes] | None = None
+        """The key, the size of the staged part, and the tail, when the cell has last executed a step."""
+        self._copy: Spool | None = None
+        self._staged_keys: list[bytes] = []
+        self._may_have_gap = False
+        """The cell has not confirmed the last part."""
 
     @property
     def size(self) -> int:
@@ -63,6 +72,15 @@ class Transcript:
     def step_offset(self) -> int:
         """Where the last step starts."""
         return self._staged_bytes + self._step_start
+
+    @property
+    def needs_staging(self) -> bool:
+        """Whether `request` would stage a part."""
+        return len(self._tail) > self._limits.part_bytes or not 0 <= self._step_start <= self._limits.tail_bytes
+
+    def has_staged_step(self, context: bytes) -> bool:
+        """Return whether a part of the last step is staged, with this context."""
+        return self._step_start < 0 and context == self._context
 
     def for_round(self) -> bytes:
         """Return the steps that no round has executed."""
@@ -102,10 +120,13 @@ class Transcript:
         """Record the result that the client has seen. `beginning` is a BEGIN that is the step's only effect."""
         if self.sharing and not is_essential and self._step_start >= 0:
             self._tail[self._step_start] = requests.PLAIN_STEP[0]
+        elif beginning or not is_essential:
+            self.skips_queries = False
         self._tail += message(requests.DIGEST, digest)
         if digest:
-            self._answered = self._staged_bytes, bytes(self._tail)
-        if self.writes or self._step_start < 0 or len(self.essential or b"") > self._limits.essential_bytes_max:
+            self._answered = self.key, self._staged_bytes, bytes(self._tail)
+        is_too_large = self._step_start < 0 or len(self.essential or b"") > self._limits.essential_bytes_max
+        if self.writes or (is_essential and is_too_large):
             self.essential = None
         if self.essential is not None and beginning:
             begin = message(ToServer.QUERY, beginning + b"\0") + message(requests.DIGEST)
@@ -114,14 +135,27 @@ class Transcript:
             self.essential += self._tail[self._step_start :]
 
     def drop_step(self, *, was_sent: bool = True) -> bool:
-        """Remove the last step, unless a part of it is staged. Return whether that was possible."""
-        if self._step_start >= 0:
-            del self._tail[self._step_start :]
-            self.attempt, self._context = os.urandom(8) if was_sent else self.attempt, b""
-        return self._step_start >= 0
+        """Remove the last step. Return whether that was possible."""
+        if self._step_start < 0 and not self._take_back():
+            return False
+        del self._tail[self._step_start :]
+        self.attempt, self._context = os.urandom(8) if was_sent else self.attempt, b""
+        return True
+
+    def _take_back(self) -> bool:
+        """A staged part never changes, so all must be staged again under a new key. Return False without a copy."""
+        if self._copy is None:
+            return False
+        self._tail[:0] = self._copy.read(0, self._staged_bytes)
+        self._step_start += self._staged_bytes
+        self._staged_bytes, self._copy, self._may_have_gap = 0, None, False
+        self.key = self.attempt = os.urandom(8)
+        return True
 
     async def request(self, action: bytes, session: bytes, *, has_turn: bool, reorders: bool) -> Request:
         """Return the request that executes the last step."""
+        if self._may_have_gap and not self._take_back():
+            raise CONFLICT()
         if len(self._tail) > self._limits.part_bytes or self._step_start < 0:
             while self._tail:
                 await self._stage(min(len(self._tail), self._limits.part_bytes))
@@ -148,13 +182,13 @@ class Transcript:
         """
         if self._answered is None:
             return None
-        (staged_bytes, tail), self._answered = self._answered, None
+        (key, staged_bytes, tail), self._answered = self._answered, None
         start, self._reserved_bytes = self._reserved_bytes, staged_bytes + len(tail)
         is_latest = self._reserved_bytes == self._staged_bytes + len(self._tail)
         attempt, self.attempt = self.attempt if is_latest else os.urandom(8), os.urandom(8)
         action, tail = requests.COMMIT if self.writes else requests.READ, tail + new_step() + _ROLLBACK_IN_ANY_STATE
         return (
-            Request(action, self.key, attempt, staged_bytes, has_turn=True, tail=tail, sharing=self.sharing),
+            Request(action, key, attempt, staged_bytes, has_turn=True, tail=tail, sharing=self.sharing),
             start,
             self._reserved_bytes,
         )
@@ -169,16 +203,26 @@ class Transcript:
         async def unstage() -> None:
             if after is not None:
                 await after.wait()
-            await self._cell.unstage(self.key)
+            for key in self._staged_keys:
+                await self._cell.unstage(key)
 
-        if self._staged_bytes:
+        if self._staged_keys:
             self._cell.in_background(unstage())
 
     async def _stage(self, size: int) -> None:
-        assert 0 < size <= min(len(self._tail), self._limits.part_bytes), "T11: the parts of a transcript leave no gap"
-        # If this is interrupted, the part may be staged or not, so the transcript can only be closed.
-        part, step_start, self._step_start = requests.pack_part(bytes(self._tail[:size])), self._step_start, -1
-        self._staged_bytes += size
-        await self._cell.ask(Request(requests.STAGE, self.key, staged_bytes=self._staged_bytes - size, tail=part))
+        assert 0 < size <= len(self._tail)
+        assert not self._may_have_gap, "T11: the parts of a transcript leave no gap"
+        part, start = bytes(self._tail[:size]), self._staged_bytes
+        if not start:
+            self._copy = Spool()
+            self._staged_keys.append(self.key)
+        if self._copy is not None and start + size <= _COPY_BYTES_MAX:
+            self._copy.write(part)
+        else:
+            self._copy = None
         del self._tail[:size]
-        self._step_start = step_start - size
+        self._staged_bytes += size
+        self._step_start -= size
+        self._may_have_gap = True
+        await self._cell.ask(Request(requests.STAGE, self.key, staged_bytes=start, tail=requests.pack_part(part)))
+        self._may_have_gap = False

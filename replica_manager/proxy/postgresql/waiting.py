@@ -6,17 +6,25 @@ on which it commits. The turn spares them their conflicts, and stands for their 
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
-from typing import Protocol
+from functools import partial
+from typing import Generic, Protocol, TypeVar
 
 from exec_wrapper.protocol.sql.requests import BLOCKED, LOCKED, Reply, Timeouts
 from exec_wrapper.protocol.sql.statements import name_of
 from exec_wrapper.protocol.sql.wire import STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT, SqlError
+from replica_manager.proxy.postgresql.deadlocks import Edges, Remedy, break_cycle
 from replica_manager.proxy.postgresql.limits import Limits
 
 SAVEPOINT_COMMANDS = (b"savepoint", b"release", b"rollback")
+DEADLOCK = partial(SqlError, "40P01", "deadlock detected")
+ASSUMED_DEADLOCK = partial(
+    SqlError, "40P01", "deadlock assumed: others wait for this transaction; take the awaited lock before all others"
+)
+"""The holder of that lock may be waiting for another connection of its own program, which no graph shows."""
 _NAME_BYTES_MAX = 63
+_Transaction = TypeVar("_Transaction", bound=Hashable)
 
 
 class Holder(Protocol):
@@ -89,6 +97,51 @@ class Wait:
         if 0 < lock_ms <= min(waited_ms, 1000 * held_s) and not 0 < statement_ms <= lock_ms:
             return SqlError("55P03", "canceling statement due to lock timeout")
         return STATEMENT_TIMEOUT() if 0 < statement_ms <= waited_ms else None
+
+
+class Waiting(Protocol):
+    """A step."""
+
+    def edges(self) -> Edges | None:
+        """Return for whom it waits, or None if it is about to fail."""
+        ...
+
+    def apply(self, remedy: Remedy) -> None:
+        """End a cycle."""
+        ...
+
+
+class Waits(Generic[_Transaction]):
+    """Examines the wait-for graph while any two steps wait (C10)."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits, self._loop = limits, asyncio.get_running_loop()
+        self.transactions: dict[_Transaction, Waiting] = {}
+        self._is_checking = False
+
+    def add(self, transaction: _Transaction, step: Waiting) -> None:
+        """`remove` must follow."""
+        assert transaction not in self.transactions, "C10: a transaction has one wait at a time"
+        self.transactions[transaction] = step
+        self._maybe_check_later()
+
+    def remove(self, transaction: _Transaction) -> None:
+        """Its wait has ended."""
+        del self.transactions[transaction]
+
+    def _maybe_check_later(self) -> None:
+        if not self._is_checking and len(self.transactions) > 1:
+            self._is_checking = True
+            self._loop.call_later(self._limits.check_s, self._check)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        self._maybe_check_later()
+        graph = {one: edges for one, step in self.transactions.items() if (edges := step.edges()) and edges.holders}
+        while found := break_cycle(graph, self._limits.deadlock_s):
+            transaction, remedy = found
+            self.transactions[transaction].apply(remedy)
+            del graph[transaction]
 
 
 class Turn:
@@ -192,6 +245,10 @@ class AdvisoryLocks:
         conflicting = {lock[:-1] + "x", lock[:-1] + ("s" if lock.endswith("x") else "x")}
         return {holder for (holder, _), locks in self._held.items() if conflicting & locks.keys()} - {waiter}
 
+    def all_holders(self) -> set[int]:
+        """Return the process ids of the sessions that have any lock."""
+        return {holder for (holder, _), locks in self._held.items() if locks}
+
     def record(self, process_id: int, calls: Iterable[str], heads: Iterable[list[bytes]] = ()) -> None:
         """Carry out the calls of a step, and its commands for savepoints. Their order is unknown, so the calls last."""
         savepoints, added = self._savepoints.setdefault(process_id, []), Counter[str]()
@@ -219,6 +276,13 @@ class AdvisoryLocks:
             self._notify()
         if savepoints and savepoints[-1][1] is added:
             added.update(self._held.get((process_id, True), ()))
+
+    def keep_only(self, process_id: int, locks: list[str]) -> None:
+        """Release the other locks of a transaction. A replica has seen them end with a subtransaction."""
+        held = self._held.get((process_id, True), Counter())
+        for lock in held.keys() - set(locks):
+            del held[lock]
+            self._notify()
 
     def forget_savepoints(self, process_id: int) -> None:
         """Keep the locks that a transaction has until it ends."""

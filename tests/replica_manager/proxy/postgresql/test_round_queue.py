@@ -4,7 +4,7 @@ import os
 from concurrent.futures import Future
 
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS
-from replica_manager.proxy.postgresql.round_queue import Entry, choose, find_cycle
+from replica_manager.proxy.postgresql.round_queue import Entry, choose
 
 
 def step(**fields) -> Entry:
@@ -62,9 +62,3 @@ def test_only_its_first_step_can_make_a_round_too_large():
     )
     assert of_members(large, half, small) == [large]
     assert of_members(half, large, small) == [half, small]
-
-
-def test_a_step_that_waits_for_a_cycle_is_not_a_part_of_it():
-    first, second, outside = step(), step(), step()
-    assert find_cycle({outside: [first], first: [second]}) == []
-    assert set(find_cycle({outside: [first], first: [second], second: [first]})) == {first, second}

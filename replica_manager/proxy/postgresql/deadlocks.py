@@ -1,0 +1,65 @@
+"""The wait-for graph of all transactions of a proxy, and the choice of the one that ends a cycle (C10). No I/O."""
+
+from collections.abc import Hashable, Mapping, Sequence
+from enum import Enum, auto
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
+from typing import NamedTuple, TypeVar
+
+_Node = TypeVar("_Node", bound=Hashable)
+
+
+class Awaited(Enum):
+    """What a step waits for."""
+
+    LOCK = auto()
+    """An advisory lock or a table lock. The proxy keeps it even if its holder gives way."""
+    ROW = auto()
+    """A lock that a member of the rounds has in the replicas."""
+    PLACE = auto()
+    """The turn, room in the rounds, or the end of readers. PostgreSQL has no such wait."""
+
+
+class Edges(NamedTuple):
+    """The wait of one transaction."""
+
+    awaited: Awaited
+    holders: Sequence[Hashable]
+    waited_s: float
+    can_give_way: bool = False
+    """It has a pin or a place in the rounds, and loses no explicit lock with it."""
+
+
+class Remedy(Enum):
+    """What ends a cycle."""
+
+    GIVE_WAY = auto()
+    FAIL = auto()
+
+
+def break_cycle(graph: Mapping[_Node, Edges], deadlock_s: float) -> tuple[_Node, Remedy] | None:
+    """Return what to do about one cycle, if any is due. One that PostgreSQL would have too always fails."""
+    locks = {node: edges for node, edges in graph.items() if edges.awaited is not Awaited.PLACE}
+    if not (cycle := _cycle_of(locks)):
+        cycle = _cycle_of(graph)
+        for awaited in (Awaited.PLACE, Awaited.ROW):
+            in_way = [holder for holder, waiter in pairwise(cycle) if graph[waiter].awaited is awaited]
+            if movable := [node for node in in_way if graph[node].can_give_way]:
+                return min(movable, key=lambda node: graph[node].waited_s), Remedy.GIVE_WAY
+    if not cycle or any(graph[node].waited_s < deadlock_s for node in cycle):
+        return None
+    return min(cycle, key=lambda node: (node not in locks, graph[node].waited_s)), Remedy.FAIL
+
+
+def _cycle_of(graph: Mapping[_Node, Edges]) -> list[_Node]:
+    nodes: dict[Hashable, _Node] = {node: node for node in graph}
+    return find_cycle({node: [nodes[one] for one in edges.holders if one in nodes] for node, edges in graph.items()})
+
+
+def find_cycle(waits: dict[_Node, list[_Node]]) -> list[_Node]:
+    """Return nodes of which each waits for the one before, and the last is the first; or nothing."""
+    try:
+        TopologicalSorter(waits).prepare()
+    except CycleError as error:
+        return list(error.args[1])
+    return []

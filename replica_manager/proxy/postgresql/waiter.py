@@ -1,0 +1,243 @@
+"""Lets a step wait for the turn, the rounds, readers or a lock, and says for whom it waits (T7, T8, C10)."""
+
+import asyncio
+import math
+import re
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+
+from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.kinds import ToServer
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, PROBE, Reply
+from exec_wrapper.protocol.sql.wire import SqlError, message
+from replica_manager.proxy.postgresql.deadlocks import Awaited, Edges, Remedy
+from replica_manager.proxy.postgresql.phases import Phase
+from replica_manager.proxy.postgresql.round_queue import Entry
+from replica_manager.proxy.postgresql.steps import Step
+from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
+from replica_manager.proxy.postgresql.waiting import DEADLOCK, Wait
+
+NO_CLIENT = 0
+"""The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
+_MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
+"""Only a hint, which saves time."""
+_Blockers = Callable[[], tuple[Awaited, Sequence[Hashable]]]
+
+
+class Waiter:
+    """The waits of one step. Each raises `SqlError` when a limit has passed, or the step is a deadlock's victim."""
+
+    def __init__(self, transaction: Transaction, step: Step, *, only_ends: bool) -> None:
+        self._own, self._step, self._shared = transaction, step, transaction.shared
+        self._turn, self._limits = self._shared.turn, self._shared.limits
+        is_limited = not only_ends and (transaction.status != ABORTED or len(step.executed) > 1)
+        self.wait = Wait(transaction.timeouts, self._limits, self._shared.now_s, is_limited=is_limited)
+        self.entry: Entry | None = None
+        """While the rounds have the step."""
+        self._blockers: _Blockers | None = None
+
+    # ── the wait-for graph ──
+
+    @contextmanager
+    def _waiting(self, blockers: _Blockers) -> Iterator[None]:
+        self._blockers = blockers
+        self._shared.waits.add(self._own, self)
+        try:
+            yield
+        finally:
+            self._shared.waits.remove(self._own)
+            self._blockers = None
+
+    def edges(self) -> Edges | None:
+        """See `Waiting`."""
+        if self._blockers is None or self.wait.interruption:
+            return None
+        own, waited_s = self._own, self._shared.now_s() - self.wait.started_s
+        can_give_way = (own.may_be_member or own.pin is not None) and not own.has_locks
+        return Edges(*self._blockers(), waited_s, can_give_way)
+
+    def apply(self, remedy: Remedy) -> None:
+        """See `Waiting`."""
+        if remedy is Remedy.FAIL:
+            self.wait.interruption = DEADLOCK()
+        elif self.entry is not None:
+            self._shared.rounds.displace(self.entry)
+        else:
+            self._own.release()
+            self._own.unpin()
+
+    def _holders_of(self, lock: str) -> list[Hashable]:
+        """An older image does not name the lock. That makes no difference if all holders wait for such locks."""
+        shared, process_id = self._shared, self._own.process_id
+        holders = shared.locks.holders(lock, process_id) if lock else shared.locks.all_holders() - {process_id}
+        found = [one for one in shared.waits.transactions if one.process_id in holders]
+        is_certain = lock or sum(one.awaited_lock == "advisory" for one in found) == len(holders)
+        return [*found] if is_certain else []
+
+    def _holders_of_turn(self, *, is_for_round: bool) -> Sequence[Hashable]:
+        holder, rounds = self._turn.holder, self._shared.rounds
+        if holder is rounds:
+            return rounds.writers if rounds.is_draining or not is_for_round else []
+        passes_it_on = isinstance(holder, Transaction) and holder.can_pass_turn
+        return [] if holder is self._own or passes_it_on else [holder]
+
+    def _blockers_in_rounds(self) -> tuple[Awaited, Sequence[Hashable]]:
+        entry = self.entry
+        assert entry is not None
+        if entry.is_decided:
+            return Awaited.ROW, []
+        if entry.awaited and not entry.is_due:
+            return Awaited.LOCK, self._holders_of(entry.awaited)
+        return self._shared.rounds.blockers(entry)
+
+    # ── the turn and the rounds ──
+
+    async def await_round(self, entry: Entry) -> Reply:
+        """Return the answer of the rounds."""
+        rounds = self._shared.rounds
+        try:
+            given = rounds.admit(entry)
+            if not given.done() and (reply := await self._await(given, is_for_round=True)):
+                return reply
+            self.entry = entry
+            with self._waiting(self._blockers_in_rounds):
+                return await rounds.submit(entry)
+        finally:
+            self.entry = None
+            rounds.withdraw(entry)
+
+    async def await_turn(self, may_pass: Callable[[], bool] | None = None) -> Reply | None:
+        """Return the reply to a step that does not need the turn after all (T8)."""
+        given = self._turn.take(self._own)
+        if not given.done():
+            return await self._await(given, may_pass)
+        if self._own.seen_locks != self._shared.locks.version:
+            self._own.renew_step(self._step.data)
+        return None
+
+    async def _await(
+        self, given: asyncio.Future[None], may_pass: Callable[[], bool] | None = None, *, is_for_round: bool = False
+    ) -> Reply | None:
+        own, turn, wait = self._own, self._turn, self.wait
+        is_probed, own.awaited_lock = not own.state.image.has_probes, "transactionid"
+
+        def is_over() -> bool:
+            return given.done() or bool(may_pass and may_pass())
+
+        def blockers() -> tuple[Awaited, Sequence[Hashable]]:
+            is_stuck = is_probed and not is_over() and (may_pass is None or turn.is_slow)
+            return Awaited.PLACE, self._holders_of_turn(is_for_round=is_for_round) if is_stuck else []
+
+        try:
+            with self._waiting(blockers):
+                while not is_over():
+                    await asyncio.wait([given], timeout=self._limits.check_s)
+                    if is_over():
+                        break
+                    if not is_probed and self._is_probe_due():
+                        if (reply := await self._probe_in_time(may_stage=not is_for_round)) is not None:
+                            return reply
+                        is_probed = True
+                    if not given.done() and (error := wait.error(turn.held_s)):
+                        raise error
+        finally:
+            given.cancel()
+            own.awaited_lock = ""
+        own.renew_step(self._step.data)
+        return None
+
+    # ── readers and locks ──
+
+    async def await_readers(self, limit_s: float) -> bool:
+        """Return whether the readers of this moment have ended within the limit."""
+        own, pins, started_s = self._own, self._shared.pins, self._shared.now_s()
+        is_probed, awaited, own.awaited_lock = not own.state.image.has_probes, pins.users(), "relation"
+        with self._waiting(lambda: (Awaited.PLACE, pins.readers_among(awaited) if limit_s == math.inf else [])):
+            while awaited and own.known.phase is not Phase.LOST:
+                if (waited_s := self._shared.now_s() - started_s) > limit_s:
+                    return False
+                if waited_s > self._limits.check_s and not is_probed:
+                    is_probed = True
+                    await self._probe_apart()
+                if waited_s > self._limits.check_s and (error := self.wait.error(waited_s)):
+                    raise error
+                await pins.await_change(is_urgent=own.process_id != NO_CLIENT)
+                if not (awaited := awaited & pins.users()):
+                    own.renew_step(self._step.data)
+        own.awaited_lock = ""
+        return True
+
+    async def await_unlock(self, lock: str) -> None:
+        """Wait until an advisory lock is free. Without its name, wait until any of them changes."""
+        own, locks, version = self._own, self._shared.locks, self._own.seen_locks
+        if own.status == requests.COPYING or not own.transcript.drop_step():
+            raise SqlError("55P03", "COPY or a large statement cannot wait for a lock here; take the lock before it")
+        if not own.has_locks:
+            own.give_way()
+        own.begin_step(self._step.data)
+        own.idle_since_s, own.awaited_lock = self._shared.now_s(), "advisory"
+
+        def is_held() -> bool:
+            return version == locks.version or bool(lock and locks.holders(lock, own.process_id))
+
+        with self._waiting(lambda: (Awaited.LOCK, self._holders_of(lock) if is_held() else [])):
+            while not (error := self.wait.error(math.inf)) and is_held():
+                await locks.change_after(locks.version, self._limits.check_s)
+        own.idle_since_s, own.awaited_lock = None, ""
+        if error:
+            raise error
+
+    # ── probes ──
+
+    def _is_probe_due(self) -> bool:
+        held_s = self._turn.held_s
+        return held_s > self._limits.patience_s or bool(
+            self.wait.error(held_s) or _MAY_LIMIT_WAIT.search(self._step.data)
+        )
+
+    async def _probe_in_time(self, *, may_stage: bool) -> Reply | None:
+        limit = asyncio.create_task(self._limit_probe())
+        try:
+            return await self._probe(may_stage=may_stage)
+        finally:
+            limit.cancel()
+
+    async def _limit_probe(self) -> None:
+        """A probe may be queued behind the statement that it waits for."""
+        while True:
+            await asyncio.sleep(self._limits.grace_s)
+            if self._is_turn_in_use and (error := self.wait.error(self._turn.held_s)):
+                self._own.cancel_step(error)
+
+    @property
+    def _is_turn_in_use(self) -> bool:
+        holder = self._turn.holder
+        return holder is not None and holder is not self._own and holder.is_executing
+
+    async def _probe_apart(self) -> None:
+        if len(self._step.data) <= self._limits.step_bytes and self._own.status != requests.COPYING:
+            reply = await run_apart(self._own, message(ToServer.QUERY, b"BEGIN\0") + self._step.data, PROBE)
+            self.wait.record(reply, is_complete=False)
+
+    async def _probe(self, *, may_stage: bool) -> Reply | None:
+        """Execute a step until it uses a table, and note its limits there. Return its reply if it uses none."""
+        own, step = self._own, self._step
+        if len(step.data) > self._limits.step_bytes or not own.renew_step(step.data):
+            return None
+        has_other_state = own.pin or (own.transcript.writes and own.transcript.has_begun)
+        if has_other_state or (own.transcript.needs_staging and not may_stage):
+            await self._probe_apart()
+            return None
+        reply, _ = await self._shared.cell.execute(await own.request(PROBE))
+        if reply.status not in (IDLE, IN_BLOCK):
+            self.wait.record(reply)
+            return reply if reply.status == requests.LOCKED else None
+        if (own.seen_locks != self._shared.locks.version or self._is_turn_in_use) and takes_lock(reply):
+            return None
+        is_valid = "timeouts" in reply.facts and "pages" not in reply.facts and not own.transcript.writes
+        return reply if is_valid and not any(one.may_write for one in step.executed) else None
+
+
+def takes_lock(reply: Reply) -> bool:
+    """Return whether a step has taken an advisory lock."""
+    return any("unlock" not in call for call in reply.facts.get("locks", ()))
