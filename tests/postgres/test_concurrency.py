@@ -216,8 +216,8 @@ def test_an_unknown_outcome_ends_only_the_session_that_was_committing(replicas, 
     monkeypatch.setattr(replicas, "_order", lose_reply)
     with pytest.raises(psycopg.OperationalError, match="may have committed"):
         committer.execute("COMMIT")
-    writer.execute("COMMIT")
     assert sqlstate(locker, "COMMIT") == "40001"
+    writer.execute("COMMIT")
     assert value(writer, ALL) == [has_effect, 1, 0]
 
 

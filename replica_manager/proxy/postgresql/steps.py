@@ -83,6 +83,7 @@ class Step:
     def is_plain(self, reply: Reply, first: int = 0) -> bool:
         """Return whether its statements, from the `first` on, have proved to be queries without an effect."""
         has_effect = "is_stateful" in reply.facts or reply.facts.get("has_cursors") or reply.status != requests.IN_BLOCK
+        has_effect = has_effect or any("xact" in call for call in reply.facts.get("locks", ()))  # for `xact_locks`
         is_suspended = self.keeps_portals and (
             "has_read" not in reply.facts or "pages" in reply.facts or _SUSPENDED in reply.output
         )
