@@ -182,8 +182,8 @@ def test_after_a_management_command_only_unaffected_transactions_continue(replic
     assert not head(replicas).starts
     assert (value(reader, ALL), sqlstate(outdated_reader, ALL)) == ([0, 1, 0], "40001")
     reader.execute("COMMIT")
+    assert [sqlstate(one, "COMMIT") for one in (locker, outdated_writer, drawer)] == ["40001"] * 3
     writer.execute("COMMIT")
-    assert [sqlstate(one, "COMMIT") for one in (outdated_writer, locker, drawer)] == ["40001"] * 3
     assert value(other, ALL) == [1, 1, 0]
 
 
