@@ -1,6 +1,17 @@
-"""A seeded check of backups and restores, with real cells of processes and real restic.
+"""A seeded check of everything that an operator does to the state of a cell, or of a primary and its standby.
 
-It keeps its own record of every acknowledged write, and uses only the commands, so it also runs on release 0.3.0.
+`steps` draws commands and mishaps in any order. `rules` takes them, and compares the outcome with the checker's own
+`record`. It works on `real` cells of processes, through the command line, and on `simulated` ones.
+
+O1  The last copy of an acknowledged write is given up only with a flag that names that loss. If a hint has advised the
+    flag, its message must have named a loss too.
+O2  What a command or the status says about who serves, what is copied and what is lost agrees with the record.
+O3  A refused command changes nothing.
+O4  A planned switch leaves one cell serving.
+O5  A cell that has had a state never starts empty without being told to.
+O6  A stopped cell starts and a standby catches up, unless a cell has crashed or has lost members or files.
+
+Some real seeds begin with the steps in `repository`, which need restic:
 
 R1  A restore gives exactly the recorded state at its target, or refuses with a message.
 R2  If `spare backup --verify` passes, a machine that has never seen the repository can restore this cell.
@@ -8,6 +19,7 @@ R3  When a fault has ended, or after damage, at most two backups make the cell's
 R4  Without a fault, every point since the last backup can be restored.
 R5  Every command ends.
 
-    python -m tests.restores --minutes 30    # new seeds
-    python -m tests.restores --seed N        # one seed
+    python -m tests.restores --seeds 10000   # new simulated seeds
+    python -m tests.restores --minutes 30    # new seeds on real cells
+    python -m tests.restores --seed N        # one seed on real cells
 """

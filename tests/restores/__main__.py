@@ -1,24 +1,32 @@
-"""Runs seeds of the check of restores, and stops at the first that fails."""
+"""Runs seeds on real or simulated cells, and stops at the first that fails."""
 
 import argparse
+import itertools
 import secrets
 import time
+from collections import Counter
 
-from tests.restores.checker import MODES, STEPS, check
+from tests.restores.checker import MODES, check
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.restores", description=__doc__)
-    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed; by default new")
-    parser.add_argument("--minutes", type=float, default=0, help="begin further seeds for so long")
+    parser.add_argument("--first", "--seed", type=int, default=secrets.randbelow(10**9), help="by default a new seed")
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--minutes", type=float, default=0, help="begin further seeds on real cells for so long")
+    length.add_argument("--seeds", type=int, default=0, help="simulate so many seeds instead")
     parser.add_argument("--mode", choices=MODES, default="", help="instead of the mode that a seed draws")
-    parser.add_argument("--steps", choices=STEPS, nargs="+", default=(), help="instead of the steps that it draws")
-    options = parser.parse_args()
-    seed, end_s = options.seed, time.monotonic() + 60 * options.minutes
-    while seed == options.seed or time.monotonic() < end_s:
-        check(seed, options.mode, options.steps)
-        seed += 1
-    print(f"seeds {options.seed} to {seed - 1} have passed")
+    parser.add_argument("--steps", default="", help="instead of the steps that it draws: 'a: cell up; a: write'")
+    options, run, counts = parser.parse_args(), check, Counter[str]()
+    if options.seeds:
+        from tests.restores.simulated.run import simulate as run  # Earlier releases lack what this imports.
+    end_s = time.monotonic() + 60 * options.minutes
+    for seed in itertools.count(options.first):
+        counts += run(seed, options.mode, [one.strip() for one in options.steps.split(";") if one])
+        if seed + 1 >= options.first + options.seeds and time.monotonic() >= end_s:
+            break
+    print(*(f"{count:8} {name}" for name, count in sorted(counts.items())), sep="\n")
+    print(f"seeds {options.first} to {seed} have passed")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A list of all requests. A reply has the request's sequence number and agreed time."""
+"""A list of all requests. A reply has the request's sequence number and agreed time, the cell, and the list."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -7,9 +7,21 @@ from exec_wrapper.service_adapter import Outcome, RequestContext
 from tests.operations.rewinding_service import ListAdapter
 
 
+def request_for(name: str) -> bytes:
+    """The brackets let the checker find a write in any file."""
+    return f"<<<{name}>>>".encode()
+
+
+def name_in(item: str) -> str:
+    return bytes.fromhex(item[:64])[3:].partition(b">>>")[0].decode()
+
+
 class StampingAdapter(ListAdapter):
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        return Outcome(b"%d %d" % (context.sequence, context.timestamp_us), super().execute(request, context).update)
+        update = super().execute(request, context).update
+        cell = next(one.parent.name for one in self._file.parents if one.name == "state")
+        names = " ".join(name_in(item) for _, item in self._items)
+        return Outcome(f"{context.sequence} {context.timestamp_us} {cell} {names}".encode(), update)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         (data,) = super().take_state(point, state_format, part_bytes_max)

@@ -1,44 +1,18 @@
-"""A cell with its operator's machine, and the record of what it has acknowledged."""
+"""A cell with its operator's machine."""
 
 import json
 import sys
-from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import NamedTuple
 
 from click.testing import CliRunner, Result
 
 from replica_manager.cli.root import spare
 from replica_manager.lab.cell import LocalCell, write_config
 from replica_manager.records.state_files.state_disk import OpenStateFile
-from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
+from tests.operations.live_cell import COMMAND, REPOSITORY, UNSUPERVISED, LiveCell
+from tests.restores.record import History, Write
+from tests.restores.service import name_in, request_for
 from tests.restores.vault import Vault
-
-
-class Write(NamedTuple):
-    name: str
-    sequence: int
-    time_us: int
-
-    @property
-    def moment(self) -> str:
-        return (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=self.time_us)).isoformat()
-
-
-@dataclass
-class History:
-    imported: list[str] = field(default_factory=list)
-    writes: list[Write] = field(default_factory=list)
-    archived_count: int = 0
-    """At least so many of the writes have reached the repository."""
-
-    def state(self, count: int | None = None) -> list[str]:
-        return [*self.imported, *(one.name for one in self.writes[:count])]
-
-    def ends(self) -> list[list[str]]:
-        """Return the states at which the archive may end."""
-        return [self.state(count) for count in range(self.archived_count, len(self.writes) + 1)]
 
 
 class Site(LiveCell):
@@ -46,7 +20,14 @@ class Site(LiveCell):
         command = COMMAND.format(python=sys.executable, service="tests.restores.service")
         lines = command.replace("[", f'["env", "PYTHONPATH={REPOSITORY}", ', 1) + f'determinism = "{determinism}"\n'
         backup = f'[backup]\nrepository = "{vault.url}"\narchive_interval_s = 1\nkeep_last = 4\n'
-        super().__init__(directory, rest=backup, service_lines=lines, crash_ms=30_000, mode=mode)
+        super().__init__(
+            directory,
+            UNSUPERVISED,
+            backup + "[standby]\nlag_alarm_s = 3\n",
+            service_lines=lines,
+            crash_ms=15_000,
+            mode=mode,
+        )
         text = "fault_injection = true\n" * (mode == "spare") + self.file.read_text().replace('"ops-', f'"{prefix}-')
         LocalCell.__init__(self, write_config(self.file, text))
         vault.write_keys(directory)
@@ -67,8 +48,8 @@ class Site(LiveCell):
         return done
 
     def write(self, name: str, filler: bytes = b"") -> None:
-        (reply,) = self.send(b"%s %s" % (name.encode(), filler))
-        self.history.writes.append(Write(name, *map(int, reply.split())))
+        (reply,) = self.send(request_for(name) + filler)
+        self.history.writes.append(Write(name, *map(int, reply.split()[:2])))
 
     def restored(self, *words: str) -> tuple[list[str] | None, str]:
         """Return the names in the restored state, or None after a refusal, and the output."""
@@ -80,4 +61,4 @@ class Site(LiveCell):
         with OpenStateFile(path) as file:
             state = file.verify()
             items = json.loads(b"".join(map(state.part, range(state.part_count))))
-        return [bytes.fromhex(one).partition(b" ")[0].decode() for one in items], done.output
+        return [name_in(one) for one in items], done.output

@@ -1,22 +1,34 @@
-"""Fixed seeds of the check of restores."""
+"""Fixed seeds and directed sequences on real cells."""
 
 from itertools import product
 
 import pytest
 
 from replica_manager.state.backups import restic
-from tests.restores.checker import MODES, STEPS, check
+from tests.restores.checker import MODES, check
+from tests.restores.mishaps import MISHAPS
+from tests.restores.repository import STEPS
 from tests.tiers import release, sample
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 EACH_STEP_ONCE = [("pbft", 0), ("rebft", 1), ("spare", 2), ("spare", 3)]
 """Part 2 has the step `wrong_clock`, which changes the clocks only in the mode `spare`."""
 
 
+@pytest.mark.parametrize("name", sample(MISHAPS, keep=["standby_emptied"]))
+def test_a_mishap_breaks_no_rule(name: str) -> None:
+    mode, steps = MISHAPS[name]
+    counts = check(0, mode, steps.split("; "))
+    assert counts["writes acknowledged"]
+    assert counts["standby create: done"] >= steps.count("standby create")
+
+
+@pytest.mark.long
 def test_a_restore_is_exact_after_files_were_put_back() -> None:
     check(1, "spare", ["put_back"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "part"), sample(product(MODES, range(4)), keep=EACH_STEP_ONCE, rest=release))
 def test_a_restore_is_exact_or_refused_after_every_kind_of_step(mode: str, part: int, monkeypatch) -> None:
     if "lock" in STEPS[part::4]:  # no wait would outlast that lock

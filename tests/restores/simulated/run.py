@@ -1,0 +1,38 @@
+"""Runs one simulated seed, and shortens it if it fails."""
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+
+from tests.restores.rules import Checker
+from tests.restores.simulated.world import SimulatedWorld
+from tests.restores.steps import Step, drawn_steps
+
+
+def simulate(seed: int, mode: str = "", steps: Sequence[str] = ()) -> Counter[str]:
+    """The seed chooses the mode and the steps unless they are given."""
+    draw = random.Random(seed)
+    drawn, on_hosts, count = draw.choice(("spare", "pbft")), draw.random() < 0.25, draw.choice((10, 20, 40))
+    mode, on_hosts = mode or drawn, any("deploy" in one for one in steps) if steps else on_hosts
+
+    def attempt(given: list[Step] | None) -> tuple[Checker, str, list[str]]:
+        world, log = SimulatedWorld(random.Random(seed), is_byzantine=mode != "spare", on_hosts=on_hosts), []
+        checker = Checker(world, log.append)
+        plan = drawn_steps(draw, checker.cells, count, can_wait=mode != "spare", on_hosts=on_hosts)
+        try:
+            for step in plan if given is None else given:
+                checker.take(step)
+        except AssertionError as error:
+            return checker, str(error) or repr(error), log
+        return checker, "", log
+
+    checker, failure, log = attempt(list(map(Step.parse, steps)) or None)
+    if not failure:
+        return checker.counts
+    for width in (8, 3, 1, 2, 1):
+        for index in reversed(range(len(checker.taken))):
+            shorter = attempt(checker.taken[:index] + checker.taken[index + width :])
+            if shorter[1][:12] == failure[:12]:
+                checker, failure, log = shorter
+    again = f"--seeds 1 --first {seed} --mode {mode} --steps '{'; '.join(map(str, checker.taken))}'"
+    raise AssertionError("\n".join((failure, again, *log)))
