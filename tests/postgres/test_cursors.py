@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.postgres.conftest import sqlstate, value
+from tests.postgres.conftest import rows, sqlstate, value
 
 pytestmark = pytest.mark.db
 
@@ -40,3 +40,15 @@ def test_a_held_cursor_fails_rather_than_give_rows_of_another_format_or_cursor(d
         assert sqlstate(db, f"FETCH {cursor}") == "0A000"
         db.execute("ROLLBACK")
     assert str(value(db, "FETCH c")) == "2020-01-02"
+
+
+def test_the_views_of_a_session_include_what_the_proxy_keeps(connect):
+    db = connect()
+    db.execute("DECLARE held CURSOR WITH HOLD FOR SELECT 1; PREPARE own AS SELECT 1")
+    db.pgconn.prepare(b"driver", b"SELECT $1::int")
+    db.execute("BEGIN; DECLARE open CURSOR FOR SELECT 1")
+    assert rows(db, "SELECT name, is_holdable FROM pg_cursors ORDER BY 1") == [("held", True), ("open", False)]
+    assert rows(db, "SELECT name, parameter_types::text, from_sql FROM pg_prepared_statements ORDER BY 1") == [
+        ("driver", "{integer}", False),
+        ("own", "{}", True),
+    ]

@@ -71,7 +71,7 @@ def test_waits_and_timeouts_disturb_no_cursor(sessions, threads):
     run(other, BUMP(1), "BEGIN", BUMP(3))
     run(slow, "BEGIN", BUMP(2), "SAVEPOINT a")
     assert sqlstate(slow, f"{BUMP(2)}; SET LOCAL statement_timeout = 50; SELECT pg_sleep(600)") == "57014"
-    run(slow, "ROLLBACK TO a", "COMMIT")
+    run(slow, "ROLLBACK TO a", "TABLE pg_stat_activity", "COMMIT")
     waiting = threads.submit(batch.execute, BUMP(3))
     await_lock_wait(slow)
     other.execute("COMMIT")

@@ -195,3 +195,19 @@ def test_a_prepare_that_has_not_run_does_not_replace_one_of_the_same_query(db):
         db.execute("DEALLOCATE q")
     db.execute("PREPARE q AS SELECT 1; DEALLOCATE q; PREPARE q AS SELECT 2")
     assert value(db, "EXECUTE q") == 2
+
+
+@pytest.mark.long
+def test_a_session_keeps_the_defaults_of_its_login(replicas, db):
+    show = "SELECT current_setting(unnest('{search_path, default_transaction_isolation, work_mem, TimeZone}'::text[]))"
+    usual, changed = rows(db, show), [('"a b", "c\\"',), ("serializable",), ("5MB",), ("Asia/Tokyo",)]
+    db.execute("""ALTER DATABASE app SET search_path = 'a b', 'c\\'; ALTER DATABASE app SET TimeZone = 'Asia/Dubai';
+        ALTER ROLE app SET TimeZone = 'Asia/Tokyo'; ALTER DATABASE app SET work_mem = '9MB';
+        ALTER ROLE app SET default_transaction_isolation = serializable""")
+    with replicas.connect(options="-c work_mem=5MB -c post_auth_delay=2000") as later:
+        replicas.do(replicas.rotate)
+        replicas.do(replicas.restart)
+        assert (rows(db, show), rows(later, show)) == (usual, changed)
+        db.execute("ALTER DATABASE app RESET ALL; ALTER ROLE app RESET ALL")
+        later.execute("RESET ALL")
+        assert (rows(db, show), rows(later, show)) == (usual, changed)

@@ -17,7 +17,8 @@ from typing import Any, Callable, Container, Deque, Dict, Iterable, List, NamedT
 from exec_wrapper.adapters.shim import Shim, SqlFields
 from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.reports import TransactionLocks
-from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Result
+from exec_wrapper.adapters.sql.results import CHANGED_RESULT, Repeat, Result
+from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
@@ -67,7 +68,7 @@ class Backend:
 
     def __init__(self, lane: Lane, socket_directory: str, limits: Limits, revision: int) -> None:
         self.lane, self.limits, self.revision = lane, limits, revision
-        self.interruption: Optional[SqlError] = None
+        self.interruption: Optional[Exception] = None
         """Why the running step is being stopped."""
         self._interrupted_s, self._status, self._locks = 0.0, requests.IDLE, TransactionLocks()
         self.session = b""
@@ -86,6 +87,7 @@ class Backend:
         self._is_skipping = False
         """After an error, the server ignores all messages until a Sync."""
         self._parameters: Dict[bytes, bytes] = {}
+        self._defaults: Dict[str, str] = {}
         self._portals: Dict[bytes, bytes] = {}
         self._parsed = self._description = self._parameter_types = b""
         self._statement_index = 0
@@ -94,11 +96,15 @@ class Backend:
         self._may_have_redefined = False
         """The open transaction may have changed what names refer to, so `_unchanged` does not apply."""
 
-    def connect(self, session: bytes, database: str, temporary_schemas: Container[int], user: str = "") -> None:
-        """Log in, as `user` if that is given, and restore a session. Raises `SqlError` if the server refuses that."""
+    def connect(self, session: bytes, database: str, temporary_schemas: Container[int], roles: Roles) -> None:
+        """Log in, and restore a session. Raises `SqlError` if the server refuses that."""
         parameters, setup, self.temporary_schema = json.loads(session)
         parameters.pop(requests.OPTIONS, None)
-        parameters["user"] = user or parameters["user"]
+        defaults = parameters.pop(requests.DEFAULTS, None)
+        if role := requests.options_of(session).role:
+            parameters["user"], self._defaults = roles.name_of(role), roles.defaults_of(role)
+            if defaults and self.revision > 1 and (options := roles.restoring_options(role, json.loads(defaults))):
+                parameters["options"] = options + parameters.get("options", "")
         if parameters["database"] != database:
             raise SqlError("3D000", 'database "%s" does not exist; use "%s"' % (parameters["database"], database))
         if self.temporary_schema and self.temporary_schema not in temporary_schemas:
@@ -164,8 +170,10 @@ class Backend:
         fields = self.lane.sql
         return fields.temporary_schema == self.temporary_schema and not fields.effects & SqlFields.MARKED_TEMPORARY
 
-    def interrupt(self, error: SqlError) -> None:
-        """In `on_wait`, make the step of a round fail and keep its connection. Raises the error if that takes long."""
+    def interrupt(self, error: Exception) -> None:
+        """Stop the running step. In a round, try to keep the connection. Otherwise, raise the error."""
+        if self.lane.sql.sharing != requests.IN_ROUND or self.revision < 2:
+            raise error
         if self.interruption is None:
             self.interruption, self._interrupted_s = error, time.monotonic()
         elif time.monotonic() > self._interrupted_s + self.limits.interrupt_s:
@@ -246,6 +254,8 @@ class Backend:
                 self.set_context(body)
             elif kind == requests.GREET:
                 result.output.write(b"".join(sorted(self._parameters.values())))
+                if self.revision > 1 and self.lane.sql.is_probe:
+                    result.facts["defaults"] = self._defaults
             else:
                 self._forward(kind, body)
         self._exchange()
@@ -380,7 +390,10 @@ class Backend:
         elif kind != ToClient.NOTIFICATION:
             if kind == ToClient.ERROR and self.interruption and self._awaited[0][:2] == (ToServer.QUERY, False):
                 raise self.interruption  # It has hit a statement of `queue`, so the step has no savepoint.
-            self._result.add_report(kind, body)
+            try:
+                self._result.add_report(kind, body)
+            except Repeat as repeat:
+                self.interrupt(repeat)
             if kind == ToClient.ERROR and self._awaited and self._awaited[0][0] != ToServer.QUERY:
                 while self._awaited and self._awaited[0][0] != ToServer.SYNC:
                     self._awaited.popleft()

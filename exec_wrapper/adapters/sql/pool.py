@@ -10,7 +10,6 @@ from exec_wrapper.adapters.sql.backend import Backend, Lane
 from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.server import CLIENT_CONNECTIONS_MAX
 from exec_wrapper.protocol.description import Description
-from exec_wrapper.protocol.sql.requests import options_of
 from exec_wrapper.protocol.sql.wire import SqlError
 
 if TYPE_CHECKING:
@@ -50,8 +49,7 @@ class Pool:
             backend.lane.shim.set_access(READ_ONLY)
             backend.lane.sql.begin_transaction()
             backend.on_wait = lambda: watch(backend)
-            user = self._roles.name_of(role) if (role := options_of(session).role) else ""
-            backend.connect(session, self._store.database, self._store.schema.temporary_schemas, user)
+            backend.connect(session, self._store.database, self._store.schema.temporary_schemas, self._roles)
         except BaseException:
             self.close(backend)
             raise

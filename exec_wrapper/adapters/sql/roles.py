@@ -1,6 +1,7 @@
 """The roles of the replicated state. A replica knows them even while its database is ahead of that state."""
 
-from typing import TYPE_CHECKING, Dict, List, Tuple
+import re
+from typing import TYPE_CHECKING, Any, Dict, List, Tuple
 
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.wire import SqlError
@@ -12,6 +13,13 @@ _ROLES = """
     SELECT oid, rolname, CASE WHEN rolcanlogin AND NOT rolsuper AND rolpassword ^@ 'SCRAM' THEN rolpassword END,
         date_part('epoch', coalesce(rolvaliduntil, 'infinity')) FROM pg_authid
 """
+# A later row takes precedence. The settings of root are the server's own; see `pin_settings`.
+_DEFAULTS = """
+    SELECT setrole, lower(option_name COLLATE "C"), option_value, coalesce(
+        (SELECT reset_val FROM pg_settings WHERE name = option_name), CASE option_name WHEN 'role' THEN 'none' END, '')
+    FROM pg_db_role_setting, pg_options_to_table(setconfig) WHERE setdatabase IN (0, 5)
+    AND setrole NOT IN (SELECT oid FROM pg_authid WHERE rolsuper) ORDER BY setrole, setdatabase
+"""
 
 
 class Roles:
@@ -22,13 +30,14 @@ class Roles:
         self._names: Dict[int, str] = {}
         self._logins: Dict[bytes, Tuple[int, str, float]] = {}
         self._schemas: List[int] = []
+        self._defaults: List[Tuple[Any, ...]] = []
 
     def refresh(self) -> None:
         """Call this before each request. Several lanes may do so at once."""
         store = self._store
         if self._version != store.schema.connection_version and store.ahead is None:
             with store.own_session() as session:
-                rows = session.query(_ROLES)
+                rows, self._defaults = session.query(_ROLES), session.query(_DEFAULTS)
             self._names = {oid: name for oid, name, _, _ in rows}
             self._logins = {name.encode(): (oid, verifier, end_s) for oid, name, verifier, end_s in rows if verifier}
             self._schemas, self._version = store.schema.temporary_schemas, store.schema.connection_version
@@ -41,6 +50,16 @@ class Roles:
         window = {"has_pins": True} if not self._store.staging.hold and self._store.window.head.pins else {}
         revision = {"revision": self._store.staging.revision} if self._store.staging.revision > 1 else {}
         return Reply(output=verifier.encode(), facts={"schemas": self._schemas, "role": oid} | window | revision)
+
+    def defaults_of(self, oid: int) -> Dict[str, str]:
+        """Return the settings that ALTER DATABASE and ALTER ROLE give to a new session of a role."""
+        return {name: value for role, name, value, _ in self._defaults if role in (0, oid)}
+
+    def restoring_options(self, oid: int, at_login: Dict[str, str]) -> str:
+        """Return the options with which a new connection has the defaults that its session had at its login."""
+        wanted = {name: of_server for role, name, _, of_server in self._defaults if role in (0, oid)} | at_login
+        changed = sorted(wanted.items() - self.defaults_of(oid).items())
+        return "".join("-c %s " % re.sub(r"[\s\\]", r"\\\g<0>", "%s=%s" % one) for one in changed)
 
     def name_of(self, oid: int) -> str:
         """Return the current name of a session's role. Raises `SqlError` if the role is gone."""

@@ -61,15 +61,14 @@ class Transaction:
         reserves, self._timed_since_s, digests = options_of(request.session).reserves, 0, [b""]
 
         def check() -> None:
+            if backend.interruption:
+                backend.interrupt(backend.interruption)
+                return
             try:
-                if backend.interruption:
-                    raise backend.interruption
                 watch(backend)
                 if self.offset == end and is_timed and not reserves:  # The earlier steps have been in time once.
                     self._check_timeouts()
             except SqlError as error:
-                if request.sharing != requests.IN_ROUND or backend.revision < 2:
-                    raise
                 backend.interrupt(error)
 
         def step() -> _Messages:

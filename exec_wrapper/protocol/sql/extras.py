@@ -15,10 +15,10 @@ SIGNAL = b"!"
 PLAN = b"?"
 """Stands for the rows of EXPLAIN, and has the key with which `LOOK_UP` finds them."""
 
-INPUTS = ACTIVITY, CHANNELS, SIZES, PROXY = b"A", b"C", b"S", b"P"
+INPUTS = ACTIVITY, CHANNELS, SIZES, PROXY, CURSORS, STATEMENTS = b"A", b"C", b"S", b"P", b"U", b"R"
 """As the status of a reply: the step had no effect, and the proxy repeats it with this input in its context.
 
-A replica asks for `PROXY` only if the context has the key `revision`."""
+A replica asks for the last three only if the context has the key `revision`."""
 LOOK_UP = b"?"
 """The action of an unvoted read. Its tail is `SIZES` or the key of a plan."""
 FOUND = b"HTTP/1.1 200 Unvoted\r\n"

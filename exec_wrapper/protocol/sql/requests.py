@@ -93,6 +93,8 @@ _encode_facts = json.JSONEncoder(sort_keys=True).encode
 OPTIONS = "_pq_.spare"
 """The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
 prefix. No client can choose its role with it, because the proxy of every release removes such names."""
+DEFAULTS = "_pq_.spare_defaults"
+"""Likewise, for the fact `defaults` of the session's greeting, as JSON."""
 Drawn = Tuple[int, str, str]
 """The OID of a sequence, and the arguments of `setval` for its states before and after some steps."""
 Reservation = Tuple[int, int, List[Drawn]]
@@ -214,6 +216,7 @@ class Reply(NamedTuple):
     drawn       with `Options.reserves`, or in a round: a `Drawn` for each sequence that was used
     role        for `VERIFIER`: the role's OID
     revision    for `VERIFIER`: that of the state, unless it is 1
+    defaults    for `GREET`: the settings of ALTER DATABASE and ALTER ROLE, which the session keeps
     progress    with `BUSY`: a text that changes while the large update is being staged
     setup       the statements that restore the session from now on
     schema      with `setup`: the OID of the session's temporary schema, or 0

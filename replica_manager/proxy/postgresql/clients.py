@@ -22,7 +22,7 @@ from replica_manager.proxy.postgresql import unvoted
 from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 from replica_manager.proxy.postgresql.notifications import Inbox, codec_of
 from replica_manager.proxy.postgresql.session import Answer, Session
-from replica_manager.proxy.postgresql.steps import Step
+from replica_manager.proxy.postgresql.steps import Step, Steps
 
 _STARTED_S = time.time()
 """A proxy loads this module when it starts."""
@@ -43,6 +43,7 @@ class Client:
         """`greeting` has the session's ParameterStatus messages."""
         self._clients, self._cell, self._session, self._writer = clients, cell, session, writer
         self._process_id, self._role = session.identity
+        self.steps = Steps(session.transaction.shared.limits)
         pairs = (body.decode(errors="replace").split("\0") for _, body in read_messages([greeting]))
         self._settings = self._login_settings = {pair[0]: pair[1] for pair in pairs}
         self._peer = writer.get_extra_info("peername") or (None, None)
@@ -176,6 +177,11 @@ class Client:
         if kind == extras.PROXY:
             usage = max(one._inbox.usage for one in self._clients.values())
             return json.dumps({"start time": _timestamp(_STARTED_S), "queue usage": usage}).encode()
+        if kind == extras.CURSORS:
+            traits = {"is_holdable": True, "is_scrollable": False}
+            return json.dumps([{"name": name.decode(), **traits} for name in self._session.held_cursors]).encode()
+        if kind == extras.STATEMENTS:
+            return json.dumps(self.steps.describe_prepared(codec_of(self._settings["client_encoding"]))).encode()
         if kind == extras.CHANNELS:
             return json.dumps([channel.decode() for channel in self._inbox.channels]).encode()
         return json.dumps([one._activity() for one in self._clients.values()]).encode()

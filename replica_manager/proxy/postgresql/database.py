@@ -145,7 +145,7 @@ class _Connection:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, client: Client
     ) -> None:
         self._reader, self._writer, self._session = reader, writer, session
-        self._steps = Steps(session.transaction.shared.limits)
+        self._steps = client.steps
         self._client, self._unread = client, bytearray()
         self._is_writing = False
 

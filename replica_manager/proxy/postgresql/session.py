@@ -70,6 +70,11 @@ class Session:
         return self.transaction.status
 
     @property
+    def held_cursors(self) -> Iterable[bytes]:
+        """The names of those that have outlived their transactions."""
+        return self._cursors.by_name
+
+    @property
     def temporary_schema(self) -> int:
         """Its OID, or 0."""
         return self._state.temporary_schema

@@ -5,7 +5,15 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql.extras import with_inputs
-from exec_wrapper.protocol.sql.requests import OPTIONS, REVISION, SESSION_BYTES_MAX, Options, Reservation, Timeouts
+from exec_wrapper.protocol.sql.requests import (
+    DEFAULTS,
+    OPTIONS,
+    REVISION,
+    SESSION_BYTES_MAX,
+    Options,
+    Reservation,
+    Timeouts,
+)
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
@@ -71,6 +79,9 @@ class SessionState:
 
     def record(self, facts: dict[str, Any]) -> None:
         """Take the facts of a reply that ends a transaction."""
+        if "defaults" in facts:
+            self._parameters[DEFAULTS] = json.dumps(facts["defaults"])
+            self.encoded = self.encode()
         if "setup" in facts:
             self._setup, self.temporary_schema = facts["setup"], facts["schema"]
             self.encoded = self.encode()

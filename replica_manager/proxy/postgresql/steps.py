@@ -4,6 +4,7 @@ A domain's connections serve many clients, so each step parses the statements th
 latest with its transaction, because only the end of a request can commit.
 """
 
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -150,6 +151,21 @@ class Steps:
             yield self._cut(last_kind, is_final=False)
         elif len(self._step.data) > (0 if kind == ToServer.FLUSH else self._limits.step_bytes):
             yield self._cut(ToServer.FLUSH, is_final=False)
+
+    def describe_prepared(self, codec: str) -> list[dict[str, object]]:
+        """Return rows of `pg_prepared_statements`. The types are known once a statement's Parse has been answered."""
+        return [
+            {
+                "name": name.decode(codec, "replace"),
+                "statement": one.text.decode(codec, "replace"),
+                "parameter_types": [oid for (oid,) in struct.iter_unpack(">I", one.parameter_types[2:])]
+                if one.signature
+                else None,
+                "from_sql": False,
+            }
+            for name, one in self._prepared.items()
+            if name
+        ]
 
     def finish(self, step: Step, reply: Reply) -> None:
         """Take note of a step's result."""

@@ -4,7 +4,7 @@
 
 enum { GET_ACTIVITY_OID = 2022, TERMINATE_BACKEND_OID = 2096, CANCEL_BACKEND_OID = 2171, LISTENING_CHANNELS_OID = 3035 };
 enum { QUERY_CANCELED = 5 | 7 << 6 | 1 << 18 | 4 << 24, USE_EXPECTED_COLUMNS = 1 };
-enum { START_TIME_OID = 2560, QUEUE_USAGE_OID = 3296 };
+enum { START_TIME_OID = 2560, QUEUE_USAGE_OID = 3296, PREPARED_STATEMENTS_OID = 2510, CURSORS_OID = 2511 };
 enum { NUMERIC_VALUE_OUT_OF_RANGE = 2 | 2 << 6 | 3 << 24 };
 struct set_result { int tag; void *context, *expected; int allowed_modes, mode, is_done; void *rows; };
 
@@ -39,12 +39,24 @@ static long ask_proxy(const char *field, const char *type) {
     return SERVER(int (*)(void), "SPI_finish")(), value;
 }
 
-static long return_rows(struct function_call *call, const char *function, const struct argument *process, int flags) {
-    SERVER(void (*)(void *, int), "InitMaterializedSRF")(call, flags);
-    const struct tuple_table *found = query_sessions(function, process);
+static long add_rows(struct function_call *call, const struct tuple_table *found) {
     for (uint64_t at = 0; at < found->count; at++)
         SERVER(void (*)(void *, void *), "tuplestore_puttuple")(((struct set_result *)call->result)->rows, found->rows[at]);
     return SERVER(int (*)(void), "SPI_finish")(), 0;
+}
+
+static long return_rows(struct function_call *call, const char *function, const struct argument *process, int flags) {
+    SERVER(void (*)(void *, int), "InitMaterializedSRF")(call, flags);
+    return add_rows(call, query_sessions(function, process));
+}
+
+/* Completes a view with the objects that the proxy keeps. A function cannot use those, so it does not see them. */
+static long complete_view(void *call, long (*own_rows)(void *), const char *view, char input) {
+    char statement[320];
+    own_rows(call);
+    sprintf(statement, "SELECT * FROM pg_catalog.jsonb_populate_recordset(NULL::pg_catalog.%s, CASE WHEN pg_catalog.jsonb_exists("
+            "pg_catalog.spare_context(), 'revision') THEN spare_capture.input('%c')::pg_catalog.jsonb END)", view, input);
+    return is_client_statement() ? add_rows(call, query_as_superuser(statement)) : 0;
 }
 
 static long signal_session(void *call, bool terminates, long wait_ms) {
@@ -67,6 +79,8 @@ static long on_get_activity(void *call) { return return_rows(call, "activity", a
 static long on_listening_channels(void *call) { return return_rows(call, "channels", NULL, USE_EXPECTED_COLUMNS); }
 static long on_start_time(void *call) { return ask_proxy("start time", "timestamptz"); }
 static long on_queue_usage(void *call) { return ask_proxy("queue usage", "float8"); }
+static long on_cursors(void *call) { return complete_view(call, EXPORTED("pg_cursor"), "pg_cursors", 'U'); }
+static long on_statements(void *call) { return complete_view(call, EXPORTED("pg_prepared_statement"), "pg_prepared_statements", 'R'); }
 static long on_cancel_backend(void *call) { return signal_session(call, false, 0); }
 static long on_terminate_backend(void *call) { return signal_session(call, true, arguments_of(call)[1].value); }
 
@@ -78,4 +92,6 @@ static void show_sessions_of_proxy(void) {
     if (page->revision < 2) return;
     replace_builtin(START_TIME_OID, on_start_time);
     replace_builtin(QUEUE_USAGE_OID, on_queue_usage);
+    replace_builtin(CURSORS_OID, on_cursors);
+    replace_builtin(PREPARED_STATEMENTS_OID, on_statements);
 }
