@@ -97,8 +97,8 @@ _SIGNING_KEY = re.compile(r"[0-9a-f]{64}\.key")
     "--state-dir",
     type=click.Path(file_okay=False, path_type=Path),
     help=(
-        "Keep the addresses of servers that have moved, or the cell's handovers, here.  [default: $STATE_DIRECTORY, "
-        "or ~/.local/state/spare]"
+        "Keep the addresses of servers that have moved, the cell's handovers and the identity of NFS clients here.  "
+        "[default: $STATE_DIRECTORY, or ~/.local/state/spare]"
     ),
 )
 @click.option(
@@ -537,7 +537,9 @@ def _parts(
             parts.append(PostgresSettings(sql, *options.postgres))
         if options.nfs and nfs:
             allowed = options.nfs.allowed or LOOPBACK_NETWORKS
-            parts.append(NfsSettings(nfs, options.nfs.key, allowed, config.byzantine.execution == "selective"))
+            is_selective = config.byzantine.execution == "selective"
+            # The name has no cell in it, because a mount outlasts the switch to a standby.
+            parts.append(NfsSettings(nfs, options.nfs.key, allowed, is_selective, options.state_dir / "nfs-clients"))
         yield http, framed, parts
 
 

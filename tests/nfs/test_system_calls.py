@@ -209,6 +209,15 @@ def test_a_listing_of_many_replies_has_each_name_once(client, options):
     run_on_new_mount(client, f"cmp <({names}) <(ls {directory}); rm -r {directory}", f"{options},rsize=8192")
 
 
+@pytest.mark.parametrize("options", ["rdirplus", "nordirplus"])
+def test_a_loop_that_recreates_each_file_meets_it_once(client, options):
+    directory = f"{MOUNT_POINT}/loop-{options}"
+    run_on_new_mount(client, f"mkdir {directory}; cd {directory}; seq -f %0250g 300 | xargs touch")
+    steps = "(os.remove(one), os.mknod(one)) for one in itertools.islice(os.scandir(), 900)"
+    script = f"cd {directory}; {PYTHON} -c 'import itertools, os; print(len([{steps}]), len(os.listdir()))'"
+    assert run_on_new_mount(client, script, f"{options},rsize=8192").split() == ["300", "300"]
+
+
 @contextmanager
 def falsifying(port, fault):
     """Yield the port of a relay that lets `fault` change each NFS reply."""

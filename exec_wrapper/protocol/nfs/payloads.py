@@ -23,6 +23,8 @@ SIGNATURE_LIFETIME_US = 60_000_000
 """Measured in the cell's time. A call must be ordered within it, even by an overloaded cell."""
 SIGNATURES_MAX = 2
 """During a rotation, the front signs with the current and the former key."""
+LOCAL_PREFIX = b"\1\0\0\0"
+"""Begins the 16 bytes that stand for a client on a proxy's own machine. No host has such an IPv6 address."""
 _HEAD = struct.Struct(">QQB")
 _FLOOR_BYTES = 8
 """Every RPC reply is longer."""
@@ -32,7 +34,7 @@ class Call(NamedTuple):
     """One call of an NFS client."""
 
     address: bytes
-    """The client's IP address, in 4 or 16 bytes."""
+    """The client's IP address, in 4 or 16 bytes; see also `LOCAL_PREFIX`."""
     record: bytes
     """The RPC call, without record marking."""
     stamp_us: int = 0

@@ -44,6 +44,7 @@ class RpcCall(NamedTuple):
     procedure: int
     credentials: Optional[Credentials]
     arguments: Reader
+    machine_name: bytes = b""
 
 
 class CallRefused(ValueError):
@@ -69,7 +70,8 @@ def decode_call(record: bytes) -> RpcCall:
     except XdrError as error:
         raise CallRefused(str(error), encode_reply(xid, status=AcceptStatus.GARBAGE_ARGS)) from error
     try:
-        return RpcCall(xid, program, version, procedure, _decode_credentials(flavor, Reader(body)), reader)
+        machine_name, credentials = _decode_credentials(flavor, Reader(body))
+        return RpcCall(xid, program, version, procedure, credentials, reader, machine_name)
     except XdrError as error:
         raise CallRefused(str(error), _denied(xid, AUTH_ERROR, AUTH_BADCRED)) from error
 
@@ -102,14 +104,14 @@ def decode_reply(record: bytes) -> Tuple[int, Reader]:
     return xid, reader
 
 
-def _decode_credentials(flavor: int, body: Reader) -> Optional[Credentials]:
+def _decode_credentials(flavor: int, body: Reader) -> Tuple[bytes, Optional[Credentials]]:
     if flavor == AUTH_NONE:
-        return None
+        return b"", None
     if flavor != AUTH_SYS:
         raise XdrError(f"the authentication flavor {flavor} is not supported; mount with sec=sys")
     body.uint32()  # An arbitrary stamp.
-    body.opaque(MACHINE_NAME_BYTES_MAX)
-    return Credentials(body.uint32(), body.uint32(), tuple(body.uint32() for _ in range(body.uint32(GROUPS_MAX))))
+    machine_name, uid, gid = body.opaque(MACHINE_NAME_BYTES_MAX), body.uint32(), body.uint32()
+    return machine_name, Credentials(uid, gid, tuple(body.uint32() for _ in range(body.uint32(GROUPS_MAX))))
 
 
 def _denied(xid: int, *details: int) -> bytes:

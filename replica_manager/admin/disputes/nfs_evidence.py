@@ -12,7 +12,7 @@ from exec_wrapper.protocol.buckets import ANSWERED
 from exec_wrapper.protocol.nfs import rpc
 from exec_wrapper.protocol.nfs.constants import MOUNT_PROGRAM, NAME_BYTES_MAX, NFS_PROGRAM, MountProcedure, Procedure
 from exec_wrapper.protocol.nfs.handles import ROOT_NUMBER, decode_handle
-from exec_wrapper.protocol.nfs.payloads import payload_decoder
+from exec_wrapper.protocol.nfs.payloads import LOCAL_PREFIX, payload_decoder
 from exec_wrapper.protocol.nfs.xdr import Reader, XdrError
 
 NFS_PREFIX = "NFS: "
@@ -59,7 +59,9 @@ def nfs_request(request: bytes) -> NfsRequest | None:
     except ValueError:
         subject = b" (not decoded)"
     user = "no user" if call.credentials is None else f"user {call.credentials.uid}"
-    sender = f"sent for {user} by {ipaddress.ip_address(payload.address)}"
+    is_local = len(payload.address) == 16 and payload.address.startswith(LOCAL_PREFIX)
+    machine = f"{call.machine_name.decode(errors='replace')!r}, through its own proxy"
+    sender = f"sent for {user} by {machine if is_local else ipaddress.ip_address(payload.address)}"
     return NfsRequest((NFS_PREFIX + name).encode() + subject, sender.encode(), name == "READ")
 
 

@@ -2,7 +2,7 @@
 
 In:     MOUNT 3 and NFS 3 calls on one TCP port, from the networks that the operator has named.
 Out:    signed requests to the cell; its replies.
-Owns:   the connections, and the limit on the calls that are in memory.
-Never:  answers with an error because an outcome is unknown; judges the arguments of a call.
+Owns:   the connections, the limit on the calls in memory, the identity of clients, and the cookies of listings.
+Never:  answers with an error where another attempt would find the outcome; judges the arguments of a call.
 Source: RFC 5531; Castro and Liskov, "Practical Byzantine Fault Tolerance and Proactive Recovery", section 7.3.
 """

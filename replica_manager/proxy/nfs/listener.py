@@ -20,8 +20,10 @@ CALLS_MAX = 32
 """Together at most 8 MiB, of which the proxy has a few copies."""
 CLIENT_CALLS_MAX = 14
 """For one address, so that two stalled clients leave permits for the others."""
+FIRST_CALLS = 8
+"""Further permits, each for a connection that has none, so that a stalled program does not stop its machine."""
 RESERVED_CALLS = 16
-"""Further permits, each for an address that has none. It thus takes 19 stalled addresses to stop the others."""
+"""Further permits, each for an address that has none. A few stalled addresses thus cannot stop the others."""
 CONNECTIONS_MAX = 1024
 SLACK_BYTES = 2048
 """What a connection may buffer in each direction without a permit. Most calls arrive in one read of this size."""
@@ -69,10 +71,11 @@ class NfsListener:
 
     def acquire(self, connection: "_Connection") -> bool:
         """Take a permit. If there is none, return False, and call `connection.advance` when there is."""
-        if not self._has_permit_for(connection.address):
+        if not self._has_permit_for(connection):
             self._waiting[connection] = None
             return False
         self._permits[connection.address] += 1
+        connection.permit_count += 1
         return True
 
     def release(self, address: bytes, count: int) -> None:
@@ -81,7 +84,7 @@ class NfsListener:
         if not self._permits[address]:
             del self._permits[address]
         for connection in list(self._waiting):
-            if self._has_permit_for(connection.address):
+            if self._has_permit_for(connection):
                 del self._waiting[connection]
                 connection.advance()
 
@@ -90,10 +93,13 @@ class NfsListener:
         self.connections.discard(connection)
         self._waiting.pop(connection, None)
 
-    def _has_permit_for(self, address: bytes) -> bool:
-        held = self._permits[address]
-        total_max = CALLS_MAX if held else CALLS_MAX + RESERVED_CALLS
-        return held < CLIENT_CALLS_MAX and self._permits.total() < total_max and not self.is_finishing
+    def _has_permit_for(self, connection: "_Connection") -> bool:
+        held, total = self._permits[connection.address], self._permits.total()
+        if self.is_finishing:
+            return False
+        if connection.permit_count:
+            return held < CLIENT_CALLS_MAX and total < CALLS_MAX
+        return total < CALLS_MAX + FIRST_CALLS + (0 if held else RESERVED_CALLS)
 
 
 class _Connection(asyncio.BufferedProtocol):
@@ -103,6 +109,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._listener, self._reader, self._caller = listener, RecordReader(), Caller(listener.relay)
         self.address = b""
         """Empty until the client is admitted."""
+        self.permit_count = 0
         self._peer: IpAddress | None = None
         self._proxy_header = b""
         self._calls: set[bytes] = set()
@@ -187,7 +194,7 @@ class _Connection(asyncio.BufferedProtocol):
         if reply is not None and self._is_open():
             self.transport.write(marked(reply))
         if self._writing_since_s is None:
-            self._listener.release(self.address, 1)
+            self._release(1)
         else:
             self._unsent_count += 1
 
@@ -196,12 +203,17 @@ class _Connection(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         count, self._unsent_count, self._writing_since_s = self._unsent_count, 0, None
-        self._listener.release(self.address, count)
+        self._release(count)
 
     def connection_lost(self, exc: Exception | None) -> None:
         count = self._unsent_count + (self._reading_since_s is not None)
         self._reader, self._unsent_count, self._reading_since_s, self._writing_since_s = RecordReader(), 0, None, None
         self._listener.forget(self)
+        self._caller.close()
+        self._release(count)
+
+    def _release(self, count: int) -> None:
+        self.permit_count -= count
         self._listener.release(self.address, count)
 
     def has_stalled(self) -> bool:

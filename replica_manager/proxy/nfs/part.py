@@ -5,6 +5,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_network
+from pathlib import Path
 
 from replica_manager.intake.forwarding import IpNetwork
 from replica_manager.proxy.part import Context, Endpoint, Part
@@ -22,16 +23,23 @@ class NfsSettings:
     allowed: Sequence[IpNetwork] = LOOPBACK_NETWORKS
     is_selective: bool = False
     """Whether the cell has selective execution. A wrong value costs only speed."""
+    memory: Path | None = None
+    """The path, without a suffix, of the files in which the proxy remembers its clients."""
 
 
 class NfsPart(Part):
     """Serves NFS clients."""
 
     def __init__(self, settings: NfsSettings, context: Context) -> None:
+        from replica_manager.proxy.nfs.clients import Clients
         from replica_manager.proxy.nfs.listener import NfsListener
+        from replica_manager.proxy.nfs.memory import MemoryFile
         from replica_manager.proxy.nfs.relay import Relay
 
-        relay = Relay(context.port, settings.key, context.log, is_selective=settings.is_selective)
+        self._log, port = context.log, settings.listening.getsockname()[1]
+        self._file = file = None if settings.memory is None else MemoryFile(settings.memory, port, context.log)
+        clients = None if file is None else Clients(file.identity, file.memory, file.save)
+        relay = Relay(context.port, settings.key, context.log, is_selective=settings.is_selective, clients=clients)
         self._listener = NfsListener(
             relay, settings.allowed, context.door, context.connections_max, context.on_rejected, time.monotonic
         )
@@ -46,6 +54,16 @@ class NfsPart(Part):
     def is_busy(self) -> bool:
         """See `Part`."""
         return bool(self._listener.tasks)
+
+    def on_rolled_back(self) -> None:
+        """See `Part`."""
+        self._listener.relay.clients.forget_replies()
+        self._log("nfs-rolled-back", "warning: NFS clients may have cached changes that are lost; mount them again")
+
+    def close(self) -> None:
+        """See `Part`."""
+        if self._file is not None:
+            self._file.close()
 
     def finish(self) -> None:
         """See `Part`. Clients send their other calls again to the next proxy."""

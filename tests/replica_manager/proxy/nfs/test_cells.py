@@ -1,5 +1,6 @@
 """`spare proxy --nfs-listen` before real cells, and the unreplicated server of the benchmark."""
 
+import json
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -7,14 +8,16 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.usage import peak_memory_bytes
-from benchmarks.nfs.servers import replicated, unreplicated
+from benchmarks.nfs.servers import Server, replicated, unreplicated
 from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM, TRANSFER_BYTES_MAX, Procedure, Status
 from exec_wrapper.protocol.nfs.rpc import LAST_FRAGMENT, Credentials, decode_reply, encode_call
 from exec_wrapper.protocol.nfs.xdr import opaque, uint32
 from images.services.front_key import public_half
-from replica_manager.client.nfs_client import NfsClient, RpcError, over_tcp
+from replica_manager.client.nfs_client import NfsClient, NfsError, RpcError, over_tcp
+from replica_manager.lab.cell import spare_command
 from replica_manager.proxy.nfs.record_marking import marked
 from tests.vm.vm_cell import require_equal_states, run_spare
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 DATA, USER = bytes(range(256)) * (TRANSFER_BYTES_MAX // 256), Credentials(1000, 1000)
@@ -123,3 +126,29 @@ def test_a_selective_cell_shares_out_the_calls_and_executes_each_twice(tmp_path:
         shares = [now - then for now, then in zip(executions(), before, strict=True)]
         assert (sum(shares), all(shares)) == (2 * 2 * len(files), True)
         require_equal_states(server.cell)
+
+
+@pytest.mark.parametrize("mode", ["spare", "rebft", "selective"])
+def test_a_filling_store_is_reported_before_a_write_fails(tmp_path: Path, mode: str) -> None:
+    plan = {"is_selective": mode == "selective", "stall_start_ms": 20_000, "election_ms": 20_000}
+    with (
+        replicated(tmp_path, mode.replace("selective", "pbft"), ["--quota-bytes=1000000"], **plan) as server,
+        over_tcp("127.0.0.1", server.port) as exchange,
+    ):
+        client, cell = NfsClient(exchange), server.cell
+        client.write_file("first", bytes(850_000))
+        until(lambda: "80 % of its quota" in run_spare(cell, "status") and cell.events("store_filling"), "it warns")
+        voted = json.loads(run_spare(cell, "service", "quota", "-o", "json"))
+        assert json.loads(run_spare(cell, "status", "-o", "json"))["store"].items() <= voted.items()
+        with pytest.raises(NfsError, match="No space"):
+            client.write_file("second", DATA)
+        until(lambda: "store is full" in run_spare(cell, "status") and cell.events("store_full"), "it is full")
+        run_spare(cell, "service", "quota", "2000000")
+        until(lambda: "delete data" not in run_spare(cell, "status"), "the warning ends")
+
+
+def test_two_proxies_with_one_name_are_told_so(tmp_path: Path) -> None:
+    with replicated(tmp_path / "cell", "pbft", stall_start_ms=20_000) as first:
+        command = spare_command("proxy", "-c", str(first.cell.file), "--state-dir", str(tmp_path))
+        with Server(command, tmp_path) as second:
+            until(lambda: all("same name, nfs" in one.log.read_text() for one in (first, second)), "both are told")

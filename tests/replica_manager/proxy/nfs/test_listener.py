@@ -19,7 +19,14 @@ from replica_manager.cli.proxy import NFS_REQUEST_BYTES
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
-from replica_manager.proxy.nfs.listener import CALLS_MAX, CLIENT_CALLS_MAX, RESERVED_CALLS, STALL_S, NfsListener
+from replica_manager.proxy.nfs.listener import (
+    CALLS_MAX,
+    CLIENT_CALLS_MAX,
+    FIRST_CALLS,
+    RESERVED_CALLS,
+    STALL_S,
+    NfsListener,
+)
 from replica_manager.proxy.nfs.record_marking import FRAGMENTS_MAX, RECORD_BYTES_MAX, marked
 from replica_manager.proxy.nfs.relay import Relay
 from replica_manager.system.event_loop import run
@@ -53,9 +60,13 @@ class Front:
         self.lines: list[str] = []
         self.writers: list[asyncio.StreamWriter] = []
         self.now_s, self.port, self.peak_count = 0.0, 0, 0
-        relay = Relay(self, b"new" + SEPARATOR + b"old", lambda _, line: self.lines.append(line))
+        relay = Relay(self, b"new" + SEPARATOR + b"old", self.log)
         door = FrontDoor(trusted_proxies=[ip_network(BALANCER)], has_proxy_protocol=True)
         self.listener = NfsListener(relay, [ip_network("127.0.0.0/24")], door, 8, self.lines.append, lambda: self.now_s)
+
+    def log(self, kind: str, line: str) -> None:
+        if kind != "nfs-unknown":  # Most clients of these tests do not mount.
+            self.lines.append(line)
 
     def open_client(self, sink: ReplySink, token: int) -> None:
         sink.client_opened(token, ClientId(b"id"))
@@ -166,7 +177,7 @@ async def test_a_stored_reply_of_any_age_counts_unless_the_client_is_new(
     reader, sent = await front.send(b""), []
     mount = marked(encode_call(1, MOUNT_PROGRAM, 3, MountProcedure.MNT, None, b""))
     for name in [*names.split(), "WRITE"]:
-        front.writers[0].write(mount if name == "MNT" else call(1, Procedure[name]))
+        front.writers[0].write(mount if name == "MNT" else call(len(sent), Procedure[name]))
         sent.append(decoded(await front.decide()))
         await reply_on(reader)
     assert (sent[-1].since_us > 0) == is_new
@@ -193,20 +204,20 @@ async def test_a_closed_connection_ends_the_attempts_and_returns_its_permits(fro
 @pytest.mark.parametrize(("addresses", "limit"), [(1, CLIENT_CALLS_MAX), (4, CALLS_MAX)])
 @with_front
 async def test_calls_beyond_the_limit_wait_and_none_is_lost(front: Front, addresses: int, limit: int) -> None:
-    calls = b"".join(call(xid, size=xid * 400) for xid in range(20))
+    calls = b"".join(call(xid, Procedure.READ, xid * 400) for xid in range(20))
     readers = [await front.send(calls, f"127.0.0.{1 + number % addresses}") for number in range(4)]
     await until(lambda: len(front.pending) >= limit)
     for _ in range(80):
         await front.decide()
     assert [await reply_on(reader) for reader in readers for _ in range(20)] == list(map(encode_reply, range(20))) * 4
-    assert limit <= front.peak_count < limit + addresses
+    assert limit <= front.peak_count < limit + len(readers)
 
 
 @with_front
 async def test_stalled_clients_leave_a_limited_reserve_for_the_others(front: Front) -> None:
     front.listener.connections_max = 100
-    for number in range(CALLS_MAX):  # Each connection stalls in its second call.
-        reader = await front.send(call() + call(2)[:10], f"127.0.0.{1 + number % 3}")
+    for number in range(CALLS_MAX + FIRST_CALLS):  # Each connection stalls in its second call.
+        reader = await front.send(call(1, Procedure.READ) + call(2)[:10], f"127.0.0.{1 + number % 3}")
         await front.decide()
         await reply_on(reader)
     others = [await front.send(call(1) + call(2), f"127.0.0.{10 + number}") for number in range(RESERVED_CALLS + 4)]
@@ -223,14 +234,13 @@ async def test_a_client_that_reads_nothing_holds_back_only_itself_until_it_is_dr
     for number in range(CLIENT_CALLS_MAX):
         await front.decide(None if number else encode_reply(0, bytes(16 * 1024 * 1024)))
     await until(lambda: not front.listener.tasks)
-    other = await front.send(call(), "127.0.0.2")
-    await front.decide()
-    assert (await reply_on(other), front.pending) == (REPLY, [])
-    same = await front.send(call())
+    for source in ("127.0.0.1", "127.0.0.2"):
+        other = await front.send(call(1, Procedure.READ), source)
+        await front.decide()
+        assert (await reply_on(other), front.pending) == (REPLY, [])
     front.now_s += STALL_S
     front.listener.sweep()
-    await front.decide()
-    assert (await reply_on(same), len(front.lines)) == (REPLY, 1)
+    assert len(front.lines) == 1
 
 
 @with_front

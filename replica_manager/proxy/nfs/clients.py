@@ -1,0 +1,304 @@
+"""Decides whether a change is new, or repeats an earlier one of the same client. No I/O.
+
+NFS 3 does not name its clients, and some of them use the same transaction ids. The service stores one reply for each
+address and call. The proxy chooses that address, and says with `since_us` how old the stored reply may be. Because a
+new change can replace another client's reply in the cell, the proxy also keeps each client's last replies itself.
+
+docs/internals/formats/nfs-rows.md, "Telling clients apart", lists the rules.
+"""
+
+import hashlib
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import msgspec
+
+from exec_wrapper.protocol.nfs.payloads import LOCAL_PREFIX
+from exec_wrapper.protocol.nfs.rpc import RpcCall
+from exec_wrapper.protocol.nfs.xdr import opaque
+
+CHANGES_MAX = 128
+"""The replies that are kept for each client."""
+REMEMBERED_MAX = 64
+"""Applies to the clients without a connection, to the mounts that wait for one, and to the lists of `Memory`."""
+MOUNT_US = 60_000_000
+"""A client that mounts on a separate connection sends its first call within this time."""
+MOUNT_IDS, RESUME_IDS, RUN_IDS = 8, 4096, 65536
+"""How far a client's id moves from its mount to its first call, across a broken connection, and in a whole run."""
+_LOOPBACK = (b"\x7f\0\0\1", bytes(15) + b"\1")
+
+
+class Run(msgspec.Struct, frozen=True):
+    """A client that has followed a mount, and may still be running."""
+
+    machine: bytes
+    first_xid: int
+    since_us: int
+
+
+class Memory(msgspec.Struct):
+    """What outlasts the process."""
+
+    random: bytes = b""
+    has_seen_mount: bool = False
+    inherited_xids: list[int] = []
+    """The first ids of the local clients that came before any mount. They have mounted through release 0.4.0."""
+    runs: list[Run] = []
+
+
+class CallKey(NamedTuple):
+    """Calls for which the service stores a single reply have equal keys. It lacks the user, who may be squashed."""
+
+    address: bytes
+    xid: int
+    procedure: int
+    arguments_hash: int
+
+
+@dataclass(slots=True)
+class Change:
+    """One change of one client, however often it is sent."""
+
+    sender: object
+    """The machine name and the user."""
+    since_us: int | None
+    """None if the change must be refused, because nobody can tell whether it has run."""
+    arrived_us: int
+    reply: bytes | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _Client:
+    machine: bytes
+    first_xid: int
+    since_us: int
+    """When it started; 0 if that is unknown."""
+    open_xid: int
+    """The first of its latest calls that were under way together."""
+    last_xid: int
+    mount: "_Mount | None" = None
+    """The mount that preceded its first connection, and may be its own."""
+    connection_count: int = 0
+    seen_us: int = 0
+    is_restored: bool = False
+    """Whether it is known only as a `Run`."""
+    is_waiting: bool = False
+    """Whether its last connection ended with a call under way."""
+    has_twin: bool = False
+    """Whether a later client of its machine has started with the same ids."""
+    is_replaced: bool = False
+    """Whether it had no connection then, and so has presumably ended."""
+    changes: dict[CallKey, Change] = field(default_factory=dict)
+
+    def distance(self, xid: int) -> int:
+        """Return 0 for an id with which this client would continue on a new connection."""
+        return max(0, _ahead(self.open_xid, xid), _ahead(xid, self.last_xid) - 1)
+
+
+@dataclass(slots=True, eq=False)
+class _Mount:
+    address: bytes
+    xid: int
+    at_us: int
+    followed_us: int = 0
+    """When a connection with unrelated ids followed it."""
+
+
+@dataclass(slots=True)
+class Connection:
+    """What the calls on one connection have shown."""
+
+    address: bytes
+    mount: _Mount | None = None
+    client: _Client | None = None
+    is_first: bool = False
+    """Whether its client has had no other connection."""
+    reuses_ids: bool = False
+    is_doubtful: bool = False
+    """Whether the calls that are under way may repeat those of any of several clients."""
+    last_key: CallKey | None = None
+    pending_count: int = 0
+
+
+class Arrival(NamedTuple):
+    """What was known about a call when it arrived."""
+
+    client: _Client
+    key: CallKey
+    sender: object
+    is_new: bool
+    """Whether it certainly repeats nothing."""
+    is_doubtful: bool
+    is_unknown: bool
+    """Whether its client has mounted through another process, and has made no change through this one."""
+
+
+class Clients:
+    """The clients of one proxy. `now_us` is the time of the stamps, and must grow from call to call."""
+
+    def __init__(self, identity: bytes, memory: Memory, save: Callable[[], None]) -> None:
+        """`identity` tells this proxy from all others, unless it is empty. `save` makes `memory` durable."""
+        self._identity, self._memory, self._save = identity, memory, save
+        self._clients = [_restored(run) for run in memory.runs]
+        self._mounts: deque[_Mount] = deque(maxlen=REMEMBERED_MAX)
+
+    def on_mount(self, connection: Connection, xid: int, now_us: int) -> None:
+        """Take an MNT. A client may mount again while it runs, but not with the id of its first mount."""
+        if not self._memory.has_seen_mount:
+            self._memory.has_seen_mount = True
+            self._save()
+        if connection.client is None or (connection.mount is not None and connection.mount.xid == xid):
+            self.on_closed(connection, now_us)
+            self._claim(connection.mount)
+            connection.mount = _Mount(connection.address, xid, now_us)
+            self._mounts.append(connection.mount)
+
+    def on_call(self, connection: Connection, call: RpcCall, now_us: int) -> Arrival:
+        """Take a call of the NFS program other than NULL. Call `on_answered` when it has ended."""
+        if (client := connection.client) is None:
+            client = connection.client = self._identify(connection, call, now_us)
+            client.connection_count += 1
+        key = CallKey(self._address(connection, call), call.xid, call.procedure, hash(call.arguments.rest()))
+        last, connection.last_key = connection.last_key, key
+        # A client that gives two calls one id cannot match late replies, so it repeats nothing on this connection.
+        connection.reuses_ids |= last is not None and last.xid == key.xid and last[2:] != key[2:]
+        is_ahead = _ahead(call.xid, client.last_xid) > 0
+        if is_ahead:
+            client.last_xid = call.xid
+            if not connection.pending_count:
+                client.open_xid = call.xid
+        if last is not None and last != key and not connection.pending_count:
+            connection.is_doubtful = False
+        connection.pending_count += 1
+        client.seen_us = now_us
+        is_unknown = not client.changes and (client.mount is None or not client.mount.at_us)
+        is_new = connection.reuses_ids or (connection.is_first and (is_ahead or last is None))
+        sender = (call.machine_name, call.credentials and call.credentials[:2])
+        return Arrival(client, key, sender, is_new, connection.is_doubtful, is_unknown)
+
+    def on_answered(self, connection: Connection) -> None:
+        """Note that a call has ended."""
+        connection.pending_count -= 1
+
+    def on_closed(self, connection: Connection, now_us: int) -> None:
+        """Keep the connection's client, which may come back."""
+        if (client := connection.client) is not None:
+            connection.client = connection.last_key = None
+            client.connection_count, client.seen_us = client.connection_count - 1, now_us
+            client.is_waiting = connection.pending_count > 0
+            absent = [one for one in self._clients if not one.connection_count]
+            if len(absent) > REMEMBERED_MAX:
+                self._clients.remove(min(absent, key=lambda one: (not one.is_replaced, one.seen_us)))
+
+    def begin_change(self, arrival: Arrival, now_us: int) -> Change:
+        """Return the change that a call begins or repeats. No other call with its key may be under way."""
+        client, key, sender, is_new, is_doubtful, _ = arrival
+        if (own := client.changes.get(key)) is not None and own.sender == sender and not is_new:
+            return own
+        others = [one.changes[key] for one in self._clients if key in one.changes]
+        is_distinct = is_new or client.since_us or client.has_twin
+        if not is_distinct and (same := [one for one in others if one.sender == sender]):
+            return same[-1]
+        for other in others:
+            if other.reply is None and not is_doubtful:  # The cell's reply will be that of the new change.
+                other.since_us = None
+        change = Change(sender, None if is_doubtful else now_us if is_new or others else client.since_us, now_us)
+        client.changes.pop(key, None)
+        client.changes[key] = change
+        while len(client.changes) > CHANGES_MAX:
+            del client.changes[next(iter(client.changes))]
+        return change
+
+    def forget_replies(self) -> None:
+        """Leave all repetitions to the cell, which may have lost their changes."""
+        for client in self._clients:
+            client.changes.clear()
+
+    def _identify(self, connection: Connection, call: RpcCall, now_us: int) -> _Client:
+        machine, xid, memory = opaque(connection.address) + call.machine_name, call.xid, self._memory
+        is_inherited = connection.address in _LOOPBACK and not memory.has_seen_mount
+        if is_inherited and len(memory.inherited_xids) < REMEMBERED_MAX:
+            memory.inherited_xids.append(xid)
+            self._save()
+        mounts = [one for one in self._mounts if one.address == connection.address and now_us < one.at_us + MOUNT_US]
+        own = connection.mount or next((one for one in mounts if self._is_start(one, machine, xid)), None)
+        connection.is_first = own is not None
+        client = _Client(machine, xid, now_us, xid, xid, own)
+        if own is not None:
+            self._claim(own)
+            self._note_twins(client)
+        elif not (candidates := self._candidates(machine, xid)):
+            client.since_us, client.mount = 0, next((one for one in mounts if not one.followed_us), None)
+        elif len(candidates) == 1 or not any(one.since_us for one in candidates):
+            return self._resume(candidates[0], xid)
+        else:
+            client.first_xid, client.mount, connection.is_doubtful = candidates[0].first_xid, candidates[0].mount, True
+        self._clients.append(client)
+        if client.mount is not None:
+            client.mount.followed_us = now_us
+            self._save_runs()
+        return client
+
+    def _is_start(self, mount: _Mount, machine: bytes, xid: int) -> bool:
+        """Whether a connection that begins with `xid` belongs to a mount on another connection.
+
+        A mount alone proves nothing: Linux may mount again while it still has calls to repeat. But its ids are random,
+        so they neither continue the mount's id, nor begin as they did after an earlier mount.
+        """
+        earlier = [one.mount for one in self._clients if one.mount and (one.machine, one.first_xid) == (machine, xid)]
+        is_rerun = any(mount.xid == one.xid or mount.at_us > one.followed_us for one in earlier)
+        return (not mount.followed_us and is_rerun) or 0 <= _ahead(xid, mount.xid) <= MOUNT_IDS
+
+    def _note_twins(self, new: _Client) -> None:
+        for one in self._clients:
+            if one.machine == new.machine and abs(_ahead(one.first_xid, new.first_xid)) < RUN_IDS:
+                one.has_twin, one.is_replaced = True, not one.connection_count and not one.is_waiting
+                one.is_waiting = False
+        self._clients = [one for one in self._clients if not (one.is_restored and one.is_replaced)]
+
+    def _candidates(self, machine: bytes, xid: int) -> list[_Client]:
+        """Return the clients that fit `xid` best. The proxy may not have noticed the end of a connection."""
+
+        def rank(client: _Client) -> tuple[int, bool, bool]:
+            return client.distance(xid), client.connection_count > 0, client.is_replaced
+
+        near = [one for one in self._clients if one.machine == machine and one.distance(xid) <= RESUME_IDS]
+        best = min(map(rank, near), default=None)
+        return [one for one in near if rank(one) == best]
+
+    def _resume(self, client: _Client, xid: int) -> _Client:
+        if client.is_restored:
+            client.is_restored, client.open_xid, client.last_xid = False, xid, xid
+        if client.is_replaced:
+            client.is_replaced = False
+            self._save_runs()
+        return client
+
+    def _claim(self, mount: _Mount | None) -> None:
+        if mount is not None and mount in self._mounts:
+            self._mounts.remove(mount)
+
+    def _address(self, connection: Connection, call: RpcCall) -> bytes:
+        """Every proxy that a call may be repeated through, of any release, must give it the same address."""
+        if connection.address not in _LOOPBACK or not self._identity:
+            return connection.address
+        if any(abs(_ahead(call.xid, one)) <= RESUME_IDS for one in self._memory.inherited_xids):
+            return connection.address
+        return (LOCAL_PREFIX + hashlib.sha256(self._identity + call.machine_name).digest())[:16]
+
+    def _save_runs(self) -> None:
+        running = [one for one in self._clients if one.mount is not None and not one.is_replaced]
+        self._memory.runs = [Run(one.machine, one.first_xid, one.since_us) for one in running[-REMEMBERED_MAX:]]
+        self._save()
+
+
+def _restored(run: Run) -> _Client:
+    first = run.first_xid
+    return _Client(run.machine, first, run.since_us, first, first + RUN_IDS, _Mount(b"", 0, 0), is_restored=True)
+
+
+def _ahead(xid: int, other: int) -> int:
+    """Return the difference of two ids, which wrap around."""
+    return (xid - other + 2**31) % 2**32 - 2**31

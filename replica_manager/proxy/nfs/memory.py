@@ -1,0 +1,57 @@
+"""What a proxy knows about its NFS clients after a restart. The file is in its state directory."""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from replica_manager.proxy.nfs.clients import Memory
+from replica_manager.system.durable_files import replace_file
+
+_MACHINE_ID = Path("/etc/machine-id")
+
+
+class MemoryFile:
+    """One proxy's `Memory`. If the file cannot be used, the proxy says so and has no identity."""
+
+    def __init__(self, stem: Path, port: int, log: Callable[[str, str], None]) -> None:
+        """Read or create the file `stem.json`. A second proxy with the same `stem` adds its `port` to the name."""
+        self._log, self._path, self._lock = log, Path(f"{stem}.{port}.json"), contextlib.ExitStack()
+        self.memory, self.identity = Memory(), b""
+        try:
+            stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if not self._path.exists():
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(self._lock.enter_context(Path(f"{stem}.lock").open("a")), fcntl.LOCK_EX | fcntl.LOCK_NB)  # noqa: SIM115
+                    self._path = Path(f"{stem}.json")
+            if not self._path.exists():
+                replace_file(self._path, msgspec.json.encode(Memory(os.urandom(16))))
+            self.memory = msgspec.json.decode(self._path.read_bytes(), type=Memory)
+            # Machines that are cloned from one disk have the same file.
+            machine_id = _MACHINE_ID.read_bytes() if os.access(_MACHINE_ID, os.R_OK) else b""
+            self.identity = hashlib.sha256(self.memory.random + machine_id).digest()
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            self._warn(error)
+
+    def save(self) -> None:
+        """Store `memory` durably."""
+        try:
+            if self.identity:
+                replace_file(self._path, msgspec.json.encode(self.memory))
+        except OSError as error:
+            self._warn(error)
+
+    def close(self) -> None:
+        """Leave the file to the next proxy."""
+        self._lock.close()
+
+    def _warn(self, error: Exception) -> None:
+        self._log(
+            "nfs-memory",
+            f"warning: {self._path} cannot be used ({error}), so NFS clients with equal transaction ids may get each "
+            "other's replies; name a writable --state-dir, or delete the file if it is damaged",
+        )

@@ -1,0 +1,208 @@
+"""Each change runs once, and its client gets its own reply, although transaction ids collide and connections break."""
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+
+import pytest
+
+from exec_wrapper.nfs import recent_replies
+from exec_wrapper.protocol.nfs.constants import Procedure, Status
+from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE as TOP
+from exec_wrapper.protocol.nfs.rpc import AcceptStatus, encode_reply
+from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.nfs.clients import Clients
+from replica_manager.proxy.nfs.memory import MemoryFile
+from tests.exec_wrapper.nfs.calls import ADDRESS, changes, results_of
+from tests.replica_manager.proxy.nfs.sites import REMOTE, Program, Proxy
+from tests.tiers import long
+
+LOCK, UNLOCK = (Procedure.MKDIR, TOP, b"lock", changes()), (Procedure.RMDIR, TOP, b"lock")
+REFUSAL = encode_reply(0, status=AcceptStatus.SYSTEM_ERR)[4:]
+STYLES = ["one connection", "one counter", "two counters", "one id", "linux"]
+
+
+async def started(style, rng, *machine):
+    """All styles but the first mount on a separate connection, and all but the last always use the same ids."""
+    first = {"two counters": 500_000, "linux": rng.getrandbits(32)}.get(style, 1)
+    program = Program(*machine, xids=itertools.repeat(10**9) if style == "one id" else itertools.count(first))
+    await program.mount(xid={"two counters": 900_000, "linux": rng.getrandbits(32)}.get(style))
+    if style != "one connection":
+        program.disconnect()
+    await program.call(Procedure.FSINFO, TOP)
+    program.style, program.machine, program.lost, program.has_twin = style, machine, None, False
+    return program
+
+
+class History:
+    """Clients take and release one lock. Twins are clients of one machine that use the same ids at the same time."""
+
+    def __init__(self, nfs, seed):
+        self.nfs, self.rng, self.programs, self.is_locked, self.counts = nfs, random.Random(seed), [], False, Counter()
+        local, self.fronts = [Proxy(nfs, b"a"), Proxy(nfs, b"b")], [Proxy(nfs, b"c"), Proxy(nfs, b"d")]
+        places = [(local[0], ADDRESS), (local[1], ADDRESS), (self.fronts[0], REMOTE), (self.fronts[0], bytes(4))]
+        machines = [*((*place, b"host") for place in places), (local[0], ADDRESS, b"container")]
+        self.machines, self.styles = self.rng.sample(machines, self.rng.randint(1, 4)), self.rng.sample(STYLES, 2)
+        self.programs_max = self.rng.randint(1, 4)
+
+    async def run(self):
+        for _ in range(80):
+            if len(self.programs) < self.programs_max:
+                await self.start()
+            step = self.rng.choices([self.change, self.end, self.disturb], [8, 1, 1])[0]
+            await step(self.rng.choice(self.programs))
+            assert bool(self.nfs.rows(b"n")) == self.is_locked
+        return self.counts
+
+    async def start(self):
+        style, machine = self.rng.choice(self.styles), self.rng.choice(self.machines)
+        twins = [one for one in self.programs if one.machine == machine and "linux" not in (one.style, style)]
+        if any(one.caller is None for one in twins):
+            return  # No server could tell this start from a restart of that twin.
+        self.programs.append(new := await started(style, self.rng, *machine))
+        for one in twins:
+            one.has_twin = new.has_twin = True
+
+    async def end(self, program):
+        program.disconnect()
+        self.programs.remove(program)
+
+    async def disturb(self, program):
+        if program.style == "linux" and program.proxy in self.fronts and self.rng.random() < 0.5:
+            program.disconnect(is_noticed=False)
+            program.proxy = self.fronts[program.proxy is self.fronts[0]]
+            return
+        program.proxy.restart()
+        for one in [one for one in self.programs if one.proxy is program.proxy]:
+            one.disconnect(is_noticed=False)
+            if one.style == "one id":  # Such a client cannot repeat a call.
+                await self.end(one)
+
+    async def change(self, program):
+        call = self.rng.choice([LOCK, UNLOCK])
+        record, first = program.lost or (program.record(*call), None)
+        reply, program.lost = await program.send(record), None
+        if reply[4:] == REFUSAL:
+            assert program.has_twin
+            assert "may have been executed" in program.proxy.lines[-1]
+            self.counts["refused"] += 1
+            await self.end(program)
+            return
+        if first is None:
+            failure = Status.EXIST if call is LOCK else Status.NOENT
+            assert results_of(call[0], reply)[0] == (failure if self.is_locked == (call is LOCK) else Status.OK)
+            self.is_locked = call is LOCK
+        assert first in (None, reply)
+        self.counts["repeated" if first else "new"] += 1
+        if program.style != "one id" and self.rng.random() < 0.25:
+            program.lost = record, reply
+            if self.rng.random() < 0.8:
+                program.disconnect(is_noticed=program.style != "linux" or self.rng.random() < 0.5)
+
+
+@pytest.mark.parametrize("seed", [*range(8), *map(long, range(8, 200))])
+def test_every_change_runs_once_and_gets_its_own_reply(nfs, seed):
+    async def scenario():
+        assert (await History(nfs, seed).run())["new"] > 20
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        ("_address", lambda _, connection, call: connection.address),
+        ("_is_start", lambda *_: False),
+        ("_is_start", lambda *_: True),
+        ("_save_runs", lambda *_: None),
+    ],
+)
+def test_the_checker_finds_a_planted_fault(start, monkeypatch, name, fault):
+    async def scenario():
+        for seed in range(100):
+            await History(start(), seed).run()
+
+    monkeypatch.setattr(Clients, name, fault)
+    with pytest.raises(AssertionError):
+        asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("address", [ADDRESS, REMOTE])
+def test_one_of_several_simultaneous_clients_gets_the_lock_although_outcomes_are_lost(nfs, style, address):
+    async def scenario():
+        proxy, rng = Proxy(nfs), random.Random(1)
+        programs = [await started(style, rng, proxy, address, name) for name in (b"a", b"a", b"a", b"b")]
+        proxy.outcome = itertools.cycle([Outcome.UNDECIDED, Outcome.ANSWERED]).__next__
+        return sorted(status for status, _ in await asyncio.gather(*(one.call(*LOCK) for one in programs)))
+
+    assert asyncio.run(scenario()) == [Status.OK, *[Status.EXIST] * 3]
+
+
+@pytest.mark.parametrize("address", [ADDRESS, REMOTE])
+def test_a_change_that_a_proxy_of_release_0_4_0_has_passed_on_is_not_executed_again(nfs, address):
+    async def scenario():
+        program = Program(proxy := Proxy(nfs), address)
+        reply = nfs.send(record := program.record(*LOCK), address)
+        for _ in range(2):
+            assert await program.send(record) == reply
+            assert "may run twice" in proxy.lines.pop()
+            await started("linux", random.Random(1), proxy, address)
+            proxy.restart()
+            program.disconnect()
+
+    asyncio.run(scenario())
+
+
+def test_a_client_gets_its_lost_reply_after_a_twin_has_started_and_made_the_same_call(nfs):
+    async def scenario():
+        proxy, rng = Proxy(nfs), random.Random(1)
+        first = await started("one connection", rng, proxy)
+        reply = await first.send(record := first.record(*LOCK))
+        first.disconnect()
+        assert (await (await started("one connection", rng, proxy)).call(*LOCK))[0] == Status.EXIST
+        assert await first.send(record) == reply
+
+    asyncio.run(scenario())
+
+
+def test_the_proxy_knows_a_late_repetition_that_the_cell_has_forgotten(nfs, monkeypatch):
+    async def scenario():
+        program = await started("linux", random.Random(1), Proxy(nfs))
+        reply = await program.send(record := program.record(*LOCK))
+        program.disconnect()
+        for _ in range(5):
+            nfs.status(*UNLOCK)
+        assert (await program.send(record), nfs.rows(b"n")) == (reply, {})
+
+    for limit in ("REPLIES_MIN", "REPLIES_MAX"):
+        monkeypatch.setattr(recent_replies, limit, 2)
+    asyncio.run(scenario())
+
+
+def test_a_change_that_outlasts_the_cells_memory_is_logged(nfs, monkeypatch):
+    async def scenario():
+        program = await started("one connection", random.Random(1), Proxy(nfs))
+        await program.call(*LOCK)
+        monkeypatch.setattr("replica_manager.proxy.nfs.relay.REMEMBERED_US", 0)
+        await program.call(*UNLOCK)
+        assert [line.split()[0] for line in program.proxy.lines if "may have run twice" in line] == ["RMDIR"]
+
+    asyncio.run(scenario())
+
+
+def test_proxies_that_share_a_state_directory_keep_their_identities_in_any_order_of_starts(tmp_path):
+    def identities(*ports):
+        files = {port: MemoryFile(tmp_path / "state/nfs", port, lambda _, line: lines.append(line)) for port in ports}
+        for file in files.values():
+            file.close()
+        return {port: file.identity for port, file in files.items()}
+
+    lines = []
+    first = identities(1, 2)
+    assert (identities(2, 1), len(set(first.values())), lines) == (first, 2, [])
+    (tmp_path / "state/nfs.json").write_text("{")
+    assert identities(1) == {1: b""}
+    assert "nfs.json cannot be used" in lines[0]
