@@ -59,7 +59,7 @@ def run_once(rows: Rows, key: bytes, sent: Call, now_us: int, run: Callable[[], 
     if stored is not None and executed_us >= sent.since_us:
         if stamp_us > latest_us:
             rows.put(key, layout.encode_number(stamp_us) + stored[8:], is_exempt=True)
-        return stored[_REPLY.size :]
+        return results_in(stored)
     count_key = layout.bucket_key(key[0], layout.REPLY_COUNT)
     first, count, floor_us = _COUNT.unpack(rows.get(count_key) or bytes(_COUNT.size))
     if 0 < stamp_us <= floor_us:
@@ -80,6 +80,11 @@ def run_once(rows: Rows, key: bytes, sent: Call, now_us: int, run: Callable[[], 
     rows.put(_slot_key(key[0], count), layout.encode_number(now_us) + key[-DIGEST_BYTES:], is_exempt=True)
     rows.put(count_key, _COUNT.pack(first, count + 1, floor_us), is_exempt=True)
     return results
+
+
+def results_in(row: bytes) -> bytes:
+    """Return the procedure's results, given the value of a reply's row."""
+    return row[_REPLY.size :]
 
 
 def _slot_key(bucket: int, number: int) -> bytes:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import click
 from msgspec.structs import replace
 
+from exec_wrapper.protocol.wire import SEED_BYTES
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.failures import failure_of
 from replica_manager.cli.output import bytes_text, console, inert, paragraph, print_json, progress, table
@@ -17,7 +18,7 @@ from replica_manager.config.backup_rules import misleading_place
 from replica_manager.config.schema import BackupSection, Config
 from replica_manager.hosts.archivers import host_keys_directory
 from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.archive.segment import ArchiveError, Record
+from replica_manager.records.archive.segment import ArchiveError, Kind, Record
 from replica_manager.records.standby_pair import records_of
 from replica_manager.state.backups.archiver import RECHECK_S, Archiver
 from replica_manager.state.backups.catalog import (
@@ -387,13 +388,23 @@ def list_updates(config: Config, since: Target | None, timeline_text: str, outpu
     return ExitCode.OK
 
 
+def _label(record: Record) -> str:
+    """Servers parse no NFS call, so such a record is named here."""
+    from replica_manager.admin.disputes.nfs_evidence import nfs_request
+    from replica_manager.state.nfs.updates import describe_update
+
+    if record.kind is Kind.REQUEST and (request := nfs_request(record.data[SEED_BYTES:])):
+        return request.line.decode()
+    return describe_update(record.data) or record.label
+
+
 def _show_update(record: Record, output: str) -> None:
     moment, size = moment_text(record.time_us), len(record.data)
     if output == "json":
         row = {"sequence": record.sequence, "time": moment, "time_us": record.time_us}
-        print_json(row | {"bytes": size, "request": record.label}, indent=None)
+        print_json(row | {"bytes": size, "request": _label(record)}, indent=None)
     else:
-        click.echo(inert(f"{record.sequence:>10}  {moment}  {bytes_text(size):>9}  {record.label}".rstrip()))
+        click.echo(inert(f"{record.sequence:>10}  {moment}  {bytes_text(size):>9}  {_label(record)}".rstrip()))
 
 
 @contextlib.contextmanager
@@ -426,7 +437,7 @@ def state_until(config: Config, until: Target | None, timeline_text: str, images
         lines = [f"timeline {timeline_name(plan.base.timeline)}, backup {plan.base.number}"]
         for words, record in (("last update included", found.last), ("first update left out", found.excluded)):
             if record is not None:
-                lines.append(f"{words}: {record.sequence} at {moment_text(record.time_us)}  {record.label}".rstrip())
+                lines.append(f"{words}: {record.sequence} at {moment_text(record.time_us)}  {_label(record)}".rstrip())
         end_us = found.last.time_us if found.last else plan.base.service_time_us or plan.base.taken_s * 1_000_000
         lines.append(f"no write after {moment_text(end_us)} is restored")
         click.echo(inert("\n".join([*lines, f"digest {found.digest}"]), multiline=True), err=True)

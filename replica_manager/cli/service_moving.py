@@ -114,15 +114,30 @@ def import_command(
     type=click.Path(path_type=Path, exists=True),
     help="Disk of a domain to read instead of the running cell. May be repeated.",
 )
+@click.option(
+    "--path",
+    "paths",
+    multiple=True,
+    metavar="PATH",
+    help="For NFS: dump only this path in the export. May be repeated.",
+)
 @_image_option
 @config_option
 @click.pass_obj
-def dump(settings: Settings, directory: Path, state: Path | None, image: str, disks: tuple[Path, ...] = ()) -> int:
+def dump(
+    settings: Settings,
+    directory: Path,
+    state: Path | None,
+    image: str,
+    disks: tuple[Path, ...] = (),
+    paths: tuple[str, ...] = (),
+) -> int:
     """Write the service's data as an SQL dump and files.
 
     DIRECTORY is created with mode 0700. The data is a consistent snapshot that the replicas agree on. The cell keeps
     serving. If the cell is stopped, or its snapshot does not load, the data is read from the domains' disks on this
-    machine instead. The tree of an NFS site is written to DIRECTORY/files.
+    machine instead. The tree of an NFS site is written to DIRECTORY/files. If a file cannot be created there, the
+    command names it, writes the others, and exits with 3.
     """
     from replica_manager.state.moving import require_absent
 
@@ -131,17 +146,32 @@ def dump(settings: Settings, directory: Path, state: Path | None, image: str, di
     config = settings.load()
     require_absent(directory)
     if state is not None:
-        click.echo("\n".join(map(str, _any_mover(config, image).dump(state, directory))))
-        return ExitCode.OK
+        return _dump_state(_any_mover(config, image, paths=paths), state, directory)
     if disks:
-        return _dump_disks(config, image, disks, directory, are_named=True)
-    if (failure := _dump_export(config, image, directory)) is None:
+        return _dump_disks(config, image, disks, directory, paths, are_named=True)
+    if isinstance(result := _dump_export(config, image, directory, paths), int):
+        return result
+    return _dump_disks(config, image, _disks_after(result, config), directory, paths, are_named=False)
+
+
+def _dump_state(mover: "Mover | NfsMover", state: Path, directory: Path) -> int:
+    click.echo("\n".join(map(str, mover.dump(state, directory))))
+    return _report_missing(mover)
+
+
+def _report_missing(mover: "Mover | NfsMover") -> int:
+    """Return the exit code of a dump."""
+    from replica_manager.state.nfs.moving import NfsMover
+
+    if not isinstance(mover, NfsMover) or not mover.missing_count:
         return ExitCode.OK
-    return _dump_disks(config, image, _disks_after(failure, config), directory, are_named=False)
+    hint = "To get a refused file, dump it with --path to another file system."
+    click.echo(f"warning: paths that are not in the dump: {mover.missing_count}. {hint}", err=True)
+    return ExitCode.DEGRADED
 
 
-def _dump_export(config: "Config", image: str, directory: Path) -> Exception | None:
-    """Dump the state that the replicas agree on. Return why that is impossible, if the disks may help."""
+def _dump_export(config: "Config", image: str, directory: Path, paths: tuple[str, ...]) -> Exception | int:
+    """Dump the state that the replicas agree on. Return the exit code, or the failure if the disks may help."""
     from replica_manager.admin.cell_view import look_at_servers
     from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
     from replica_manager.protocol.health import Kind
@@ -156,14 +186,13 @@ def _dump_export(config: "Config", image: str, directory: Path) -> Exception | N
         return ServiceError("A replica could not apply an update, and has not been replaced.")
     with scratch_directory(directory.parent) as scratch:
         try:
-            mover = _any_mover(config, image or running_images(config)[0])
+            mover = _any_mover(config, image or running_images(config)[0], paths=paths)
             export_state(config, scratch / "exported.state", progress())
-            click.echo("\n".join(map(str, mover.dump(scratch / "exported.state", directory))))
+            return _dump_state(mover, scratch / "exported.state", directory)
         except (ControlUnavailable, RequestRefused, ServiceError) as error:
             if isinstance(error, RequestRefused) and Kind.UPDATE_NOT_APPLIED not in kinds:
                 raise
             return error
-    return None
 
 
 def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
@@ -184,12 +213,14 @@ def _disks_after(failure: Exception, config: "Config") -> tuple[Path, ...]:
     return tuple(disks)
 
 
-def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory: Path, *, are_named: bool) -> int:
+def _dump_disks(
+    config: "Config", image: str, disks: tuple[Path, ...], directory: Path, paths: tuple[str, ...], *, are_named: bool
+) -> int:
     from replica_manager.state.nfs.moving import NfsMover
     from replica_manager.state.rescue.disks import Rescue, may_have_uncommitted_writes, unreadable_storage
     from replica_manager.state.rescue.nfs_disks import rescue_tree
 
-    if isinstance(mover := _any_mover(config, image), NfsMover):
+    if isinstance(mover := _any_mover(config, image, paths=paths), NfsMover):
         rescued = rescue_tree(config, mover, disks, directory, progress())
     else:
         rescued = Rescue(config, mover, progress()).dump(disks, directory)
@@ -211,7 +242,7 @@ def _dump_disks(config: "Config", image: str, disks: tuple[Path, ...], directory
     if is_in_logs and not are_named:
         lines.append("To get them from the servers' logs, start the cell and dump it again.")
     click.echo("\n".join(lines), err=True)
-    return ExitCode.DEGRADED if gaps else ExitCode.OK
+    return ExitCode.DEGRADED if _report_missing(mover) or gaps else ExitCode.OK
 
 
 @click.command()
@@ -390,7 +421,9 @@ def _mover(config: "Config", image: str = "", report: "Reporter | None" = None) 
     return mover
 
 
-def _any_mover(config: "Config", image: str = "", report: "Reporter | None" = None) -> "Mover | NfsMover":
+def _any_mover(
+    config: "Config", image: str = "", report: "Reporter | None" = None, paths: tuple[str, ...] = ()
+) -> "Mover | NfsMover":
     from images.services.nfs_image import settings_of
     from replica_manager.admin.local_catalog import local_catalog
     from replica_manager.state.moving import Mover
@@ -398,7 +431,7 @@ def _any_mover(config: "Config", image: str = "", report: "Reporter | None" = No
 
     report = report or progress()
     if quota_bytes := command_quota_bytes(config):
-        return NfsMover(quota_bytes, report)
+        return NfsMover(quota_bytes, report, paths=paths)
     name = image or config.service.image or config.server[0].image
     if not name:
         raise click.UsageError(
@@ -407,7 +440,9 @@ def _any_mover(config: "Config", image: str = "", report: "Reporter | None" = No
     catalog = local_catalog(config)
     found = catalog.resolve(name, is_fault_injection_allowed=True)
     nfs = settings_of(found.manifest)
-    return NfsMover(nfs.quota_mib << 20, report, found.image_id) if nfs else Mover(catalog, found, report)
+    if paths and not nfs:
+        raise click.UsageError("--path applies only to an NFS site.")
+    return NfsMover(nfs.quota_mib << 20, report, found.image_id, paths) if nfs else Mover(catalog, found, report)
 
 
 def _report(state: Path, digest: str) -> int:

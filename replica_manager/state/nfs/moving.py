@@ -30,14 +30,20 @@ from replica_manager.system.durable_files import sync_directory
 from replica_manager.system.system_calls import sync_file_system
 
 TREE: Final = "files"
+INCOMPLETE: Final = "incomplete"
+"""Lies beside a tree that lacks files, so that no import takes it for the whole export."""
 
 
 class NfsMover:
     """Imports and dumps a tree on this machine, without an instance of the service."""
 
-    def __init__(self, quota_bytes: int, tell: Callable[[str], None], image_id: str = "") -> None:
-        """An import must fit into `quota_bytes`. `tell` receives progress lines."""
+    def __init__(
+        self, quota_bytes: int, tell: Callable[[str], None], image_id: str = "", paths: Sequence[str] = ()
+    ) -> None:
+        """An import must fit into `quota_bytes`. `tell` receives progress lines. `paths` limit a dump."""
         self._quota_bytes, self._tell, self.image_id = quota_bytes, tell, image_id
+        self._paths, self.missing_count = paths, 0
+        """The files that the last dump should have had, but lacks."""
 
     def default_commands(self) -> Commands:
         """An upgrade runs none."""
@@ -96,7 +102,9 @@ class NfsMover:
         with _scratch_table(directory.parent) as (rows, scratch):
             rows.update(source)
             (complete := scratch / "complete").mkdir(0o700)
-            unpack_tree(rows, complete / TREE, scratch, self._tell)
+            self.missing_count = unpack_tree(rows, complete / TREE, scratch, self._tell, self._paths)
+            if self.missing_count or self._paths:
+                (complete / INCOMPLETE).write_text("This dump has only a part of the export's files.\n")
             # The operator may delete the cell as soon as the dump is reported. Syncing each file would be far slower.
             try:
                 sync_file_system(complete)
@@ -114,6 +122,9 @@ def find_tree(dump: Path | None, files: Sequence[str]) -> Path:
     trees = [*map(Path, files), *([dump / TREE] if dump else [])]
     if len(trees) != 1:
         raise ServiceError("An NFS site has exactly one tree.", "Specify either a dump or one --files DIR.")
+    if dump and (dump / INCOMPLETE).exists():
+        hint = f"To import it although the other files will be missing, use --files {trees[0]}"
+        raise ServiceError(f"{dump} has only a part of the export's files.", hint)
     if dump and list(dump.iterdir()) != trees:
         message = f"{dump} is not the dump of an NFS site, which contains only the directory `{TREE}`."
         raise ServiceError(message, f"To import it as the tree itself, use --files {dump}")

@@ -12,7 +12,7 @@ import os
 import stat
 import struct
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,28 +26,46 @@ from replica_manager.state.nfs.table import MODE_BY_TYPE, Table
 _NO_ID: Final = 2**32 - 1
 """`chown` takes this for "unchanged", which would leave a set-user-id program to root."""
 _NOBODY: Final = 65534
+_REFUSALS: Final = frozenset(
+    (
+        errno.EFBIG,
+        errno.EMLINK,
+        errno.ENAMETOOLONG,
+        errno.EILSEQ,
+        errno.EINVAL,
+        errno.EPERM,
+        errno.ENOTSUP,
+        errno.EEXIST,
+    )
+)
+"""With these errors, a file system refuses one file for its size, name, type or links, and may take the others."""
+_Names = tuple[bytes, ...]
 
 
-def unpack_tree(rows: Table, tree: Path, scratch: Path, tell: Callable[[str], None]) -> None:
+def unpack_tree(rows: Table, tree: Path, scratch: Path, tell: Callable[[str], None], paths: Sequence[str] = ()) -> int:
     """Create `tree`. Its parent and `scratch` must be on one file system, and closed to other users.
 
+    With `paths`, only these paths within the export are written. Return the number of files that are missing from the
+    tree; `tell` gets their names.
+
     Raises:
-        ServiceError: the rows are not a valid file system, or a file cannot be created.
+        ServiceError: the rows are not a valid file system, or the target takes no more files.
     """
     (scratch / "stage").mkdir(0o700)
     with contextlib.closing(Table(scratch / "walk")) as walk:
-        unpacker = _Unpacker(rows, walk, scratch / "stage", tell)
+        unpacker = _Unpacker(rows, walk, scratch / "stage", tell, paths)
         try:
             _remove_default_acl(scratch / "stage")
             unpacker.run(tree)
         except OSError as error:
-            hint = "Owners and devices need root. The file system must have room, and support links and large files."
+            hint = "Owners need root, and the file system must have room. To dump only a part, use --path."
             raise ServiceError(f"{unpacker.path()!r} cannot be dumped: {error.strerror}.", hint) from error
         except (ValueError, OverflowError, struct.error) as error:
             hint = "Nothing was written. Dump another disk or an older backup."
             raise ServiceError(f"The state is damaged at {unpacker.path()!r}: {error}.", hint) from error
     for subject, count in unpacker.losses.items():
         tell(f"warning: files whose {subject} this file system has not kept: {count}; dump to another one to keep it")
+    return unpacker.missing_count
 
 
 def _remove_default_acl(directory: Path) -> None:
@@ -62,9 +80,14 @@ def _remove_default_acl(directory: Path) -> None:
 class _Unpacker:
     """Walks breadth first. `walk` holds the queue of directories, and the first parent and name of each inode."""
 
-    def __init__(self, rows: Table, walk: Table, stage: Path, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, rows: Table, walk: Table, stage: Path, tell: Callable[[str], None], paths: Sequence[str]
+    ) -> None:
         self._rows, self._walk, self._stage, self._tell = rows, walk, stage, tell
-        self._directory_count = 0
+        self._directory_count = self.missing_count = 0
+        wanted = [tuple(name for name in os.fsencode(path).split(b"/") if name not in (b"", b".")) for path in paths]
+        self._wanted: dict[int, list[_Names]] = {ROOT_NUMBER: wanted}
+        """The wanted paths below each directory on the way to one."""
         self.losses: Counter[str] = Counter()
         self._entry = (ROOT_NUMBER, b"")
         """The parent and the name that are being dumped."""
@@ -93,19 +116,53 @@ class _Unpacker:
         return "/" + os.fsdecode(path)
 
     def _fill(self, directory: int) -> None:
-        for _, value in self._rows.scan(*layout.cookie_range(directory)):
+        wanted = self._wanted.pop(directory, None) or [()]
+        absent = set(filter(None, wanted))
+        for key, value in self._rows.scan(*layout.cookie_range(directory)):
             number, name = layout.decode_cookie_row(value)
+            if not (below := [path[1:] for path in wanted if path[:1] in ((), (name,))]):
+                continue
             self._entry = (directory, name[:NAME_BYTES_MAX])
             if name in (b"", b".", b"..") or b"/" in name or b"\0" in name or len(name) > NAME_BYTES_MAX:
                 raise ValueError("the name is invalid")
-            path, inode = self._staged(directory, name), self._load(number)
-            if self._walk.get(b"entry %d" % number):
-                if inode.type == FileType.DIRECTORY:
-                    raise ValueError("the directory has a second name")
-                os.link(self._staged(*self._first_entry(number)), path, follow_symlinks=False)
-            else:
-                self._create(path, inode)
-                self._add(inode)
+            inode = self._load(number)
+            if inode.type != FileType.DIRECTORY:
+                below = [path for path in below if not path]
+            elif any(below):
+                self._wanted[number] = below
+            absent -= {(name, *path) for path in below}
+            if below:
+                self._dump_entry(inode, decode_number(key[-8:]))
+        for path in sorted(absent):
+            self._entry = (directory, b"/".join(path))
+            self._leave_out("The export has no such path; give it without the export's own path, and without links")
+
+    def _dump_entry(self, inode: Inode, cookie: int) -> None:
+        path, is_link = self._staged(*self._entry), bool(self._walk.get(b"entry %d" % inode.number))
+        if is_link and inode.type == FileType.DIRECTORY:
+            raise ValueError("the directory has a second name")
+        try:
+            if is_link:
+                os.link(self._staged(*self._first_entry(inode.number)), path, follow_symlinks=False)
+                return
+            self._create(path, inode)
+        except OSError as error:
+            if error.errno not in _REFUSALS:
+                raise
+            if error.errno != errno.EEXIST:
+                if os.path.lexists(path):
+                    path.unlink()  # An empty file would pass for the real one.
+            elif self._rows.get(layout.name_key(*self._entry)) != layout.encode_name_row(inode.number, cookie):
+                raise  # The state has the name twice. Otherwise, this file system ignores case.
+            self._leave_out(str(error.strerror))
+            return
+        if inode.type != FileType.DIRECTORY:
+            self._set_attributes(path, inode)
+        self._add(inode)
+
+    def _leave_out(self, reason: str) -> None:
+        self.missing_count += 1
+        self._tell(f"warning: {self.path()!r} is not in the dump: {reason}")
 
     def _add(self, inode: Inode) -> None:
         self._walk.put(b"entry %d" % inode.number, layout.encode_cookie_row(*self._entry))
@@ -117,16 +174,16 @@ class _Unpacker:
     def _create(self, path: Path, inode: Inode) -> None:
         if inode.type == FileType.DIRECTORY:
             path.mkdir(0o700)  # It reserves the name for the staged directory.
-            return
-        if inode.type == FileType.REGULAR:
+        elif inode.type == FileType.REGULAR:
             self._write(path, inode)
         elif inode.type == FileType.SYMLINK:
             path.symlink_to(os.fsdecode(self._rows.get(layout.block_key(inode.number, 0))))
         elif inode.type in MODE_BY_TYPE:
+            if max(inode.major, inode.minor) >= 2**31:
+                raise OSError(errno.EINVAL, "The device number is too large")
             os.mknod(path, MODE_BY_TYPE[inode.type], os.makedev(inode.major, inode.minor))
         else:
             raise ValueError(f"the file type {inode.type} is unknown")
-        self._set_attributes(path, inode)
 
     def _write(self, path: Path, inode: Inode) -> None:
         with path.open("xb") as file:

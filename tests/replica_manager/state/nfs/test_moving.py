@@ -1,6 +1,7 @@
 """A tree goes into a state and out again unchanged, and no state makes a dump leave its directory."""
 
 import os
+import resource
 import sqlite3
 import stat
 import struct
@@ -280,3 +281,33 @@ def test_written_zeros_keep_their_space_and_holes_take_none(
     (dumped,) = MOVER.dump(tmp_path / "state", tmp_path / "dump")
     assert {path.name: path.stat().st_blocks * 512 for path in dumped.iterdir()} == allocated
     assert archive_of(dumped) == archive_of(tree)
+
+
+def test_files_that_the_target_refuses_are_named_and_the_others_are_dumped(tmp_path: Path) -> None:
+    rows = entry(b"huge", 128, FileType.REGULAR, size=2**62) + entry(b"device", 192, FileType.BLOCK, major=2**32 - 1)
+    rows += [(layout.cookie_key(ROOT_NUMBER, 200), layout.encode_cookie_row(128, b"link"))]
+    lines, limits = [], resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (2**40, limits[1]))
+    try:
+        mover = NfsMover(1, lines.append)
+        (tree,) = mover.dump_rows(rows + entry(b"report", 256, FileType.REGULAR, b"kept"), tmp_path / "dump")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert ({one.name: one.read_bytes() for one in tree.iterdir()}, mover.missing_count) == ({"report": b"kept"}, 3)
+    assert [line.split()[1] for line in lines if "is not in" in line] == ["'/huge'", "'/device'", "'/link'"]
+    assert "only a part" in run(tmp_path, "import", tree.parent, "--to", tmp_path / "new").output
+
+
+@pytest.mark.parametrize(
+    ("paths", "found", "code"),
+    [("/a/b/f", "a a/b a/b/f", 0), ("a/b/f a/ g", "a a/b a/b/f a/f g", 0), ("g a/x", "a g", 3), ("g/x ../g", "", 3)],
+)
+def test_a_dump_can_be_limited_to_some_paths(tmp_path: Path, paths: str, found: str, code: int) -> None:
+    (tmp_path / "tree/a/b").mkdir(parents=True)
+    (tmp_path / "tree/g").touch()
+    for name in ("a/f", "a/b/f"):
+        (tmp_path / "tree" / name).hardlink_to(tmp_path / "tree/g")
+    MOVER.import_tree(tmp_path / "tree", Target(tmp_path / "state", "cell", 10_000))
+    options, tree = [f"--path={path}" for path in paths.split()], tmp_path / "dump/files"
+    assert run(tmp_path, "dump", tree.parent, "--from", tmp_path / "state", *options).exit_code == code
+    assert sorted(str(one.relative_to(tree)) for one in tree.rglob("*")) == found.split()
