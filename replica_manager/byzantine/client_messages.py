@@ -129,6 +129,10 @@ class ReadsRefused(Value, frozen=True, tag=148):
     random: Random
 
 
+NAME_TAKEN = ReadsRefused(b"name taken")
+"""The last message on a link whose name a newer link has proved. It names no batch, so older clients ignore it."""
+
+
 class ReadOutvoted(Value, frozen=True, tag=149):
     """The client claims that `f + 1` servers have contradicted the receiver's reply to a read, on the same state."""
 

@@ -27,7 +27,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs, Trust
 from agreement.pbft.membership import OPERATOR, Membership, client_name_of
 from agreement.pbft.messages import RANDOM_BYTES, AnyHandover, Command, Follow, Handover, Reconfigure
-from replica_manager.byzantine.client_messages import Ordered, Reads, ReadsRefused, ToClient
+from replica_manager.byzantine.client_messages import NAME_TAKEN, Ordered, Reads, ReadsRefused, ToClient
 from replica_manager.byzantine.link_proof import (
     LENGTH,
     UNPROVEN_FRAME_BYTES_MAX,
@@ -472,6 +472,11 @@ class VotingClient:
     def _receive(self, server: int, link: _Link, message: _Message) -> None:
         if isinstance(message, LinkProof):
             self._on_proof(server, link, message)
+        elif isinstance(message, ReadsRefused) and message == NAME_TAKEN:
+            raise ConnectionError(
+                f"another process has connected under the same name, {self._credentials.name}; give each proxy its "
+                "own name from [byzantine] clients with --client"
+            )
         else:
             epoch = self.membership.epoch
             self.machine.receive(server, message, monotonic_ms())

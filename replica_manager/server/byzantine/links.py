@@ -17,6 +17,7 @@ from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import client_name_of
 from agreement.pbft.messages import Handover
 from replica_manager.byzantine.client_messages import (
+    NAME_TAKEN,
     Confirmed,
     Ordered,
     ReadContinues,
@@ -419,6 +420,9 @@ class Links:
             link.end()
         elif not link.name:
             if (former := self._named.get(proof.name)) is not None:
+                if former.is_of_client:
+                    self._post(former, NAME_TAKEN)
+                    self.client_counters.sent_byte_count += former.flush()
                 self._take_name(former)
                 former.end()
             link.name, self._named[proof.name] = proof.name, link

@@ -17,7 +17,7 @@ from agreement.pbft.certificates import Signatures
 from agreement.pbft.epochs import Epochs
 from agreement.pbft.membership import Copied, Membership, Pairing, Server
 from agreement.pbft.messages import AskVotes, Fetch, Handover, LastVotes, Request
-from replica_manager.byzantine.client_messages import Confirmed, Ordered, Reply, Submit, ToClient
+from replica_manager.byzantine.client_messages import NAME_TAKEN, Confirmed, Ordered, Reply, Submit, ToClient
 from replica_manager.byzantine.link_proof import LENGTH, UNPROVEN_FRAME_BYTES_MAX, VERSION_3, LinkProof, frame_of, prove
 from replica_manager.byzantine.messages import Beacon, Cosigned, StateFetched, Vouches
 from replica_manager.byzantine.replies import LOST
@@ -172,6 +172,7 @@ async def test_a_new_link_of_a_key_replaces_the_former(bench: Bench) -> None:
     former = await bench.join("proxy")
     await eventually(lambda: bench.links.clients)
     await bench.join("proxy")
+    assert await former.receive(ToClient) == NAME_TAKEN
     await former.closed()
     assert bench.links.clients == ["proxy"]
 
