@@ -266,6 +266,8 @@ class Session:
             self.reads.allow_detaching()
         if message.token == NOTICES_TOKEN:
             self.wants_notices = hasattr(self._adapter, "take_notices")
+            if hasattr(self._adapter, "repeat_notices"):  # This manager may have restarted.
+                self._adapter.repeat_notices()
             self.emit_notices()
 
     def emit_notices(self) -> None:

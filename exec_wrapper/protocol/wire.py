@@ -11,7 +11,7 @@ detect a gap.
 """
 
 import json
-from typing import NamedTuple, Tuple, Union
+from typing import NamedTuple, Optional, Tuple, Union
 
 PROTOCOL_VERSION = 1
 EPOCH_BYTES = 16
@@ -50,6 +50,8 @@ UNREPLICATED_FILE = "unreplicated_file"
 """The kind of `Notice` whose text is the path of a file that a request has left outside the stores."""
 UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"
 """The kinds of `Notice` that report one incident each. The text of the first two is `METHOD URL`, without the query."""
+STORE = "store"
+"""The kind of `Notice` whose text is a `StoreReport`."""
 OUTBOX = "outbox"
 """The kind of `Notice` whose text is an `OutboxReport`."""
 OPERATOR_PREFIX = b"\x00SPARE-OPERATOR "
@@ -352,6 +354,27 @@ class OutboxReport(NamedTuple):
     def notice(self) -> Notice:
         """Return the report as a JSON object. The error is reduced to what fits `TEXT_BYTES_MAX`."""
         return Notice(OUTBOX, json.dumps(self._replace(error=_printable(self.error))._asdict()))
+
+
+class StoreReport(NamedTuple):
+    """How full a record store is."""
+
+    used_bytes: int
+    quota_bytes: int
+    has_refused: bool
+    """Whether it has refused a write, and has gained no room since."""
+
+    def notice(self) -> Notice:
+        """Return the notice that carries this report."""
+        return Notice(STORE, "%d %d %d" % (self.used_bytes, self.quota_bytes, int(self.has_refused)))
+
+
+def parse_store_report(text: str) -> Optional[StoreReport]:
+    """Reverse `StoreReport.notice`, and ignore further words. Return None for a malformed report."""
+    words = text.split(" ", 3)[:3]
+    if len(words) < 3 or not all(word.isdecimal() and len(word) <= 18 for word in words):
+        return None
+    return StoreReport(int(words[0]), int(words[1]), words[2] == "1")
 
 
 class ScrubReport(NamedTuple):

@@ -2,13 +2,13 @@
 
 from contextlib import closing
 from pathlib import Path
-from typing import Callable, Dict, Generator, Iterator, Optional, Sequence, Tuple, Union
+from typing import Callable, Dict, Generator, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
 from exec_wrapper.protocol.framing import EXECUTED_OVERHEAD_BYTES
 from exec_wrapper.protocol.operator_requests import UNKNOWN_REQUEST, decode_quota_request, encode_usage
-from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, OPERATOR_PREFIX
+from exec_wrapper.protocol.wire import FRAME_BYTES_MAX, OPERATOR_PREFIX, Notice, StoreReport
 from exec_wrapper.records.check import check_table
 from exec_wrapper.records.encoding import (
     NO_CHANGE,
@@ -86,11 +86,33 @@ class RecordAdapter:
         self.can_try = is_labelled
         self._overlay: Optional[Overlay] = None
         self._cursor = self._table.head.cursor
+        self._reported: Optional[StoreReport] = None
+        self._refused_at_bytes: Optional[int] = None
         self.limit_results(FRAME_BYTES_MAX - EXECUTED_OVERHEAD_BYTES)
 
     def limit_results(self, bytes_max: int) -> None:
         """Refuse each request whose reply and update together do not fit into `bytes_max`."""
         self._result_bytes_max = bytes_max - _HEADROOM_BYTES
+
+    def take_notices(self) -> List[Notice]:
+        """Report the used bytes and the quota if they have changed. Updates in the overlay count too."""
+        state = self._table if self._overlay is None else self._overlay.latest()
+        used_bytes, quota_bytes = state.total_bytes(), state.quota().total_bytes or self._first_quota_bytes
+        # A client that fails often deletes what it has begun, which solves nothing.
+        if (
+            self._refused_at_bytes is not None
+            and quota_bytes - used_bytes > self._refused_at_bytes + quota_bytes // 100
+        ):
+            self._refused_at_bytes = None
+        if 2 * used_bytes < quota_bytes:  # It was the request that was too large.
+            self._refused_at_bytes = None
+        is_refusing = self._refused_at_bytes is not None
+        former, self._reported = self._reported, StoreReport(used_bytes, quota_bytes, is_refusing)
+        return [] if self._reported == former else [self._reported.notice()]
+
+    def repeat_notices(self) -> None:
+        """Have the next `take_notices` report even what has not changed."""
+        self._reported = None
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
         """Run the service's function, and commit its changes with the cursor."""
@@ -238,6 +260,8 @@ class RecordAdapter:
             try:
                 reply = mark + handle(request, context, rows)
             finally:
+                if rows.refused_at_bytes is not None:
+                    self._refused_at_bytes = rows.refused_at_bytes
                 rows.require_no_failure()
                 rows.require_within_label()
         except OutsideLabel as outside:

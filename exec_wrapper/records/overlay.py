@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from contextlib import closing
 from itertools import groupby
 from operator import itemgetter
-from typing import Dict, Generator, Iterator, List, Optional, Tuple
+from typing import Dict, Generator, Iterator, List, Optional, Tuple, Union
 
 from exec_wrapper.errors import ProtocolError
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
@@ -55,6 +55,10 @@ class Overlay:
         if sequence in self._updates:
             self.remove(sequence)
         return View(self, sequence)
+
+    def latest(self) -> Union[Table, "View"]:
+        """Return the state with all updates, only for reading."""
+        return View(self, self._all[-1] + 1) if self._all else self.table
 
     def keep(self, sequence: int, update: Update, update_bytes: int) -> None:
         """Keep a view's changes, which amount to `update`. Raises `ProtocolError` if the overlay is full."""

@@ -65,6 +65,8 @@ class Rows:
         self._failure: Optional[Exception] = None
         self._may_have_lost_values = False
         self._missed_bucket: Optional[int] = None
+        self.refused_at_bytes: Optional[int] = None
+        """The free bytes before this request, if the quota has refused one of its rows."""
 
     @_noting_failure
     def get(self, key: bytes) -> Optional[bytes]:
@@ -183,6 +185,7 @@ class Rows:
         elif not is_exempt:
             growth_bytes = sum(self._growth.values()) + added_bytes
             if growth_bytes > 0 and self._used_before() + growth_bytes > self._quota_bytes:
+                self.refused_at_bytes = self._former_quota_bytes - self._used_before()
                 raise StoreFull("the store has reached its quota of %d bytes" % self._quota_bytes)
 
     def _miss(self, bucket: int) -> OutsideLabel:

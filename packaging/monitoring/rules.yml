@@ -187,6 +187,20 @@ groups:
           summary: 'The outbox of cell {{ $labels.cell }} is full or nearly full.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#outbox_full'
 
+      - alert: SpareStoreFilling
+        expr: max by (cell) (spare_conditions{kind="store_filling"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The store of cell {{ $labels.cell }} has used most of its quota.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#store_filling'
+
+      - alert: SpareStoreFull
+        expr: max by (cell) (spare_conditions{kind="store_full"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The store of cell {{ $labels.cell }} has reached its quota, and refuses writes.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#store_full'
+
       # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected
         expr: |

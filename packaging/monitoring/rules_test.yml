@@ -535,6 +535,16 @@ tests:
       - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="SpareFrontDown"}', value: 1}]}
       - {expr: *firing, eval_time: 25m}
 
+  - name: a store fills up, and then gets a larger quota
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="store_filling"}', values: '1x4 0x10'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="store_full"}', values: '0x4 1x4 0x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="SpareStoreFilling"}', value: 1}]}
+      - {expr: *firing, eval_time: 7m, exp_samples: [{labels: '{alertname="SpareStoreFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 12m}
+
   - name: a standby gateway is lost, mail fails and waits, and then no gateway is left
     interval: 1m
     input_series:

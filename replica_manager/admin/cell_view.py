@@ -155,15 +155,20 @@ class CellView:
 
     @property
     def outbox(self) -> dict[str, int] | None:
-        """The size of the outbox; None if it is unknown or not in use.
+        """The size of the outbox; None if it is unknown or not in use."""
+        return self._figures("outbox", ("waiting", "failed", "used_bytes", "bytes_max"))
 
-        Each figure is the highest that enough servers report, so a server that may lie cannot change it.
-        """
-        reports = [one["outbox"] for one in self.answers.values() if one.get("outbox")]
+    @property
+    def store(self) -> dict[str, int] | None:
+        """The used bytes and the quota of the record store; None if they are unknown, or there is none."""
+        return self._figures("store", ("used_bytes", "quota_bytes"))
+
+    def _figures(self, subject: str, keys: tuple[str, ...]) -> dict[str, int] | None:
+        """Each figure is the highest that enough servers report, so a server that may lie cannot change it."""
+        reports = [one[subject] for one in self.answers.values() if one.get(subject)]
         liars_max = self.verdict.needed - 1 if self.verdict else 0
         if len(reports) <= liars_max:
             return None
-        keys = ("waiting", "failed", "used_bytes", "bytes_max")
         found = {key: sorted((one[key] for one in reports), reverse=True)[liars_max] for key in keys}
         return found if any(found.values()) else None
 

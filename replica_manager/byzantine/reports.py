@@ -76,6 +76,13 @@ class Clock(Struct, frozen=True):
     service_ahead_us: Annotated[int, Meta(ge=0, le=2**53)]
 
 
+class Store(Struct, frozen=True):
+    """What the server's active domain says about its record store; see `wire.StoreReport`."""
+
+    used_bytes: Number
+    quota_bytes: Number
+
+
 class Outbox(Struct, frozen=True):
     """What the server's active domain says about its outbox; see `wire.OutboxReport`."""
 
@@ -155,6 +162,7 @@ class Report(Struct, frozen=True, kw_only=True):
     is_standby: bool = False
     copied: Number | None = None
     """In a cell that began as a standby: the primary's last sequence number that it has."""
+    store: Store | None = None
 
 
 class Explanation(Struct, frozen=True):

@@ -52,6 +52,7 @@ def status_document(view: CellView) -> dict[str, Any]:
         "trouble": trouble_lines(view),
         "domains": view.domains(),
         "outbox": view.outbox,
+        "store": view.store,
         "maintenance": view.maintenance,
         "backup": backup_ages(view, time.time())._asdict(),
         "standby": standby._asdict() if (standby := standby_view(view)) else None,
@@ -85,6 +86,9 @@ def status_tables(view: CellView, *, is_all: bool = False, front_lines: Sequence
         parts.append(paragraph(f"{agreed}  configuration {newest.get('configuration')}  version {version_of(newest)}"))
     if standby := standby_view(view):
         parts.append(paragraph(standby.line))
+    if store := view.store:
+        used = f"{bytes_text(store['used_bytes'])} used of a quota of {bytes_text(store['quota_bytes'])}"
+        parts.append(paragraph(f"store: {used}"))
     if outbox := view.outbox:
         used = f"{bytes_text(outbox['used_bytes'])} of {bytes_text(outbox['bytes_max'])}"
         parts.append(paragraph(f"outbox: {outbox['waiting']} waiting, {outbox['failed']} failed, {used}"))

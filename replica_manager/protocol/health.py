@@ -60,6 +60,8 @@ class Kind(enum.StrEnum):
     STOPPING = "stopping"
     REQUEST_SLOW = "request_slow"
     NOT_SELECTIVE = "not_selective"
+    STORE_FILLING = "store_filling"
+    STORE_FULL = "store_full"
 
 
 _CLIENTS_ONLY = frozenset((Kind.REQUEST_HELD, Kind.REQUESTS_STALLED, Kind.INTAKE_FULL, Kind.INTAKE_PAUSED))

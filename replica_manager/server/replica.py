@@ -468,6 +468,7 @@ class ReplicaServer:
         if self._judged is None or self._judged[0] != facts:  # asked several times a second, and they rarely change
             self._judged = (facts, judge(facts))
         warnings = self.service_watch.outbox_warnings(self.active_domains, is_retired=self.pause.is_retired)
+        warnings += self.service_watch.store_warnings(self.active_domains)
         health = self._judged[1].with_warnings(warnings)
         return self.service_watch.judge(health, self._filled_domains, self.core.cell.sequence, self.tally.split_count)
 

@@ -61,6 +61,8 @@ RULES: Sequence[AlarmRule] = (
     # The service does not fit.
     AlarmRule("stray_change", "stray_change"),
     AlarmRule("unreplicated_file", "unreplicated_file"),
+    AlarmRule("store_filling", "store_filling"),
+    AlarmRule("store_full", "store_full"),
     # Mail, an outside call or a job needs attention.
     AlarmRule("unlisted_call", "unlisted_call"),
     AlarmRule("effect_abandoned", "effect_abandoned"),

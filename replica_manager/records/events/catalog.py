@@ -98,6 +98,8 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("memory_released memory_kept", "A passive replica gave memory back, or the host refused.", "domain"),
         Entry("update_not_applied", "A domain could not apply an agreed update or load a snapshot.", "domain reason"),
         Entry("unreplicated_file", "A request left a file in a container outside its stores.", "domain path"),
+        Entry("store_filling", "The record store has used most of its quota.", "domain used_bytes quota_bytes"),
+        Entry("store_full", "The record store refuses writes.", "domain used_bytes quota_bytes"),
         Entry("stray_change", "The service changed data outside a request; that was undone.", "domain reason"),
         Entry("warm_up_failed", "A warm-up request failed on a domain that had loaded the state.", "domain reason"),
         Entry("domain_suspected", "The servers agree that a domain is late or gone.", "reason"),

@@ -34,7 +34,7 @@ _ERROR_ALARMS = frozenset(
     vote_exceeded state_vote_exceeded request_held cell_reboots below_threshold not_serving recovery_needed
     domain_convicted memory_lost repair_failing fencing_failed storage_failed audit_failed internal_error
     program_too_old member_keeps_ending member_start_failed member_replaced server_equivocated update_not_applied
-    effect_abandoned replica_damaged replicas_split standby_refused
+    effect_abandoned replica_damaged replicas_split standby_refused store_full
     """.split()  # noqa: SIM905
 )
 """Every other alarm is a warning."""

@@ -101,6 +101,8 @@ SENTENCES: Mapping[str, str] = {
     "unlisted_call": "no rule allows the service's call to {call}[; this one would: {rule}]",
     "effect_abandoned": "a request was interrupted, and its call {call} may have been made",
     "mail_failed": "a mail or webhook has failed[: {reason}] (spare outbox)",
+    "store_filling": "the store has used {used_bytes} of its quota of {quota_bytes} bytes (spare service quota)",
+    "store_full": "the store is full at {used_bytes} of its quota of {quota_bytes} bytes (spare service quota)",
     "outbox_full": "the outbox is full, and has refused {reason} (spare outbox)",
     "job_dead": "a job was moved to the dead list: {reason}",
     "domain_suspected": "{domain} is suspected: {reason}",

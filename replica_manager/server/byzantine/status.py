@@ -112,6 +112,7 @@ class StatusSource:
             yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, text)
         has_ended = self._server.pause.is_retired or self._core.membership.pairing.role is Role.ENDED
         yield from self._server.service_watch.outbox_warnings(_active_domains(status), is_retired=has_ended)
+        yield from self._server.service_watch.store_warnings(_active_domains(status))
         if old := [client_name_of(one) for one in status.jobs_wait_for if self._server.links.is_of_version_1(one)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"
             yield Condition(Effect.WARNING, Kind.VERSION_HELD_BACK, text)
@@ -219,6 +220,7 @@ class StatusSource:
             "clients": len(server.links.clients),
             "operator_number": status.operator_number,
             "domains": [self._domain(one) for one in status.domains],
+            "store": server.service_watch.store_figures(_active_domains(status)),
             "outbox": server.service_watch.outbox_figures(_active_domains(status)),
             **self._recovery(status),
             "import": None if server.state_import is None else server.state_import.report(),

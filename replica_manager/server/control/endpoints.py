@@ -216,6 +216,7 @@ class ServerHandlers:
             "drills": None if self._drill_report is None else self._drill_report(),
             "silent_servers": self._silent_servers(),
             "domains": domains,
+            "store": server.service_watch.store_figures(server.active_domains),
             "outbox": server.service_watch.outbox_figures(server.active_domains),
             "last_refresh": server.last_refresh,
             "refreshes": server.refresh_count,

@@ -162,6 +162,8 @@ _SERVER_MEASURES = (
     _Measure(
         "spare_drill_running", "Whether a drill is running; only if drills are enabled.", ("drills", "is_running")
     ),
+    _Measure("spare_store_used_bytes", "Used bytes of the record store.", ("store", "used_bytes")),
+    _Measure("spare_store_quota_bytes", "Quota of the record store.", ("store", "quota_bytes")),
     _Measure("spare_outbox_waiting", "Mails and webhooks that wait for delivery.", ("outbox", "waiting")),
     _Measure("spare_outbox_failed", "Mails and webhooks that have failed, and need an operator.", ("outbox", "failed")),
     _Measure("spare_outbox_bytes", "Size of the waiting and the failed items.", ("outbox", "used_bytes")),

@@ -17,14 +17,18 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import (
     REQUESTS_FAILING,
     SCRUB,
+    STORE,
     STRAY_CHANGE,
     UNREPLICATED_FILE,
     WARM_UP_FAILED,
     Notice,
     ScrubReport,
+    StoreReport,
+    parse_store_report,
 )
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
+from replica_manager.server.domains.store_watch import StoreWatch, store_warnings
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 MEMORY_S: Final = 300.0
@@ -47,6 +51,7 @@ class _Claims:
     failure_s: float = 0.0
     scrub: str | None = None
     outbox: OutboxClaim = field(default_factory=OutboxClaim)
+    store: StoreReport | None = None
 
 
 class ServiceWatch:
@@ -70,6 +75,7 @@ class ServiceWatch:
         self._strays: dict[str, float] = {}
         self._samples: deque[tuple[float, int, int]] = deque()
         self._outbox = OutboxWatch(record, clock)
+        self._store = StoreWatch(record, clock)
         self._sources: list[Callable[[], Iterable[Condition]]] = []
 
     def add_conditions(self, source: Callable[[], Iterable[Condition]]) -> None:
@@ -98,6 +104,10 @@ class ServiceWatch:
         elif notice.kind == UNREPLICATED_FILE:
             if self._is_new(text.rpartition("/")[0]):
                 self._record("unreplicated_file", domain=domain, path=text)
+        elif notice.kind == STORE:
+            if (report := parse_store_report(text)) is not None:
+                claims.store = report
+                self._store.on_report(domain, report)
         elif notice.kind == SCRUB:
             claims.scrub = notice.text
         elif notice.kind == REQUESTS_FAILING:
@@ -154,6 +164,19 @@ class ServiceWatch:
     def outbox_figures(self, active: Iterable[str]) -> dict[str, Any] | None:
         """Return the size of the outbox; None if no local domain is `active`."""
         return figures(self._claims[one].outbox for one in active if one in self._claims)
+
+    def store_warnings(self, active: Iterable[str]) -> list[Condition]:
+        """Return the conditions about the quota of a record store, according to the `active` local domains."""
+        return store_warnings(self._store_report(active))
+
+    def store_figures(self, active: Iterable[str]) -> dict[str, int] | None:
+        """Return the key `store` of a server's status; None unless an `active` local domain has a record store."""
+        report = self._store_report(active)
+        return None if report is None else {"used_bytes": report.used_bytes, "quota_bytes": report.quota_bytes}
+
+    def _store_report(self, active: Iterable[str]) -> StoreReport | None:
+        reports = [self._claims[one].store for one in active if one in self._claims]
+        return max([one for one in reports if one is not None], default=None)
 
     def _is_often_disputed(self, request_count: int, dispute_count: int) -> bool:
         samples, now_s = self._samples, self._clock()

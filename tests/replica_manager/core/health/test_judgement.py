@@ -147,7 +147,7 @@ def test_a_cell_that_tolerates_less_than_f_is_never_called_serving() -> None:
 
 def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None:
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
-    watch = ServiceWatch(print, None)
+    watch = ServiceWatch(lambda *_, **__: None, None)
     watch.add_conditions(lambda: conditions_of(0, {DomainId("s0.g2"): "a table"}, "s0.g1, s1.g1", "it was late"))
     for kind in (WARM_UP_FAILED, REQUESTS_FAILING):
         watch.listener(kind)(Notice(kind, "failed"))
@@ -156,6 +156,9 @@ def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None
     for report in (OutboxReport(waiting=1, failed=1, used_bytes=1), polled, polled._replace(lacks_relay=True)):
         watch.listener("s0.g1")(report.notice())
         judged |= {(one.kind.value, one.effect.value) for one in watch.outbox_warnings(["s0.g1"])}
+    for used in (9, 10):
+        watch.listener("s0.g1")(Notice("store", f"{used} 10 0"))
+        judged |= {(one.kind.value, one.effect.value) for one in watch.store_warnings(["s0.g1"])}
     judged |= {(one.kind.value, one.effect.value) for one in selection_warnings({1}, is_unsupported=False)}
     manual = (Path(__file__).parents[4] / "docs/operate/monitor.md").read_text().split("## Conditions")[1]
     rows = re.findall(r"(?m)^\| (`.*?`) \| `(\w+)` \|", manual)

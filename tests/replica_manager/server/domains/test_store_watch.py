@@ -1,0 +1,45 @@
+"""From a real record store's notices to a server's warnings and alarms."""
+
+from contextlib import closing
+
+import pytest
+
+from exec_wrapper.protocol.buckets import ALL_BUCKETS, encode_label
+from exec_wrapper.protocol.wire import STORE, Notice, StoreReport
+from exec_wrapper.records import RecordAdapter
+from exec_wrapper.service_adapter import RequestContext
+from replica_manager.server.domains.store_watch import ALARMS_MAX
+from tests.replica_manager.server.domains.test_outbox_watch import ACTIVE, Watched
+
+
+@pytest.mark.parametrize("method", ["execute", "try_request"])
+def test_a_store_warns_before_it_refuses_a_write_and_until_it_has_room(tmp_path, method):
+    def resize(request, _, rows):
+        rows.put(b"k", bytes(int(request) - 33))
+        return b""
+
+    watched, filling, full = Watched(), ["store_filling"], ["store_full"]
+    steps = [(1, 99, 99, []), (2, 5000, 99, []), (3, 799, 799, []), (4, 800, 800, filling), (5, 1001, 800, full)]
+    with closing(RecordAdapter(resize, tmp_path, service="one", quota_bytes=1000, is_labelled=True)) as adapter:
+        for sequence, size, used, kinds in [*steps, (6, 801, 801, full), (7, 700, 700, [])]:
+            getattr(adapter, method)(
+                b"%d" % size + encode_label(0, ALL_BUCKETS), RequestContext(sequence, 1, bytes(32))
+            )
+            for notice in adapter.take_notices():
+                watched.active(notice)
+            assert [one.kind for one in watched.watch.store_warnings(ACTIVE)] == kinds
+            assert watched.watch.store_figures(ACTIVE) == {"used_bytes": used, "quota_bytes": 1000}
+        assert adapter.take_notices() == []
+        adapter.repeat_notices()
+        assert adapter.take_notices() == [Notice(STORE, "700 1000 0")]
+    assert [event["kind"] for event in watched.events] == filling + full
+
+
+def test_malformed_reports_are_ignored_and_alarms_are_limited():
+    watched = Watched()
+    for text in ("", "1 2", "-1 2 0", "1 x 0", "9" * 19 + " 1 0"):
+        watched.active(Notice(STORE, text))
+    assert (watched.watch.store_figures(ACTIVE), watched.events) == (None, [])
+    for quota in range(100):
+        watched.passive(StoreReport(100, quota, True).notice())
+    assert (watched.watch.store_warnings(ACTIVE), len(watched.events)) == ([], ALARMS_MAX)
