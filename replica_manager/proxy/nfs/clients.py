@@ -36,6 +36,7 @@ class Run(msgspec.Struct, frozen=True):
     machine: bytes
     first_xid: int
     since_us: int
+    mount_xid: int
 
 
 class Memory(msgspec.Struct):
@@ -102,8 +103,7 @@ class _Mount:
     address: bytes
     xid: int
     at_us: int
-    followed_us: int = 0
-    """When a connection with unrelated ids followed it."""
+    is_followed: bool = False
 
 
 @dataclass(slots=True)
@@ -230,14 +230,14 @@ class Clients:
             self._claim(own)
             self._note_twins(client)
         elif not (candidates := self._candidates(machine, xid)):
-            client.since_us, client.mount = 0, next((one for one in mounts if not one.followed_us), None)
+            client.since_us, client.mount = 0, next((one for one in reversed(mounts) if not one.is_followed), None)
         elif len(candidates) == 1 or not any(one.since_us for one in candidates):
             return self._resume(candidates[0], xid)
         else:
             client.first_xid, client.mount, connection.is_doubtful = candidates[0].first_xid, candidates[0].mount, True
         self._clients.append(client)
         if client.mount is not None:
-            client.mount.followed_us = now_us
+            client.mount.is_followed = True
             self._save_runs()
         return client
 
@@ -245,11 +245,11 @@ class Clients:
         """Whether a connection that begins with `xid` belongs to a mount on another connection.
 
         A mount alone proves nothing: Linux may mount again while it still has calls to repeat. But its ids are random,
-        so they neither continue the mount's id, nor begin as they did after an earlier mount.
+        so a connection does not continue the mount's id, and no two mounts have the same one.
         """
         earlier = [one.mount for one in self._clients if one.mount and (one.machine, one.first_xid) == (machine, xid)]
-        is_rerun = any(mount.xid == one.xid or mount.at_us > one.followed_us for one in earlier)
-        return (not mount.followed_us and is_rerun) or 0 <= _ahead(xid, mount.xid) <= MOUNT_IDS
+        is_rerun = any(mount.xid == one.xid for one in earlier)
+        return (not mount.is_followed and is_rerun) or 0 <= _ahead(xid, mount.xid) <= MOUNT_IDS
 
     def _note_twins(self, new: _Client) -> None:
         for one in self._clients:
@@ -289,14 +289,15 @@ class Clients:
         return (LOCAL_PREFIX + hashlib.sha256(self._identity + call.machine_name).digest())[:16]
 
     def _save_runs(self) -> None:
-        running = [one for one in self._clients if one.mount is not None and not one.is_replaced]
-        self._memory.runs = [Run(one.machine, one.first_xid, one.since_us) for one in running[-REMEMBERED_MAX:]]
+        running = [one for one in self._clients if not one.is_replaced]
+        runs = [Run(one.machine, one.first_xid, one.since_us, one.mount.xid) for one in running if one.mount]
+        self._memory.runs = runs[-REMEMBERED_MAX:]
         self._save()
 
 
 def _restored(run: Run) -> _Client:
-    first = run.first_xid
-    return _Client(run.machine, first, run.since_us, first, first + RUN_IDS, _Mount(b"", 0, 0), is_restored=True)
+    first, mount = run.first_xid, _Mount(b"", run.mount_xid, 0)
+    return _Client(run.machine, first, run.since_us, first, first + RUN_IDS, mount, is_restored=True)
 
 
 def _ahead(xid: int, other: int) -> int:

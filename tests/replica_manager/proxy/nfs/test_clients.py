@@ -97,11 +97,13 @@ class History:
         self.counts["repeated" if first else "new"] += 1
         if program.style != "one id" and self.rng.random() < 0.25:
             program.lost = record, reply
+            if program.style == "linux" and self.rng.random() < 0.3:  # A further mount shares the connection.
+                await Program(program.proxy, *program.machine[1:]).mount(xid=self.rng.getrandbits(32))
             if self.rng.random() < 0.8:
                 program.disconnect(is_noticed=program.style != "linux" or self.rng.random() < 0.5)
 
 
-@pytest.mark.parametrize("seed", [*range(8), *map(long, range(8, 200))])
+@pytest.mark.parametrize("seed", [*range(8), *map(long, range(8, 400))])
 def test_every_change_runs_once_and_gets_its_own_reply(nfs, seed):
     async def scenario():
         assert (await History(nfs, seed).run())["new"] > 20
