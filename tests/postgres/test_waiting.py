@@ -1,7 +1,6 @@
 """Giving way, locks and timeouts; see docs/internals/rules/postgresql.md."""
 
 import select
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import psycopg
@@ -46,7 +45,9 @@ def test_giving_way_keeps_every_change_of_the_session(sessions):
     assert sqlstate(idle, "COMMIT") == "40001"
 
 
-@pytest.mark.parametrize("lock", ["LOCK t", pytest.param("UPDATE t SET n = (SELECT n FROM t FOR SHARE)", marks=long)])
+@pytest.mark.parametrize(
+    "lock", ["DELETE FROM t; LOCK t", pytest.param("UPDATE t SET n = (SELECT n FROM t FOR SHARE)", marks=long)]
+)
 def test_an_explicit_lock_ends_only_with_its_session(sessions, lock):
     holder, other, _ = sessions(0.05)
     run(holder, "BEGIN", lock)
@@ -75,17 +76,6 @@ def test_a_read_may_explain_a_lock_or_lock_a_temporary_row(db):
 def test_no_client_can_send_the_options_of_a_session():
     packet = b"user\0kim\0%s\0[10]\0\0" % requests.OPTIONS.encode()
     assert parse_startup(VERSION, packet)[0] == {"user": "kim", "database": "kim"}
-
-
-@long
-def test_a_cycle_of_an_advisory_lock_and_a_table_lock_is_a_deadlock(sessions):
-    first, second, _ = sessions(1)
-    second.execute("SELECT pg_advisory_lock(1)")
-    first.execute("BEGIN; LOCK t")
-    with ThreadPoolExecutor(1) as thread:
-        waiting = thread.submit(sqlstate, first, "SELECT pg_advisory_lock(1)")
-        second.execute("UPDATE t SET n = 1")
-    assert waiting.result() == "40P01"
 
 
 def test_a_transaction_that_gives_way_keeps_its_sequence_values(replicas, sessions):

@@ -89,6 +89,7 @@ class SqlFields(ctypes.Structure):
         ("forbids_locks", c_uint8),
         ("names_holders", c_uint8),
         ("reads_latest", c_uint8),
+        ("has_context", c_uint8),
         ("logged_bytes", c_uint32),
         ("snapshot_xmin", c_uint32),
         ("snapshot_xmax", c_uint32),

@@ -75,6 +75,7 @@
 #include "preload/cursors.c"
 #include "preload/activity.c"
 #include "preload/sharing.c"
+#include "preload/table_locks.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/digests.c"

@@ -12,7 +12,7 @@ from exec_wrapper.protocol.sql.wire import message
 REPORT = b"!"
 """Starts a notice of `preload/notifications.c` or `preload/activity.c`. No statement can raise one."""
 PLAN_COLUMN = b"\0\1QUERY PLAN\0"
-_COMMITTED, _SIGNAL = b"C", b"K"
+_COMMITTED, _SIGNAL, _TABLE_LOCK, _AWAITED_TABLE = b"C", b"K", b"T", b"L"
 WRITTEN, OPEN_CURSOR, SUBTRANSACTION = b"!W", b"!P", b"%"
 """Start the notices of `preload/digests.c`, the name of a cursor, and those for `TransactionLocks`."""
 
@@ -26,6 +26,9 @@ class Reports:
         self.plans: Dict[bytes, bytes] = {}
         self.committed: List[bytes] = []
         self.signals: Set[bytes] = set()
+        self.tables: Set[str] = set()
+        self.awaited_table = ""
+        """The table locks that it has taken as a read, and the one at which it has stopped."""
         self._notifications: List[bytes] = []
 
     def add(self, notice: bytes) -> None:
@@ -33,6 +36,10 @@ class Reports:
         kind, body = notice[1:2], notice[2:]
         if kind == _SIGNAL:
             self.signals.add(message(extras.SIGNAL, body))
+        elif kind == _TABLE_LOCK:
+            self.tables.add(body.decode())
+        elif kind == _AWAITED_TABLE:
+            self.awaited_table = body.decode()
         elif kind == ToClient.NOTIFICATION:
             self._notifications.append(body)
         elif kind == _COMMITTED:

@@ -120,6 +120,7 @@ class Transaction:
         fields.is_probe = is_probe and offset >= request.staged_bytes + start_of_last_step(request)
         may_lock = request.has_turn or is_probe or request.pin not in (requests.NO_PIN, requests.LATEST)
         result = Result(store.limits, store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
+        fields.has_context = backend.revision >= 2 and request.action != requests.BATCH
         try:
             backend.run(step, result)
             was_refused = backend.lane.shim.take_refusal()
@@ -131,14 +132,17 @@ class Transaction:
             if not options.role or repeat.args[0] == requests.NEEDS_TURN:  # Then the server may be running on.
                 raise
             wait = {"timeouts": backend.timeouts, "is_nowait": bool(fields.effects & SqlFields.MET_NOWAIT)}
-            raise Repeat(repeat.args[0], wait | ({"awaited": result.awaited} if result.awaited else {})) from None
+            awaited = result.awaited or result.reports.awaited_table
+            raise Repeat(repeat.args[0], wait | ({"awaited": awaited} if awaited else {})) from None
         finally:
-            self.step_effects = fields.effects
+            self.step_effects, fields.has_context = fields.effects, False
             fields.effects |= earlier_effects
             if backend.is_ready:
                 fields.stop = fields.is_probe = 0
         self.may_have_read_sequence = self.has_sequence_cursor or bool(self.step_effects & SqlFields.READ_SEQUENCE)
         self.has_sequence_cursor = self.may_have_read_sequence and bool(fields.cursor_count)
+        if result.reports.tables and result.status != IDLE and "failed_at" not in result.facts:
+            result.facts["tables"] = sorted(result.reports.tables)
         if options.role:
             store.unvoted.keep(result.add_extras())
             result.report_locks()

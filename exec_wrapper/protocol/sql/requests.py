@@ -206,6 +206,7 @@ class Reply(NamedTuple):
     has_cursors a cursor was open before or after the step; at revision 1, not for a writer with the turn
     portals     the names of the open cursors
     has_read    the step has used a table, in a transaction that only reads
+    tables      the table locks of such a step, if its context asks for them; see `tables`
     timeouts    the `Timeouts` after the step, or where it would wait
     is_nowait   the statement that would wait has NOWAIT
     awaited     with `LOCKED`: the advisory lock; at revision 1, only in a round

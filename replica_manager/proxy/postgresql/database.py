@@ -21,6 +21,7 @@ from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
+from replica_manager.proxy.postgresql.table_locks import TableLocks
 from replica_manager.proxy.postgresql.waiter import NO_CLIENT
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 
@@ -44,7 +45,8 @@ class Database:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
         cell = self._cell = Cell(port, key, limits)
         self._turn, self._pins, locks = Turn(cell.is_answering, limits), Pins(cell), AdvisoryLocks()
-        rounds = Rounds(cell, self._pins, self._turn, locks, idle_s)
+        tables = TableLocks()
+        rounds = Rounds(cell, self._pins, self._turn, locks, tables, idle_s)
         self._shared = Shared(
             cell,
             Batches(cell),
@@ -58,6 +60,7 @@ class Database:
             limits,
             asyncio.get_running_loop().time,
             Waits(limits),
+            tables,
         )
         self._has_foreign_pins = False
         self._sessions: dict[bytes, Session] = {}

@@ -5,6 +5,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from exec_wrapper.protocol.sql.statements import WORD, shape, split
+from exec_wrapper.protocol.sql.tables import ACCESS_EXCLUSIVE, MODES
 from exec_wrapper.protocol.sql.wire import SqlError
 
 _QUERIES = frozenset([b"select", b"show", b"values", b"table", b"with", b"("])
@@ -86,6 +87,8 @@ class Traits(NamedTuple):
     """Like `form`, for any statement but a transaction command, whose savepoint may have a new name each time."""
     sees_sessions: bool = False
     """It lists or signals sessions, so it should not wait for one of them."""
+    lock_mode: int = 0
+    """For LOCK TABLE: the number of its mode."""
 
 
 NO_STATEMENT = Traits([b""], is_query=True)
@@ -110,6 +113,7 @@ def traits_of(tokens: list[bytes]) -> Traits:
         form=form if is_query else 0,
         work=0 if controls_transaction else form,
         sees_sessions=not _ABOUT_SESSIONS.isdisjoint(tokens) if is_query else _sends_signals(tokens),
+        lock_mode=_lock_mode(outline) if first == b"lock" else 0,
         begins=begins,
         is_valid_begin=begins and _BEGIN.fullmatch(outline) is not None,
         ends=first in (b"commit", b"end", b"rollback", b"abort") and b"to" not in tokens,
@@ -134,6 +138,10 @@ def _frequent_traits(text: bytes) -> Traits | None:
     statements = split(text)
     traits = traits_of(statements[0].tokens) if len(statements) == 1 else NO_STATEMENT
     return traits if traits.head[0] in _FREQUENT else None
+
+
+def _lock_mode(outline: bytes) -> int:
+    return next((at for at, mode in enumerate(MODES, 1) if b" in %s mode " % mode in outline), ACCESS_EXCLUSIVE)
 
 
 def _sends_signals(tokens: list[bytes]) -> bool:

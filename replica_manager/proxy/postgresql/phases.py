@@ -58,6 +58,12 @@ class Known:
     has_savepoints: bool = False
     has_locks: bool = False
     """It has explicit locks in the replicas."""
+    has_table_locks: bool = False
+    """The proxy holds a lock of LOCK TABLE for it (C11)."""
+    has_checked_query: bool = False
+    """It has read in the step of such a lock, which every replay must check."""
+    has_outdated_reads: bool = False
+    """It has continued although its results have changed, so a write would not be serializable."""
     has_cursors: bool = False
     has_read: bool = False
     has_plain_query: bool = False
@@ -68,7 +74,7 @@ class Known:
     is_strict: bool = False
     """It is above READ COMMITTED."""
     has_snapshot: bool = False
-    """It has read a table above READ COMMITTED."""
+    """It has run a query above READ COMMITTED."""
     is_read_only: bool = False
     may_hold_cursor: bool = False
     """Its COMMIT may read the rows of a cursor WITH HOLD."""
@@ -168,7 +174,10 @@ class Known:
         self.is_strict = facts.get("is_strict", False)
         self.has_cursors = facts.get("has_cursors", False)
         self.has_read |= facts.get("has_read", False)
-        self.has_snapshot |= self.is_strict and self.has_read
+        if "tables" in facts and (self.has_locks or any(one.lock_mode for one in statements)):
+            self.has_table_locks = True
+            self.has_checked_query |= facts["has_read"]
+        self.has_snapshot |= self.is_strict and (self.has_read or step.has_query)
         self.has_plain_query = self.has_plain_query or (not has_written and step.has_query)
 
     def note_unchecked(self, step: Step, commit_count: int, *, has_portal: bool, has_unchecked_writes: bool) -> None:
@@ -200,13 +209,17 @@ class Known:
         """A replica has found it above READ COMMITTED."""
         self.is_strict = True
 
+    def note_outdated_reads(self) -> None:
+        """It has dropped queries after a conflict."""
+        self.has_outdated_reads = True
+
     def note_kept_query(self) -> None:
         """Every replay now has a query that takes a snapshot."""
         self.has_plain_query = False
 
     def release_locks(self) -> None:
         """The transaction has ended, or only a rollback can follow."""
-        self.has_locks = False
+        self.has_locks = self.has_table_locks = False
 
     def forget_session(self) -> None:
         """The client has left, so no change of its session needs saving."""

@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
+from exec_wrapper.protocol.sql.tables import is_table_lock
 from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 from replica_manager.proxy.postgresql.deadlocks import Awaited
 from replica_manager.proxy.postgresql.pins import Pins
 from replica_manager.proxy.postgresql.round_queue import Entry, Writer, choose
+from replica_manager.proxy.postgresql.table_locks import TableLocks, wait_event
 from replica_manager.proxy.postgresql.transcript import rollback_step
 from replica_manager.proxy.postgresql.waiting import ASSUMED_DEADLOCK, AdvisoryLocks, Turn
 
@@ -30,8 +32,11 @@ class _Member:
 class Rounds:
     """Has the turn on behalf of all transactions that are open in rounds, its *members*."""
 
-    def __init__(self, cell: Cell, pins: Pins, turn: Turn, locks: AdvisoryLocks, idle_s: float) -> None:
+    def __init__(
+        self, cell: Cell, pins: Pins, turn: Turn, locks: AdvisoryLocks, tables: TableLocks, idle_s: float
+    ) -> None:
         self._cell, self._pins, self._turn, self._locks, self._idle_s = cell, pins, turn, locks, idle_s
+        self._tables = tables
         self._limits = cell.limits
         self._loop = asyncio.get_running_loop()
         self._members: dict[bytes, _Member] = {}
@@ -48,7 +53,7 @@ class Rounds:
         self._quick: set[int] = set()
         """The `work` of the steps whose last round was quick."""
         self._gathered = asyncio.Event()
-        locks.on_change = self._note_advisory_change
+        locks.on_change = tables.on_change = self._note_unlock
 
     # ── for sessions ──
 
@@ -222,7 +227,8 @@ class Rounds:
         is_ordered = self._must_order or not due or len(self._records) > self._limits.records_bytes_max
         is_ordered |= any(one.may_commit or (one.ends and self._has_unsaved_values) for one in due)
         chosen, started_s = self._without_slow_steps(due) if is_ordered else due, self._loop.time()
-        steps, name, locks_version = [one.build() for one in chosen if one.build], os.urandom(8), self._locks.version
+        steps, name = [one.build() for one in chosen if one.build], os.urandom(8)
+        versions = self._locks.version, self._tables.version
         for entry, step in zip(chosen, steps, strict=True):
             entry.sent = step
         self.is_executing = self._must_order = True  # After a round without effect, the replicas must rebuild.
@@ -258,8 +264,8 @@ class Rounds:
             self._must_order = False
             if is_ordered:
                 self._note_saved(name if self._members else NO_BASE)
-        if locks_version != self._locks.version:
-            self._note_advisory_change()
+        if versions != (self._locks.version, self._tables.version):
+            self._note_unlock()
 
     def _without_slow_steps(self, due: list[Entry]) -> list[Entry]:
         """Reads and cancellations wait for an ordered round (C1). Quick steps must not overtake one that stays out."""
@@ -300,7 +306,7 @@ class Rounds:
             entry.blocked_since_s = min(entry.blocked_since_s, self._loop.time())
             entry.holders = frozenset(map(bytes.fromhex, reply.facts.get("holders", ())))
             entry.awaited, entry.passed_count = reply.facts.get("awaited", ""), 0
-            entry.writer.awaited_lock = "advisory" if entry.awaited else "transactionid"
+            entry.writer.awaited_lock = wait_event(entry.awaited) if entry.awaited else "transactionid"
             entry.blocked_count = 0 if entry.awaited else entry.blocked_count + 1
             # In a round that was undone, the holder may have been a step that is sent again.
             entry.is_due, entry.is_alone = entry.is_costly and not entry.is_alone, entry.is_costly
@@ -340,6 +346,7 @@ class Rounds:
             member.is_lost = True
             if (writer := member.writer) is not None:
                 writer.release()
+                writer.lose_place(has_lost_values=True)  # A replay would differ just as the rebuild has.
                 self._untold.append(writer)
 
     def _lose_members(self) -> None:
@@ -363,9 +370,10 @@ class Rounds:
 
     # ── waits ──
 
-    def _note_advisory_change(self) -> None:
+    def _note_unlock(self) -> None:
         for entry in self._entries:
-            if entry.awaited and not self._locks.holders(entry.awaited, entry.writer.process_id):
+            locks = self._tables if entry.awaited and is_table_lock(entry.awaited) else self._locks
+            if entry.awaited and not locks.holders(entry.awaited, entry.writer.process_id):
                 entry.is_due = True
                 self._wake()
 
@@ -411,7 +419,8 @@ class Rounds:
 
     def _ask_for_holders(self) -> None:
         """Replicas are asked only late, because they may differ on the first lock that a step meets."""
-        leaving = [one for one in self.writers if one.awaited_lock == "relation"]
+        queued = {one.writer for one in self._entries}
+        leaving = [one for one in self.writers if one.awaited_lock and one not in queued]
         leaving += [one.writer for one in self._entries if not one.build]
         before_s = self._loop.time() - (0 if leaving else self._limits.deadlock_s)
         blocked = [one for one in self._entries if one.blocked_since_s < before_s and not (one.is_due or one.sent)]

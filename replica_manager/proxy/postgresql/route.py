@@ -4,15 +4,24 @@ import asyncio
 import math
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 from exec_wrapper.protocol.sql import extras, requests, rounds
 from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, READ, TRY, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.tables import ACCESS_SHARE, SHARE, TableView, conflicting, is_table_lock, mode_of
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.proxy.postgresql.cell import Disagreement
 from replica_manager.proxy.postgresql.phases import Need, Phase
 from replica_manager.proxy.postgresql.round_queue import Entry
-from replica_manager.proxy.postgresql.routing import Demand, Way, choose_way, depends_on_state, record_refusal
+from replica_manager.proxy.postgresql.routing import (
+    Demand,
+    Way,
+    choose_way,
+    depends_on_state,
+    record_refusal,
+    table_duty,
+)
 from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.transaction import Transaction
 from replica_manager.proxy.postgresql.waiter import Waiter, takes_lock
@@ -32,8 +41,10 @@ class Route:
         self._waiter = Waiter(transaction, step, only_ends=only_ends)
         self._wait = self._waiter.wait
         has_written = transaction.transcript.writes
-        self._demand = Demand(step, self._known, self._turn.locked, has_written=has_written, only_ends=only_ends)
-        self._is_committing = False
+        self._demand = Demand(
+            step, self._known, transaction.state.image, self._turn.locked, has_written=has_written, only_ends=only_ends
+        )
+        self._is_committing = self._has_queued = False
 
     @property
     def is_committing(self) -> bool:
@@ -63,6 +74,8 @@ class Route:
             was_exclusive = transcript.sharing == requests.EXCLUSIVE
             self._known.withdraw_need(need, has_written=transcript.writes, was_exclusive=was_exclusive)
             raise
+        finally:
+            self._shared.tables.wanted.pop(self._own.process_id, None)
 
     async def _run(self) -> Result:
         own, demand = self._own, self._demand
@@ -78,9 +91,15 @@ class Route:
                 if demand.reorders:
                     raise
                 (reply, output), demand.reorders = _AGAIN, True
+            except SqlError as error:
+                if error.code != "40001" or not self._drop_outdated_reads():
+                    raise
+                reply, output = _AGAIN
             finally:
                 own.keeps_turn, own.awaited_lock = False, ""
             self._is_committing = False
+            if "tables" in reply.facts and not await self._may_take_tables(reply):
+                reply, output = _AGAIN
             if reply.status in rounds.EXECUTED or reply.status in (requests.UNSYNCED, requests.COPYING):
                 self._check_locks(reply)
                 return reply, output
@@ -92,7 +111,8 @@ class Route:
                 await self._add_input(reply.status)
             elif reply.status == requests.LOCKED:
                 self._wait.record(reply)
-                await self._waiter.await_unlock(reply.facts.get("awaited", ""))
+                self._check_awaited(awaited := reply.facts.get("awaited", ""))
+                await self._waiter.await_unlock(awaited)
 
     def _check_locks(self, reply: Reply) -> None:
         """The data of COPY cannot get a new list of advisory locks after its transaction has given way."""
@@ -131,6 +151,46 @@ class Route:
     async def _request(self, action: bytes, *, has_turn: bool = False) -> Request:
         return await self._own.request(action, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
 
+    # ── table locks (C11) ──
+
+    def _show_tables(self, way: Way) -> None:
+        """Give the step the present locks of other transactions."""
+        own, state = self._own, self._own.state
+        duty, mode_min = table_duty(way, self._demand, state.image)
+        others = self._shared.tables.of_others(own.process_id, mode_min) if state.image.has_readers else ()
+        if (duty, others) != (shown := state.tables):
+            state.tables = TableView(duty, others)
+            if not own.renew_step(self._step.data):
+                state.tables = shown
+                if any(mode_of(one) > ACCESS_SHARE for one in set(others).difference(shown.others)):
+                    raise CONFLICT()
+
+    async def _may_take_tables(self, reply: Reply) -> bool:
+        """Others may have taken or requested locks while the read was running. Return False after waiting for them."""
+        tables, process_id = self._shared.tables, self._own.process_id
+        for lock in tables.lacked_by(process_id, reply.facts["tables"]):
+            if tables.holders(lock, process_id):
+                return False
+            if not self._has_queued and tables.would_overtake(lock, process_id):
+                self._has_queued = True
+                await self._waiter.await_earlier_waiters(lock)
+                return False
+        return True
+
+    def _check_awaited(self, lock: str) -> None:
+        """A replayed step has its old list of locks. If it meets one of those, it has used other tables than before."""
+        if is_table_lock(lock) and set(conflicting(lock)).isdisjoint(self._own.state.tables.others):
+            raise CONFLICT()
+
+    def _drop_outdated_reads(self) -> bool:
+        """The holder of a table lock has stepped aside. At READ COMMITTED, it may read on after a conflict."""
+        own, known = self._own, self._known
+        if not known.has_table_locks or known.has_outdated_reads or self._demand.writes or not own.drop_queries():
+            return False
+        known.note_outdated_reads()
+        own.begin_step(self._step.data)
+        return True
+
     # ── reading ──
 
     @property
@@ -157,13 +217,20 @@ class Route:
             own.unpin()
             result = await self._read_on_pin()
             if not result[0].facts.get("is_strict"):
-                self._turn.release(own)
+                if self._demand.lock_mode < SHARE:  # With such a lock, it will probably write next.
+                    self._turn.release(own)
                 own.unpin()
         else:
+            self._show_tables(Way.LATEST)
+            tables, epoch = self._shared.tables, self._shared.tables.epoch
             result = await self._query((await self._request(READ))._replace(pin=requests.LATEST))
-        return (Reply(requests.WRITES), None) if depends_on_state(self._step, self._known, result[0]) else result
+            is_overtaken = epoch is None or epoch != tables.epoch
+            if is_overtaken and tables.lacked_by(own.process_id, result[0].facts.get("tables", ())):
+                return Reply(requests.NEEDS_TURN), None
+        return (Reply(requests.WRITES), None) if depends_on_state(self._demand, self._known, result[0]) else result
 
     async def _read_alone(self) -> Result:
+        self._show_tables(Way.ALONE)
         statements = self._step.executed
         return await self._query(await self._request(READ), statements[0].form if len(statements) == 1 else 0)
 
@@ -179,25 +246,34 @@ class Route:
         return reply, output
 
     async def _read_on_pin(self) -> Result:
-        own, known = self._own, self._known
-        is_passing = own.pin is None and self._demand.takes_no_snapshot
-        if self._demand.takes_locks and not known.is_strict and not own.has_turn:
+        own, known, demand = self._own, self._known, self._demand
+        is_passing = own.pin is None and demand.takes_no_snapshot
+        if demand.takes_locks and not known.is_strict and not own.has_turn:
             own.note_write()
+        has_old_pin = own.pin is not None and (own.pin.is_passed or not own.has_turn)
+        if has_old_pin and (
+            (demand.takes_locks and not known.is_strict) or (demand.lock_mode and not known.has_snapshot)
+        ):
             await own.save_session()
             own.unpin()  # What follows the lock must see what its last holder has written.
-        if self._demand.takes_locks or own.pin is None:
+        if demand.excludes_writers or own.pin is None:
             if reply := await self._take_pin(is_passing=is_passing):
                 return reply, None
             is_passing |= self._turn.is_exclusive and not own.has_turn
         assert own.pin is not None
         own.check_replay(only_ends=self._demand.only_ends)
+        self._show_tables(Way.PIN)
         if own.pin.is_stored:
             own.pinned_bytes = min(own.pinned_bytes, own.transcript.step_offset)
         request = (await self._request(READ))._replace(pin=own.pin.name, pinned_bytes=own.pinned_bytes)
         reply, output = await self._shared.cell.execute(request)
-        if is_passing:
-            own.unpin()
-        if not self._demand.takes_locks and (reply.status == requests.LOCKED or takes_lock(reply)):
+        if is_passing or (
+            demand.lock_mode
+            and not (known.has_read or known.has_snapshot or self._step.has_query or reply.facts.get("has_read"))
+        ):
+            own.unpin()  # It has not yet taken a snapshot.
+        is_locked = reply.status == requests.LOCKED and not is_table_lock(reply.facts.get("awaited", ""))
+        if not self._demand.takes_locks and (is_locked or takes_lock(reply)):
             self._demand.takes_locks = True
             return _AGAIN
         return reply, output
@@ -212,13 +288,15 @@ class Route:
             own.note_query(self._step)
         passes_all = is_passing or self._demand.sees_sessions
         insists = (
-            self._demand.takes_locks or self._demand.needs_turn or (may_write and own.is_patient and not passes_all)
+            self._demand.excludes_writers
+            or self._demand.needs_turn
+            or (may_write and own.is_patient and not passes_all)
         )
 
         def may_pass() -> bool:
             return not insists and (passes_all or not turn.is_exclusive) and (turn.is_slow or not may_write)
 
-        own.keeps_turn, had_turn = self._demand.takes_locks, own.has_turn
+        own.keeps_turn, had_turn = self._demand.excludes_writers, own.has_turn
         while True:
             if (may_write or not may_pass()) and (reply := await self._waiter.await_turn(may_pass)):
                 return reply
@@ -226,7 +304,7 @@ class Route:
             if own.has_turn or passes_all or not turn.is_exclusive:
                 break
             own.unpin()
-        if not (may_write or self._demand.takes_locks or had_turn):
+        if not (may_write or self._demand.excludes_writers or had_turn):
             turn.release(own)
         return None
 
@@ -265,6 +343,7 @@ class Route:
         def build() -> rounds.RoundStep:
             if entry.blocked_since_s < math.inf or own.seen_locks != self._shared.locks.version:
                 own.renew_step(step.data)
+            self._show_tables(Way.ROUND)
             self._known.join_round()
             return rounds.RoundStep(
                 transcript.key, os.urandom(8), *flags, entry.names_holders, b"", session, transcript.for_round()
@@ -328,6 +407,7 @@ class Route:
         own, turn, known = self._own, self._turn, self._known
         assert own.has_turn or not known.has_locks, "T4: explicit locks keep the turn"
         known.require(Need.TURN)
+        own.keeps_turn = True
         patience_s = self._limits.patience_s
         while True:
             if reply := await self._waiter.await_turn():
@@ -350,11 +430,16 @@ class Route:
         known.use_turn(has_turn=own.has_turn, is_exclusive=turn.is_exclusive)
         if turn.is_exclusive:
             own.transcript.sharing = requests.EXCLUSIVE
-        for one in self._step.executed:
-            turn.locked |= one.locked
+        locked = turn.locked
+        turn.locked = locked.union(*(one.locked for one in self._step.executed))
         if self._demand.writes and not own.transcript.writes:
             own.transcript.writes, own.transcript.attempt = True, os.urandom(8)
         action = READ if not self._demand.writes else COMMIT if self._demand.may_end else TRY
-        request = await self._request(action, has_turn=True)
-        self._is_committing = action == COMMIT
-        return await self._shared.pins.execute(request, may_commit=self._is_committing and not self._rolls_back)
+        self._show_tables(Way.EXCLUSIVE if turn.is_exclusive else Way.TURN)
+        with self._shared.tables.exclusive_commit() if turn.is_exclusive and action == COMMIT else nullcontext():
+            request = await self._request(action, has_turn=True)
+            self._is_committing = action == COMMIT
+            result = await self._shared.pins.execute(request, may_commit=self._is_committing and not self._rolls_back)
+        if result[0].status == requests.LOCKED:  # The readers that it waits for must be able to finish.
+            turn.locked = locked
+        return result

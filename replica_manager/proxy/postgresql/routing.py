@@ -12,6 +12,7 @@ from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply
 from exec_wrapper.protocol.sql.statements import WORD
+from exec_wrapper.protocol.sql.tables import ACCESS_EXCLUSIVE, ACCESS_SHARE, CHECK, HOLD, REPORT, ROW_SHARE, SHARE
 from replica_manager.proxy.postgresql.limits import Limits
 from replica_manager.proxy.postgresql.phases import Known, Need, Phase
 from replica_manager.proxy.postgresql.session_state import Image
@@ -60,7 +61,9 @@ class Situation(NamedTuple):
 class Demand:
     """What a step needs, as far as its text and the refusals of the replicas have shown."""
 
-    def __init__(self, step: Step, known: Known, locked: set[bytes], *, has_written: bool, only_ends: bool) -> None:
+    def __init__(
+        self, step: Step, known: Known, image: Image, locked: set[bytes], *, has_written: bool, only_ends: bool
+    ) -> None:
         """`locked` is `Turn.locked`."""
         statements = step.executed
         self.step = step
@@ -70,12 +73,28 @@ class Demand:
             not self.has_block or bool(statements and statements[-1].ends)
         )
         self.writes = has_written or any(one.may_write for one in statements)
+        self.lock_mode = self._mode_for_proxy(known) if image.reports_tables and not has_written else 0
+        """The highest mode of LOCK TABLE, if the proxy can hold the locks. The step is then a read (C11)."""
+        self.writes &= not self.lock_mode
         self.takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
         self.needs_pin = self.needs_turn = self.has_stopped_reading = False
         self.reorders = False
         """The replicas have differed on it."""
         if locked and not (self.writes or self.sees_sessions):
             self.needs_turn = not locked.isdisjoint(WORD.findall(bytes(step.data).lower()))
+
+    def _mode_for_proxy(self, known: Known) -> int:
+        """A dump keeps its locks in the replicas, because they also keep its pin."""
+        statements = self.step.executed
+        mode = max((one.lock_mode for one in statements), default=0)
+        if not mode or (mode == ACCESS_SHARE and known.is_strict) or self.may_end or self.step.savepoints:
+            return 0
+        return mode if self.has_block and all(one.lock_mode or not one.may_write for one in statements) else 0
+
+    @property
+    def excludes_writers(self) -> bool:
+        """Whether it takes a lock that an open writer may have, unknown to the proxy. It then needs the turn."""
+        return self.takes_locks or self.lock_mode >= SHARE
 
     @property
     def sees_sessions(self) -> bool:
@@ -90,7 +109,7 @@ class Demand:
 
 def choose_way(demand: Demand, known: Known, situation: Situation, limits: Limits) -> Way:
     """Return what to do next with a step."""
-    if known.phase is Phase.LOST:
+    if known.phase is Phase.LOST or (known.has_outdated_reads and demand.writes):
         return Way.FAIL
     if not (demand.writes or demand.reorders):
         return _way_to_read(demand, known, situation)
@@ -104,7 +123,7 @@ def choose_way(demand: Demand, known: Known, situation: Situation, limits: Limit
 
 
 def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
-    needs_place = demand.needs_pin or demand.needs_turn
+    needs_place = demand.needs_pin or demand.needs_turn or demand.lock_mode or known.has_checked_query
     if situation.status == IDLE and demand.may_end and not (needs_place or demand.takes_locks):
         return Way.ALONE
     if not situation.image.has_readers or situation.was_exclusive:
@@ -136,6 +155,17 @@ def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limi
     )
 
 
+def table_duty(way: Way, demand: Demand, image: Image) -> tuple[str, int]:
+    """Return what a step must do about table locks, and the lowest mode of those that it may conflict with."""
+    if way is Way.EXCLUSIVE:
+        return CHECK, ACCESS_SHARE
+    if way in (Way.ROUND, Way.TURN):
+        return CHECK, SHARE
+    if demand.lock_mode:
+        return HOLD, ACCESS_SHARE if demand.lock_mode == ACCESS_EXCLUSIVE else ROW_SHARE
+    return REPORT if image.reports_tables and not demand.may_end else CHECK, ACCESS_EXCLUSIVE
+
+
 def record_refusal(demand: Demand, known: Known, way: Way, status: bytes) -> None:
     """Learn from a reply without effect, so that the next choice differs."""
     demand.writes |= status == requests.WRITES
@@ -150,12 +180,14 @@ def record_refusal(demand: Demand, known: Known, way: Way, status: bytes) -> Non
         demand.needs_pin = True
 
 
-def depends_on_state(step: Step, known: Known, reply: Reply) -> bool:
+def depends_on_state(demand: Demand, known: Known, reply: Reply) -> bool:
     """Return whether a read of the latest state must be a write. Only rounds can repeat a step at its old place."""
-    facts = reply.facts
+    step, facts = demand.step, reply.facts
     if reply.status not in (IN_BLOCK, ABORTED) or facts["is_strict"]:
         return False
     if reply.status == ABORTED and not (known.has_savepoints or step.savepoints):
         return False
     is_dropped = step.is_plain(reply) or step.sole_beginning(reply)
-    return bool(facts["has_locks"] or facts["has_cursors"] or (facts["has_read"] and not is_dropped))
+    return bool(
+        facts["has_locks"] or facts["has_cursors"] or (facts["has_read"] and not (is_dropped or demand.lock_mode))
+    )

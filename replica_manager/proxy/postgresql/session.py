@@ -16,6 +16,7 @@ from exec_wrapper.protocol.sql.requests import (
     Reply,
 )
 from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.protocol.sql.tables import ACCESS_EXCLUSIVE, TableView
 from exec_wrapper.protocol.sql.wire import (
     CANCELED,
     CONFLICT,
@@ -39,6 +40,7 @@ _FATAL_CODES = ("08004", "08007", "57P01", "25P04", "22", "28", "3D", "42")
 _ENDED_WAITS = ("55P03", "57014", "40P01")
 Answer = tuple[Reply, Iterable[bytes]]
 """A reply, and the messages for the client."""
+_NO_TABLES = TableView()
 _SYNC = message(ToServer.SYNC)
 _ENDINGS = {b"commit": b"COMMIT", b"end": b"COMMIT", b"rollback": b"ROLLBACK", b"abort": b"ROLLBACK"}
 
@@ -51,6 +53,7 @@ class Session:
     ) -> None:
         """See `SessionState` for the arguments."""
         self._shared, self._locks, self._process_id = shared, shared.locks, process_id
+        self._tables = shared.tables
         self.identity, self.end = (process_id, role), self._end
         self.find_input: FindInput | None = None
         self._state = SessionState(self._locks, process_id, parameters, role, revision)
@@ -196,6 +199,7 @@ class Session:
             if self.transaction.is_concurrent and self.status in (IN_BLOCK, ABORTED):
                 step.replace_flush()
             self.transaction.known.begin_step(step)
+            self._state.tables = _NO_TABLES
             self._maybe_fix_modes(step)
             self.transaction.begin_step(step.data)
             if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):
@@ -229,7 +233,7 @@ class Session:
         if self.status != IDLE or len(step.executed) != 1 or step.last_kind == ToServer.FLUSH or step.inspected:
             return None
         query = step.executed[0]
-        if query.may_write or self._shared.turn.locked:
+        if query.may_write or self._shared.turn.locked or self._tables.of_others(self._process_id, ACCESS_EXCLUSIVE):
             return None
         return self._shared.batches.join(self._state.encoded, step.data, query.form)
 
@@ -269,11 +273,13 @@ class Session:
         if savepoints and ("failed_at" in facts or requests.COPYING in (self.status, reply.status)):
             savepoints = []  # It is unknown which of them have run.
             self._locks.forget_savepoints(self._process_id)
+            self._tables.forget_savepoints(self._process_id)
         self._locks.record(self._process_id, facts.get("locks", ()), savepoints)
+        self._tables.take(self.transaction, facts.get("tables", []), savepoints)
         if "xact_locks" in facts:
             self._locks.keep_only(self._process_id, facts["xact_locks"])
         if reply.status == ABORTED:
-            self._locks.note_error(self._process_id)
+            self._release_since_savepoint()
         if "failed_at" not in facts:
             self._discard([one.head for one in step.executed if not one.is_query])
         if reply.status == IDLE:
@@ -355,11 +361,16 @@ class Session:
 
     def _abort(self, error: SqlError) -> None:
         """Append a step that fails. The cell executes it with the next one."""
+        self._state.tables = _NO_TABLES
         self.transaction.begin_step(message(ToServer.QUERY, b"BEGIN; %s\0" % error.statement()))
         self.transaction.transcript.end_step()
         self.transaction.status = ABORTED
         self.transaction.known.note_block()
+        self._release_since_savepoint()
+
+    def _release_since_savepoint(self) -> None:
         self._locks.note_error(self._process_id)
+        self._tables.note_error(self._process_id)
 
     def _end_transaction(self) -> None:
         self.transaction.end()

@@ -14,6 +14,7 @@ from exec_wrapper.protocol.sql.requests import (
     Reservation,
     Timeouts,
 )
+from exec_wrapper.protocol.sql.tables import TableView
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
@@ -28,11 +29,19 @@ class Image(NamedTuple):
     """A rollback keeps sequence values and PREPARE statements (T5)."""
     checks_writes: bool = False
     """A replay compares the rows that each step writes, and its notifications."""
+    reports_tables: bool = False
+    """See C11."""
 
 
 def image_of(role: int, revision: int) -> Image:
     """Release 0.3.0 does not report the role. The state of release 0.4.0 has revision 1."""
-    return Image(has_readers=bool(role), has_probes=bool(role), saves_rollbacks=bool(role), checks_writes=revision > 1)
+    return Image(
+        has_readers=bool(role),
+        has_probes=bool(role),
+        saves_rollbacks=bool(role),
+        checks_writes=revision > 1,
+        reports_tables=revision > 1,
+    )
 
 
 class SessionState:
@@ -51,6 +60,8 @@ class SessionState:
         self._context = (-1, b"")
         self.inputs: dict[bytes, bytes] = {}
         """What the running step has asked for (T13)."""
+        self.tables = TableView()
+        """For the running step."""
         self.temporary_schema = 0
         self.timeouts = Timeouts()
         self.encoded = self.encode()
@@ -75,7 +86,8 @@ class SessionState:
                 **self._locks.view(self._process_id),
             }
             self._context = self._locks.version, json.dumps(context, separators=(",", ":")).encode()
-        return with_inputs(self._context[1], self.inputs) if self.inputs else self._context[1]
+        text = self.tables.added_to(self._context[1])
+        return with_inputs(text, self.inputs) if self.inputs else text
 
     def record(self, facts: dict[str, Any]) -> None:
         """Take the facts of a reply that ends a transaction."""

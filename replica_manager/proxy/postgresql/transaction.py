@@ -17,6 +17,7 @@ from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.routing import Situation
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
+from replica_manager.proxy.postgresql.table_locks import TableLocks
 from replica_manager.proxy.postgresql.transcript import Transcript
 from replica_manager.proxy.postgresql.waiting import ASSUMED_DEADLOCK, AdvisoryLocks, Rollback, Turn, Waits
 
@@ -37,6 +38,7 @@ class Shared(NamedTuple):
     now_s: Callable[[], float]
     """The clock of the event loop."""
     waits: "Waits[Transaction]"
+    tables: TableLocks
 
 
 class Transaction:
@@ -62,7 +64,7 @@ class Transaction:
         self.pin: Pin | None = None
         self.pinned_bytes = requests.NEVER
         self.keeps_turn = False
-        """The running step may take an advisory lock."""
+        """The running step writes, or may take a lock."""
         self.idle_since_s: float | None = None
         self.awaited_lock = ""
         """The `wait_event` of a step that waits for another session."""
@@ -214,7 +216,9 @@ class Transaction:
     @property
     def can_pass_turn(self) -> bool:
         """Whether it gives the turn up as soon as it is slow."""
-        return bool(self.pin and not self.keeps_turn and (self.known.has_locks or not self.is_patient))
+        known = self.known
+        is_reader = known.phase is Phase.ON_PIN or (known.phase is Phase.UNPLACED and known.has_table_locks)
+        return is_reader and not self.keeps_turn and (known.has_locks or not self.is_patient)
 
     @property
     def is_patient(self) -> bool:
@@ -238,10 +242,23 @@ class Transaction:
     def maybe_unpin(self, *, is_awaited: bool) -> None:
         """See `Reader`."""
         known = self.known
-        moves_on = self.transcript.essential is not None and not (known.has_cursors or known.has_locks)
-        if (is_awaited or moves_on) and self._has_hindered_too_long():
+        moves_on = self.transcript.essential is not None and not (
+            known.has_cursors or known.has_locks or known.has_table_locks
+        )
+        is_guarded = known.has_table_locks and not (known.has_locks or known.has_cursors or self.is_patient)
+        if is_awaited and is_guarded and self.idle_s >= self.shared.limits.patience_s:
+            self.step_aside()  # The transaction that waits may be the one for which it has taken its lock.
+        elif (is_awaited or moves_on) and self._has_hindered_too_long():
             self.give_way()
             self.unpin()
+
+    def maybe_lose_tables(self) -> None:
+        """See `Owner`. Its next query would otherwise find a table changed that it has read."""
+        known = self.known
+        if self.idle_s >= self.shared.idle_s and not (known.has_locks or known.has_table_locks or self.awaited_lock):
+            self.step_aside()
+            known.lose()
+            self.shared.tables.release(self.process_id)
 
     def _has_hindered_too_long(self) -> bool:
         """Return whether to give way. A transaction with explicit locks fails instead (T4)."""
@@ -256,6 +273,8 @@ class Transaction:
                 return True
         elif self._hindered_s < (limit_s := self.shared.limits.locked_idle_factor * limit_s):
             pass
+        elif self.pin and known.has_table_locks:  # The proxy keeps its locks.
+            self.step_aside()
         elif self.awaited_lock:
             self.cancel_step(ASSUMED_DEADLOCK())
         else:
@@ -272,7 +291,13 @@ class Transaction:
         """Let others write. A replay then checks the results on which the transaction still depends."""
         assert not self.known.has_locks, "T4: a transaction with explicit locks never gives way"
         self.release()
-        self.drop_queries()
+        if self.is_concurrent or not self.known.has_table_locks:
+            self.drop_queries()
+
+    def step_aside(self) -> None:
+        """Give up its place and its pin. A replay then checks all its results."""
+        self.release()
+        self.unpin()
 
     def lose_place(self, *, has_lost_values: bool) -> None:
         """See `Writer`."""
@@ -367,9 +392,10 @@ class Transaction:
     # ── its end ──
 
     def release_locks(self) -> None:
-        """Release the advisory locks that end with the transaction."""
+        """Release the locks of the proxy that end with the transaction."""
         self.known.release_locks()
         self.shared.locks.release(self.process_id, of_transaction=True)
+        self.shared.tables.release(self.process_id)
 
     def note_end(self) -> None:
         """The replicas have ended the transaction. `end` must follow."""

@@ -9,13 +9,15 @@ from contextlib import contextmanager
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, PROBE, Reply
+from exec_wrapper.protocol.sql.tables import is_table_lock
 from exec_wrapper.protocol.sql.wire import SqlError, message
 from replica_manager.proxy.postgresql.deadlocks import Awaited, Edges, Remedy
 from replica_manager.proxy.postgresql.phases import Phase
 from replica_manager.proxy.postgresql.round_queue import Entry
 from replica_manager.proxy.postgresql.steps import Step
+from replica_manager.proxy.postgresql.table_locks import wait_event
 from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
-from replica_manager.proxy.postgresql.waiting import DEADLOCK, Wait
+from replica_manager.proxy.postgresql.waiting import DEADLOCK, AdvisoryLocks, Wait
 
 NO_CLIENT = 0
 """The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
@@ -63,13 +65,13 @@ class Waiter:
         elif self.entry is not None:
             self._shared.rounds.displace(self.entry)
         else:
-            self._own.release()
-            self._own.unpin()
+            self._own.step_aside()
 
     def _holders_of(self, lock: str) -> list[Hashable]:
         """An older image does not name the lock. That makes no difference if all holders wait for such locks."""
         shared, process_id = self._shared, self._own.process_id
-        holders = shared.locks.holders(lock, process_id) if lock else shared.locks.all_holders() - {process_id}
+        locks = shared.tables if is_table_lock(lock) else shared.locks
+        holders = locks.holders(lock, process_id) if lock else locks.all_holders() - {process_id}
         found = [one for one in shared.waits.transactions if one.process_id in holders]
         is_certain = lock or sum(one.awaited_lock == "advisory" for one in found) == len(holders)
         return [*found] if is_certain else []
@@ -168,24 +170,57 @@ class Waiter:
         return True
 
     async def await_unlock(self, lock: str) -> None:
-        """Wait until an advisory lock is free. Without its name, wait until any of them changes."""
+        """Wait until a lock of the proxy is free. Without its name, wait until any advisory lock changes."""
         own, locks, version = self._own, self._shared.locks, self._own.seen_locks
+        if is_table_lock(lock):
+            await self._await_table(lock)
+            return
+        with self._pausing(lock):
+            while version == locks.version or (lock and locks.holders(lock, own.process_id)):
+                await self._await_change(locks)
+
+    async def _await_table(self, lock: str) -> None:
+        tables, process_id = self._shared.tables, self._own.process_id
+        tables.wanted[process_id] = lock
+        with self._pausing(lock):
+            while tables.holders(lock, process_id):
+                await self._await_change(tables)
+                tables.urge(lock, process_id)
+
+    async def await_earlier_waiters(self, lock: str) -> None:
+        """New readers could starve a schema change. This wait has a limit, so it is part of no deadlock."""
+        tables, end_s = self._shared.tables, self._shared.now_s() + self._limits.deadlock_s
+        with self._pausing(lock):
+            while tables.would_overtake(lock, self._own.process_id) and self._shared.now_s() < end_s:
+                await self._await_change(tables)
+
+    async def _await_change(self, locks: AdvisoryLocks) -> None:
+        if error := self.wait.error(math.inf):
+            raise error
+        await locks.change_after(locks.version, self._limits.check_s)
+
+    @contextmanager
+    def _pausing(self, lock: str) -> Iterator[None]:
+        """Let others run while the step waits for a lock."""
+        own = self._own
         if own.status == requests.COPYING or not own.transcript.drop_step():
             raise SqlError("55P03", "COPY or a large statement cannot wait for a lock here; take the lock before it")
-        if not own.has_locks:
+        if own.has_locks:
+            pass
+        elif not is_table_lock(lock):
             own.give_way()
+        elif own.known.has_snapshot or own.known.has_cursors:
+            own.release()
+        else:
+            own.step_aside()
         own.begin_step(self._step.data)
-        own.idle_since_s, own.awaited_lock = self._shared.now_s(), "advisory"
-
-        def is_held() -> bool:
-            return version == locks.version or bool(lock and locks.holders(lock, own.process_id))
-
-        with self._waiting(lambda: (Awaited.LOCK, self._holders_of(lock) if is_held() else [])):
-            while not (error := self.wait.error(math.inf)) and is_held():
-                await locks.change_after(locks.version, self._limits.check_s)
-        own.idle_since_s, own.awaited_lock = None, ""
-        if error:
-            raise error
+        own.idle_since_s, own.awaited_lock = self._shared.now_s(), wait_event(lock)
+        try:
+            with self._waiting(lambda: (Awaited.LOCK, self._holders_of(lock))):
+                yield
+        finally:
+            own.idle_since_s, own.awaited_lock = None, ""
+        own.renew_step(self._step.data)
 
     # ── probes ──
 

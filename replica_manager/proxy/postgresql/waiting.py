@@ -242,8 +242,11 @@ class AdvisoryLocks:
 
     def holders(self, lock: str, waiter: int) -> set[int]:
         """Return the process ids of the sessions that keep another one from taking a lock."""
-        conflicting = {lock[:-1] + "x", lock[:-1] + ("s" if lock.endswith("x") else "x")}
+        conflicting = self._conflicting(lock)
         return {holder for (holder, _), locks in self._held.items() if conflicting & locks.keys()} - {waiter}
+
+    def _conflicting(self, lock: str) -> set[str]:
+        return {lock[:-1] + "x", lock[:-1] + ("s" if lock.endswith("x") else "x")}
 
     def all_holders(self) -> set[int]:
         """Return the process ids of the sessions that have any lock."""

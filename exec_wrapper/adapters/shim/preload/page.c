@@ -109,6 +109,7 @@ struct shared_page {
     uint8_t has_read;            /* the step has used a table */
     uint8_t forbids_locks;       /* an earlier step of the round has changed the advisory locks */
     uint8_t names_holders, reads_latest;
+    uint8_t has_context;         /* the connection's context is that of the running step; see table_locks.c */
     uint32_t logged_bytes;       /* of the rows that the transaction has changed */
     uint32_t snapshot_xmin, snapshot_xmax; /* unless the second is 0, all queries use this snapshot */
     struct ids snapshot_running;

@@ -30,6 +30,7 @@ static void define_objects(EIGHT_WORDS);
 static void mark_temporary(void);
 static void observe_client(void);
 static void share_database(void);
+static void observe_table_locks(void);
 static void protect_store(void);
 static void confine_clients(void);
 static void allow_appending(void);
@@ -156,6 +157,7 @@ static void observe_sql_session(void) {
         else allow_appending();
         if (!self.lane_page && page->revision >= 2) observe_channels();
         share_database();
+        if (self.lane_page) observe_table_locks();
         protect_store();
         watch_catalogs();
         confine_clients();

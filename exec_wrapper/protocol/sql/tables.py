@@ -1,0 +1,54 @@
+"""What the proxy and the domains exchange about table locks, from revision 2 on. No I/O.
+
+A lock is the OID of a table, a colon, and the number of its mode. See docs/internals/rules/postgresql-concurrency.md,
+C11.
+"""
+
+from typing import NamedTuple, Tuple
+
+MODES = (
+    b"access share",
+    b"row share",
+    b"row exclusive",
+    b"share update exclusive",
+    b"share",
+    b"share row exclusive",
+    b"exclusive",
+    b"access exclusive",
+)
+"""PostgreSQL numbers them from 1."""
+ACCESS_SHARE, ROW_SHARE, SHARE, ACCESS_EXCLUSIVE = 1, 2, 5, 8
+_CONFLICTS = ("8", "78", "5678", "45678", "34678", "345678", "2345678", "12345678")
+
+CHECK, REPORT, HOLD = "c", "r", "h"
+"""The duties of a step. Each includes those before it: end with `LOCKED` at a conflict; as a read, report its locks in
+the fact `tables`; as a read, accept LOCK TABLE in any mode, because the proxy holds the lock."""
+
+
+class TableView(NamedTuple):
+    """The part of a step's context that `preload/table_locks.c` reads."""
+
+    duty: str = CHECK
+    others: Tuple[str, ...] = ()
+    """The locks that the proxy holds for other transactions."""
+
+    def added_to(self, context: bytes) -> bytes:
+        """Return a context that starts with the view, unless the step has nothing to do."""
+        if self.duty == CHECK and not self.others:
+            return context
+        return b'{"tables":"%s",%s' % (" ".join([self.duty, *self.others]).encode(), context[1:])
+
+
+def is_table_lock(lock: str) -> bool:
+    """The name of an advisory lock ends with a letter."""
+    return lock[-1:].isdigit()
+
+
+def mode_of(lock: str) -> int:
+    """Return its number."""
+    return int(lock[-1])
+
+
+def conflicting(lock: str) -> Tuple[str, ...]:
+    """Return the locks that another transaction cannot have at the same time."""
+    return tuple(lock[:-1] + mode for mode in _CONFLICTS[mode_of(lock) - 1])

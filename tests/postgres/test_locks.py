@@ -1,0 +1,179 @@
+"""Deadlocks, and the table locks that the proxy holds; see docs/internals/rules/postgresql-concurrency.md, C10, C11."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import psycopg
+import pytest
+
+from exec_wrapper.protocol.sql.tables import MODES
+from replica_manager.proxy.postgresql.limits import Limits
+from tests.postgres.conftest import value
+
+pytestmark = pytest.mark.db
+long = pytest.mark.long
+COUNT, STRICT = "SELECT count(*) FROM t", "BEGIN ISOLATION LEVEL REPEATABLE READ"
+ADVISORY, ROW = "SELECT pg_advisory_xact_lock({})".format, "SELECT FROM {} FOR UPDATE".format
+SCHEMA = """
+    CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE u AS SELECT 1 n;
+    CREATE VIEW v AS TABLE t; CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END';
+    CREATE TABLE whole (id int) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF whole DEFAULT"""
+
+
+@pytest.fixture(params=[pytest.param(False, id="turns", marks=long), pytest.param(True, id="concurrent")])
+def pair(replicas, db, request):
+    """Returns two sessions of a new proxy."""
+    db.execute(SCHEMA)
+    with ExitStack() as stack:
+
+        def connect(idle_s=600, concurrent_writers=request.param, **limits):
+            limits = Limits(check_s=0.02, slow_turn_s=0.05, patience_s=0.05, deadlock_s=0.1, **limits)
+            port = replicas.add_front(idle_s, concurrent_writers, limits=limits)
+            return [stack.enter_context(closing(replicas.connect(port=port, prepare_threshold=None))) for _ in range(2)]
+
+        yield connect
+
+
+def ask(connection, *statements):
+    """Return the SQLSTATE of the first error, after a rollback; or nothing."""
+    try:
+        for statement in statements:
+            connection.execute(statement)
+    except psycopg.Error as error:
+        connection.execute("ROLLBACK")
+        return error.sqlstate
+    return ""
+
+
+def waits(connection, statement):
+    """Only for a proxy at which nobody has the turn or a pin."""
+    code = ask(connection, "SET lock_timeout = 300", statement)
+    assert not ask(connection, "RESET lock_timeout")
+    return {"": False, "55P03": True}[code]
+
+
+def test_a_migration_runs_beside_the_table_lock_of_its_other_connection(pair, replicas):
+    holder, migration = pair()
+    assert not ask(holder, "BEGIN", "SET LOCAL a.b = 1", "LOCK t IN SHARE UPDATE EXCLUSIVE MODE", COUNT)
+    assert not ask(migration, "BEGIN", "ALTER TABLE u ADD added int", "INSERT INTO t VALUES (2)", "COMMIT")
+    replicas.do(replicas.rotate)
+    assert ask(migration, "BEGIN", "LOCK t IN SHARE UPDATE EXCLUSIVE MODE NOWAIT") == "55P03"
+    assert value(holder, COUNT) == 2
+    assert not ask(holder, "COMMIT")
+    assert not ask(migration, "DROP TABLE t CASCADE")
+
+
+@long
+def test_a_table_lock_excludes_what_conflicts_however_it_reaches_the_table(pair):
+    holder, other = pair(0.05)
+    cases = {
+        "t IN SHARE UPDATE EXCLUSIVE MODE": ["ANALYZE t", "VACUUM t", "CREATE INDEX ON t (id)"],
+        "t IN SHARE MODE": ["INSERT INTO v VALUES (2)", "SELECT run('DELETE FROM t')", "BEGIN; DELETE FROM t"],
+        "t IN EXCLUSIVE MODE": [ROW("v")],
+        "t": ["TABLE v", "SELECT run('TABLE t')", "BEGIN; TABLE v", "INSERT INTO u TABLE t"],
+        "whole": ["TABLE part"],
+        "part IN SHARE MODE": ["INSERT INTO whole VALUES (1)"],
+    }
+    for lock, statements in cases.items():
+        assert not ask(holder, "BEGIN", f"LOCK {lock}")
+        assert not ask(other, "ANALYZE u")
+        assert [one for one in statements if not waits(other, one)] == []
+        assert not ask(holder, "COMMIT")
+    assert value(other, COUNT) == 1
+
+
+@long
+def test_the_modes_conflict_as_in_postgresql(pair, request):
+    def conflicts(holder, other):
+        for held in MODES:
+            assert not ask(holder, "BEGIN", b"LOCK t IN %s MODE" % held)
+            assert not ask(other, "BEGIN", "LOCK u", "COMMIT")
+            yield [ask(other, "BEGIN", b"LOCK t IN %s MODE NOWAIT" % one, "ROLLBACK") for one in MODES]
+            assert not ask(holder, "COMMIT")
+
+    alone = request.getfixturevalue("_alone")
+    login = {name[2:].lower().replace("database", "dbname"): one for name, one in alone.empty_database().items()}
+    with psycopg.connect(autocommit=True, **login) as holder, psycopg.connect(autocommit=True, **login) as other:
+        holder.execute(SCHEMA)
+        assert list(conflicts(*pair())) == list(conflicts(holder, other))
+
+
+@long
+def test_a_table_lock_needs_its_privilege_and_ends_with_its_savepoint(pair):
+    holder, other = pair()
+    holder.execute("CREATE ROLE guest; GRANT guest TO app; GRANT SELECT ON t TO guest")
+    assert ask(holder, "BEGIN", "SET ROLE guest", "LOCK t") == "42501"
+    assert not ask(holder, "BEGIN", "LOCK u", "SAVEPOINT a", "LOCK t", "ROLLBACK TO a")
+    assert not ask(other, "TRUNCATE t")
+    assert waits(other, "TABLE u")
+    assert not ask(holder, "UPDATE u SET n = 2", "COMMIT")
+    assert value(other, "TABLE u") == 2
+
+
+@long
+def test_the_holder_of_a_table_lock_stays_serializable_when_it_writes(pair):
+    holder, other = pair(concurrent_writers=False)
+    for between in ("", "TABLE t"):
+        assert not ask(holder, "BEGIN", "LOCK t", "TABLE u")
+        assert not ask(other, "UPDATE u SET n = n + 1; ANALYZE u")
+        assert not ask(holder, between)
+        assert ask(holder, "UPDATE u SET n = 0") == "40001"
+
+
+def test_truncate_waits_for_a_reader_of_its_table(pair):
+    reader, other = pair()
+    assert not ask(reader, "BEGIN", "SELECT run('TABLE v')", "TABLE whole")
+    assert waits(other, "TRUNCATE t")
+    assert waits(other, "SELECT run('TRUNCATE part')")
+    assert value(reader, COUNT) == 1
+    assert not ask(reader, "COMMIT")
+    assert not ask(other, "TRUNCATE t")
+
+
+@long
+def test_an_idle_reader_fails_only_if_its_own_table_was_truncated(pair):
+    reader, other = pair(0.05)
+    assert not ask(reader, "BEGIN", COUNT)
+    assert not ask(other, "TRUNCATE u")
+    assert not ask(reader, COUNT)
+    assert not ask(other, "TRUNCATE t")
+    assert ask(reader, COUNT) == "40001"
+
+
+@long
+@pytest.mark.parametrize("begin", ["BEGIN", STRICT])
+def test_every_deadlock_has_one_victim(pair, begin):
+    cycles = [
+        (ADVISORY(1), ADVISORY(2), ADVISORY(2), ADVISORY(1)),
+        (ADVISORY(1), ROW("t"), ROW("t"), ADVISORY(1)),
+        (ADVISORY(1), "LOCK t", "DELETE FROM t", ADVISORY(1)),
+        ("LOCK t", "LOCK u", "TABLE u", "TABLE t"),
+        ("TABLE t", "TABLE u", "TRUNCATE u", "TRUNCATE t"),
+        ("LOCK u IN SHARE MODE", ROW("t"), ROW("t"), "DELETE FROM u"),
+    ]
+    for texts in cycles:
+        first, second = pair(0.3, locked_idle_factor=2000)
+        assert not ask(first, begin, texts[0])
+        assert not ask(second, begin, texts[1])
+        with ThreadPoolExecutor(1) as thread:
+            waiting = thread.submit(ask, first, texts[2], "ROLLBACK")
+            assert {ask(second, texts[3], "ROLLBACK"), waiting.result()} == {"", "40P01"}, texts
+
+
+@long
+def test_a_reader_sees_each_commit_beyond_the_limits_of_its_transcript(pair):
+    reader, other = pair(concurrent_writers=True, essential_bytes_max=1, part_bytes=1000)
+    for statement in ("SAVEPOINT a", f"TABLE u -- {'x' * 1000}"):
+        assert not ask(reader, "BEGIN", statement)
+        before = value(reader, "TABLE u")
+        assert not ask(other, "UPDATE u SET n = n + 1")
+        assert value(reader, "TABLE u") == before + 1
+        assert not ask(reader, "COMMIT")
+
+
+@long
+def test_a_cursor_never_returns_the_rows_of_a_later_commit(pair):
+    reader, other = pair()
+    assert not ask(reader, "BEGIN", "DECLARE c CURSOR FOR TABLE u")
+    assert not ask(other, "UPDATE u SET n = 2")
+    assert ask(reader, "ANALYZE t", "FETCH c") == "40001"
