@@ -38,7 +38,7 @@ PRIVILEGED_TESTS = (*VIRTUAL_MACHINES, "libvirt-daemon-driver-lxc", "systemd-con
 TESTS = (
     *COMPILER,
     *("libvirt-clients", "libxml2-utils"),  # check the description of a virtual machine against libvirt's schema
-    *("qemu-utils", "genext2fs", "e2fsprogs", "busybox-static", "kmod", "debian-archive-keyring"),  # parts of images
+    *("qemu-utils", "genext2fs", "e2fsprogs", "busybox", "kmod", "debian-archive-keyring"),  # parts of images
     *("mariadb-server", "postgresql", "nginx-light", "lighttpd"),  # the case study
     *("redis-server", "python3-redis"),  # the store of [redis], and a client of it
     "etcd-server",  # what `spare bench agreement` compares with
@@ -61,10 +61,11 @@ TESTS = (
 )
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
-    *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "postfix"),
+    *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "postfix", "busybox-static"),
 )
-"""Clients of PostgreSQL, and a mail relay. Installing crowdsec would register the machine with an online service,
-node-pg conflicts with other builds of Node.js, and postfix would replace the machine's mail server."""
+"""Clients of PostgreSQL, a mail relay and a static program. Installing crowdsec would register the machine with an
+online service, node-pg conflicts with other builds of Node.js, postfix would replace the machine's mail server, and
+busybox-static its busybox."""
 CAN_INSTALL = os.geteuid() == 0 and system_packages.has_apt()
 _update_once = cache(system_packages.update)
 
@@ -150,7 +151,7 @@ def _install_libvirt() -> None:
 
 
 def _unpack_clients() -> None:
-    what, stamp = "PostgreSQL clients and Postfix", Stamp("clients", UNPACKED)
+    what, stamp = "PostgreSQL clients, Postfix and a static busybox", Stamp("clients", UNPACKED)
     if stamp.is_current():
         return
     if not system_packages.has_apt() or system_packages.missing(["postgresql"]):

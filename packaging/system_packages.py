@@ -46,9 +46,14 @@ def has_apt() -> bool:
 
 
 def missing(packages: Sequence[str]) -> list[str]:
-    """Return those of `packages` that are not installed."""
-    states = _ask("dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n").splitlines()
-    return [package for package in dict.fromkeys(packages) if f"{package} installed" not in states]
+    """Return those of `packages` that are neither installed nor provided by an installed package.
+
+    A substitute usually conflicts with the package that it provides, as make-guile does with make.
+    """
+    states = _ask("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package}, ${Provides}\n")
+    names = ", ".join(re.findall(r"(?m)^installed (.*)", states)).split(", ")
+    present = {name.partition(" ")[0] for name in names}
+    return [package for package in dict.fromkeys(packages) if package not in present]
 
 
 def libraries_of(package: str) -> list[str]:

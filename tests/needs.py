@@ -42,6 +42,17 @@ def need(*things: str) -> None:
             pytest.skip(f"needs {lack}", allow_module_level=True)
 
 
+def unpacked(pattern: str) -> str:
+    """Return a path in the Debian packages that set-up unpacks instead of installing them, or leave out the test."""
+    directory = Path(__file__).parents[1] / ".venv/clients"
+    return str(next(directory.glob(pattern), None) or pytest.skip(f"needs {directory / pattern}"))
+
+
+def static_busybox() -> Path:
+    """Return a busybox that needs no libraries. The machine's own may be linked dynamically."""
+    return Path(unpacked("**/bin/busybox"))
+
+
 @cache
 def lacking(thing: str) -> str | None:
     """Describe `thing` if this machine lacks it."""

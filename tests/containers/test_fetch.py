@@ -27,6 +27,7 @@ from images.services.schema import Container
 from replica_manager.cli.root import spare
 from tests.containers.local_images import PASSWORD, TOOLS, USER, directory, link, registry, write_image
 from tests.images.image_directories import put_image
+from tests.needs import static_busybox
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs(*TOOLS, "docker-registry")]
 ARCHIVE = "docker-archive:app.tar"
@@ -230,7 +231,7 @@ def test_a_file_that_is_no_image_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.needs("buildah", "runc", "/bin/busybox")
+@pytest.mark.needs("buildah", "runc")
 @pytest.mark.parametrize("place", ["shop", "."])
 def test_a_dockerfile_is_built_again_only_if_its_context_changes(tmp_path, canary, monkeypatch, place: str) -> None:
     context, site = tmp_path / "my project", tmp_path / "my project" / place
@@ -240,7 +241,7 @@ def test_a_dockerfile_is_built_again_only_if_its_context_changes(tmp_path, canar
     (context / ".dockerignore").write_text("*.log\n[x].tmp\n")
     (context / "x.tmp").touch()
     keys = {"build": os.path.relpath(context, site), "target": "web", "build_args": {"WORD": "v"}}
-    files = {"bin/busybox": Path("/bin/busybox"), "bin/sh": link("busybox"), "out": link(canary.parent)}
+    files = {"bin/busybox": static_busybox(), "bin/sh": link("busybox"), "out": link(canary.parent)}
     with registry(tmp_path / "registry", is_private=True) as served:
         log_in(context / "auth.json", served.address, monkeypatch)
         base = served.push(write_image(tmp_path / "base.tar", files), "base:1")
@@ -263,12 +264,12 @@ def test_a_dockerfile_is_built_again_only_if_its_context_changes(tmp_path, canar
 
 
 @pytest.mark.long
-@pytest.mark.needs("buildah", "runc", "/bin/busybox")
+@pytest.mark.needs("buildah", "runc")
 @pytest.mark.parametrize("driver", ["overlay", "vfs"])
 @pytest.mark.parametrize("declaration", ["VOLUME /data", "VOLUME $PLACE/\nFROM base"], ids=["own", "inherited"])
 def test_what_a_dockerfile_writes_to_a_volume_is_kept(tmp_path, monkeypatch, driver: str, declaration: str) -> None:
     monkeypatch.setenv("STORAGE_DRIVER", driver)
-    shutil.copy("/bin/busybox", tmp_path / "sh")
+    shutil.copy(static_busybox(), tmp_path / "sh")
     (tmp_path / "Dockerfile").write_text(
         f"FROM scratch AS base\nENV PLACE=/data\nCOPY sh /bin/\nCOPY Dockerfile /data/old\n{declaration}\n"
         "RUN rm /data/old && echo > /data/seed && chown 33 /data\n"

@@ -136,6 +136,16 @@ def test_a_moved_checkout_is_told_to_delete_its_environment(tmp_path, monkeypatc
         python_packages.install_checkout()
 
 
+@pytest.mark.needs("dpkg-query")
+def test_an_installed_substitute_counts_as_the_package_that_it_provides(tmp_path, monkeypatch):
+    entry = "Package: {}\nStatus: {}\nVersion: 1\nArchitecture: all\nProvides: {}\n\n".format
+    installed = entry("containerd.io", "install ok installed", "containerd, runc (= 1)")
+    write(tmp_path / "status", installed + entry("make-guile", "deinstall ok config-files", "make"))
+    monkeypatch.setitem(system_packages._ENVIRONMENT, "DPKG_ADMINDIR", str(tmp_path))
+
+    assert system_packages.missing(["containerd.io", "runc", "make-guile", "make"]) == ["make-guile", "make"]
+
+
 @pytest.mark.slow
 @pytest.mark.needs("apt-cache")
 def test_libraries_have_the_names_of_this_distribution():

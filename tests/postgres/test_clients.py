@@ -17,7 +17,7 @@ import psycopg2
 import psycopg2.extras
 import pytest
 
-from tests.needs import need
+from tests.needs import unpacked
 from tests.postgres import compare
 from tests.postgres.plain import Environment, Plain, plain_server, run_client
 from tests.postgres.replicas import PASSWORD, Replicas
@@ -40,12 +40,6 @@ def plain() -> Iterator[Plain]:
 def front(replicas: Replicas) -> Environment:
     compare.keep_changing(replicas, rotate_every=23, reload_every=97)
     return replicas.environment
-
-
-def unpacked(path: str) -> str:
-    found = ROOT / ".venv/clients" / path
-    need(str(found))
-    return str(found)
 
 
 # ── PostgreSQL's own programs ──

@@ -6,9 +6,8 @@ from pathlib import Path
 
 from replica_manager.hypervisor.interface import DomainSpec
 from replica_manager.protocol.identifiers import DomainId
+from tests.needs import static_busybox
 
-BUSYBOX = Path("/bin/busybox")
-"""Of the Debian package busybox-static."""
 FIRST_USER = 0x70000000
 MARK = "tiny container at work"
 CONTAINER_MEMORY_MIB = 64
@@ -33,7 +32,7 @@ def tiny_root(root: Path, on_start: str = "") -> Path:
         return root
     for directory in ("bin", "usr/sbin", "dev", "proc", "sys", "tmp"):
         (root / directory).mkdir(parents=True)
-    shutil.copy(BUSYBOX, root / "bin/busybox")
+    shutil.copy(static_busybox(), root / "bin/busybox")
     (root / "bin/sh").symlink_to("busybox")
     for name, text, mode in (("usr/sbin/spare-init", _INIT, 0o755), ("on-start", on_start, 0o644)):
         (root / name).write_text(text)

@@ -11,6 +11,7 @@ from images.services.schema import TEMPLATES, ServiceDescription, template_names
 from replica_manager.config.decode import section_type
 from replica_manager.config.findings import ConfigError
 from replica_manager.services.description_check import check_description, load_description
+from tests.needs import static_busybox
 
 TOP = 'name = "shop"\nstate = ["/var/lib/shop"]\n'
 PHP = '[php]\nroot = "/srv/shop"\n'
@@ -148,9 +149,8 @@ def test_the_reference_documents_every_key_and_no_other() -> None:
     assert documented == expected
 
 
-@pytest.mark.needs("/bin/busybox")
 def test_a_static_server_is_refused_before_the_build(tmp_path: Path) -> None:
-    shutil.copy("/bin/busybox", tmp_path / "server")
+    shutil.copy(static_busybox(), tmp_path / "server")
     text = TOP + '[http]\nsocket = "127.0.0.1:80"\n[[file]]\npath = "/srv/server"\nsource = "server"\n'
     text += '[[process]]\nname = "my-server"\ncommand = ["./server"]\ndirectory = "/srv"\nready = "127.0.0.1:80"\n'
     (finding,) = check_description(written(tmp_path, text))

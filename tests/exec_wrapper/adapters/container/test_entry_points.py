@@ -1,7 +1,6 @@
 """The habits of real entry points and commands, under the generic adapter."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -10,6 +9,7 @@ from exec_wrapper.protocol.description import Command, Container, OutsideRule, P
 from tests.containers.local_images import directory, link
 from tests.exec_wrapper.adapters.container.conftest import SERVER, Box
 from tests.exec_wrapper.adapters.http.lanes import Site, body
+from tests.needs import static_busybox
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -140,7 +140,6 @@ def test_a_scheduler_is_reported_and_its_writes_are_attributed(box: Box, caplog:
         ("exec /busybox httpd -f", "/busybox listens on port 80 and is static"),
     ],
 )
-@pytest.mark.needs("/bin/busybox")
 def test_the_setup_refuses_what_cannot_be_replicated(box: Box, script: str, cause: str) -> None:
     with pytest.raises(StartFailed, match=cause):
-        box.start(box.describe(script, {"busybox": Path("/bin/busybox")}))
+        box.start(box.describe(script, {"busybox": static_busybox()}))

@@ -27,6 +27,7 @@ from exec_wrapper.protocol.description import (
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, PREFIX, OperatorRequest
 from exec_wrapper.service_adapter import Rewindable, SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, execute_within, get, post
+from tests.needs import static_busybox
 
 pytestmark = pytest.mark.slow
 
@@ -183,10 +184,9 @@ def test_a_service_that_cannot_start_names_the_cause(sites: Sites, changes: dict
         sites.start(**changes)
 
 
-@pytest.mark.needs("busybox")
 def test_the_setup_refuses_a_static_server_before_its_first_step(sites: Sites) -> None:
     description = sites.describe(steps_before_start=[Step("never", "false", USER)])
-    server = replace(description.processes[0], command=["busybox", "httpd"])
+    server = replace(description.processes[0], command=[str(static_busybox()), "httpd"])
     with pytest.raises(StartFailed, match="busybox, which is static or written in Go"):
         set_up(replace(description, processes=[server]))
 
