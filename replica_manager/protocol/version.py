@@ -17,11 +17,12 @@ Never: guesses the meaning of a newer version.
 | 4 | 0.3.0 | members compare their clocks; an operator can set the service's time back |
 | 4 | 0.3.0 | members announce planned stops |
 | 4 | 0.3.0 | a returning server resumes with its own disks |
-| 5 | unreleased | the entries with tags from 80 on |
-| 5 | unreleased | scrubs; a damaged replica does not count as a copy |
-| 5 | unreleased | ordered requests pass detached reads; an unordered read may have 64 KiB |
+| 5 | 0.4.0 | the entries with tags from 80 on |
+| 5 | 0.4.0 | scrubs; a damaged replica does not count as a copy |
+| 5 | 0.4.0 | ordered requests pass detached reads; an unordered read may have 64 KiB |
+| 6 | unreleased | the entries with tags from 100 on |
 
-Version 5 may change until it is released. A released version never changes, and is recorded in
+Version 6 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
 
 See docs/internals/decisions.md, 0026.
@@ -31,7 +32,7 @@ from typing import NamedTuple
 
 OLDEST_VERSION = 1
 """The oldest version that this release can use and read."""
-NEWEST_VERSION = 5
+NEWEST_VERSION = 6
 """The newest version that this release supports."""
 
 

@@ -7,6 +7,7 @@ import tomlkit
 
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.config.loader import load
+from replica_manager.protocol.version import NEWEST_VERSION
 from tests.hosts.desk import Cell, start_desk
 from tests.hosts.layers import CURRENT, installed, package_of, precompiled, with_dependencies
 from tests.hosts.sites import SITE, STATE, UNITS, WRAPPER, token_site
@@ -71,6 +72,6 @@ def test_a_cell_of_release_0_2_0_is_upgraded_under_load(bed: Bed, package: Path,
     cell.start_proxy()
     with cell.under_load(tmp_path):
         cell.spare(f"deploy --package {bed.share(package)}")
-        assert cell.ask("status")["version"] == 5
+        assert cell.ask("status")["version"] == NEWEST_VERSION
     for host in hosts:
         assert "/releases/1.0-" in host.run("pgrep --list-full --full '[r]eplica_manager (server|witness) run'")

@@ -7,8 +7,8 @@ Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
 Source: docs/internals/decisions.md, 0026.
 
-Versions 2, 3 and 4 are the releases 0.1.0, 0.2.0 and 0.3.0. Version 1 has only the first two kinds of file, version 2
-the first four, and version 3 the first six:
+Versions 2 to 5 are the releases 0.1.0 to 0.4.0. Version 1 has only the first two kinds of file, version 2 the first
+four, version 3 the first six, and version 4 the first seven:
 
 - `program.tar.xz`: a mixed cell serves during a rolling upgrade;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
@@ -16,10 +16,13 @@ the first four, and version 3 the first six:
 - `interface.xz`: no name, flag, key, route, event or metric is gone;
 - `byzantine.tar.xz`: stopped cells of `pbft` and `rebft` still open, with their keys, memberships and backups;
 - `stores.tar.xz`: the journals and backups of each store load whole;
-- `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive.
+- `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive;
+- `nfs.tar.xz`, `selective.tar.xz`: files, their handles and the rows of a record store survive;
+- `pair-MODE.tar.xz`: a standby catches up, and takes over with every write;
+- `container.tar.xz`: a container image's cell keeps its data, with the release's image and with a rebuilt one.
 
 The fixtures do not cover the meaning of values, attributes set only in `__init__`, JSON keys that appear only during
-faults or operations, disks of virtual machines and containers, or `pbft` and `rebft` with best-effort determinism.
+faults or operations, disks of virtual machines, or `pbft` and `rebft` with best-effort determinism.
 
 To record a release, run `python -m tests.upgrade.record DIR` and, as root, `python -m tests.upgrade.record_release DIR`
 in a clean checkout of it. Never record a version twice.

@@ -1,15 +1,10 @@
 """Records what the program around it says, orders and writes: `python -m tests.upgrade.record DIRECTORY`.
 
-To be run once for each version, at its last commit, in a clean checkout.  For version 1, whose tree has no `record`:
-
-    git archive c078990 | tar -x -C OLD
-    mkdir OLD/tests/upgrade && cp tests/upgrade/__init__.py tests/upgrade/record.py OLD/tests/upgrade/
-    (cd OLD && python -m tests.upgrade.record HERE/tests/upgrade/recorded/version-1)
-
-The same checkout gives the same bytes.
+To be run once for each version, at its last commit, in a clean checkout. The same checkout gives the same bytes.
 """
 
 import ast
+import subprocess
 import sys
 from dataclasses import fields
 from pathlib import Path
@@ -47,8 +42,9 @@ def record(directory: Path) -> None:
 def program() -> bytes:
     """Return the packages that run on a host, without comments and docstrings."""
     root = Path(__file__).parents[2]
-    paths = sorted(path for package in PACKAGES for path in (root / package).rglob("*.py"))
-    return archive_of({str(path.relative_to(root)): bare(path.read_text()).encode() for path in paths})
+    names = subprocess.check_output(["git", "ls-files", *PACKAGES], cwd=root, text=True).splitlines()
+    files = {name: (root / name).read_bytes() for name in names}
+    return archive_of(files | {name: bare(files[name].decode()).encode() for name in names if name.endswith(".py")})
 
 
 def bare(text: str) -> str:

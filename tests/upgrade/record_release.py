@@ -14,7 +14,10 @@ from tests.upgrade.json_keys import KeyCollector, image_keys
 from tests.upgrade.python_names import public_names
 from tests.upgrade.recordings import packed, unpack
 from tests.upgrade.stored_byzantine import make_byzantine
+from tests.upgrade.stored_container import make_container
 from tests.upgrade.stored_files import make_stored, new_cell, require_every_write, restore_cell, wait_for_the_operator
+from tests.upgrade.stored_pairs import make_pairs
+from tests.upgrade.stored_records import make_record_stores
 from tests.upgrade.stored_services import make_services
 from tests.upgrade.stored_stores import make_stores
 from tests.upgrade.vocabulary import required_inputs, vocabulary
@@ -30,6 +33,9 @@ def record_release(directory: Path) -> None:
     (directory / "byzantine.tar.xz").write_bytes(packed(make_byzantine()))
     (directory / "stores.tar.xz").write_bytes(packed(make_stores()))
     make_services(directory)
+    make_record_stores(directory)
+    make_pairs(directory)
+    make_container(directory)
     record_interface(directory)
 
 

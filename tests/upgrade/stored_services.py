@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tarfile
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -76,18 +76,24 @@ exec "$3" -P -m "$4" --description "$2/service.json" serve --link "unix:$5"
 def make_services(directory: Path) -> None:
     """Write the archives."""
     for name, fill in (("postgresql", _fill_postgresql), ("outbox", _fill_outbox), ("repository", _fill_repository)):
-        with new_cell() as cell:
-            facts = fill(cell)
-            cell.ok("cell", "down")
-            (cell.directory / "facts.json").write_text(json.dumps(facts))
-            text = cell.file.read_text().replace(sys.executable, "PYTHON").replace(str(cell.directory), "HERE")
-            (cell.directory / "template.toml").write_text(re.sub(r"(?<=127\.0\.0\.1:)\d+", "PORT", text))
-            with tarfile.open(directory / f"{name}.tar.xz", "w:xz", preset=9) as archive:
-                # Files of the same name follow each other, so that the copies of four replicas compress well.
-                for path in sorted(cell.directory.rglob("*"), key=lambda path: (path.is_file(), path.name)):
-                    relative = path.relative_to(cell.directory)
-                    if not _is_of_this_machine(relative):
-                        archive.add(path, relative, recursive=False)
+        store_cell(directory / f"{name}.tar.xz", fill)
+
+
+def store_cell(target: Path, fill: Callable[[LiveCell], dict]) -> None:
+    """Let `fill` configure and use a new cell. Then archive its directory, with the facts that `fill` has returned."""
+    with new_cell() as cell:
+        facts = fill(cell)
+        cell.ok("cell", "down")
+        (cell.directory / "facts.json").write_text(json.dumps(facts))
+        for file in cell.directory.rglob("spare.toml"):
+            text = file.read_text().replace(sys.executable, "PYTHON").replace(str(file.parent), "HERE")
+            file.with_name("template.toml").write_text(re.sub(r"(?<=127\.0\.0\.1:)\d+", "PORT", text))
+        with tarfile.open(target, "w:xz", preset=9) as archive:
+            # Files of the same name follow each other, so that the copies of four replicas compress well.
+            for path in sorted(cell.directory.rglob("*"), key=lambda path: (path.is_file(), path.name)):
+                relative = path.relative_to(cell.directory)
+                if not _is_of_this_machine(relative):
+                    archive.add(path, relative, recursive=False)
 
 
 def _is_of_this_machine(path: Path) -> bool:
@@ -97,17 +103,20 @@ def _is_of_this_machine(path: Path) -> bool:
 
 def restore_service(cell: LiveCell, version: int, name: str) -> dict:
     """Put the stored cell in the place of `cell`, with today's code in its domains. Return the recorded facts."""
-    need("xz", *NEEDS[name])
+    need("xz", *NEEDS.get(name, ()))
     subprocess.run(["tar", "-xf", RECORDED / f"version-{version}/{name}.tar.xz", "-C", cell.directory], check=True)
-    _install(cell, name)
-    configure(cell, (cell.directory / "template.toml").read_text().replace("HERE", str(cell.directory)))
+    if name in ("outbox", "postgresql"):
+        _install(cell, name)
+    configure_as_stored(cell)
     return json.loads((cell.directory / "facts.json").read_text())
+
+
+def configure_as_stored(cell: LiveCell) -> None:
+    configure(cell, (cell.directory / "template.toml").read_text().replace("HERE", str(cell.directory)))
 
 
 def _install(cell: LiveCell, name: str) -> None:
     """Write what takes the place of an image."""
-    if name == "repository":
-        return
     domain, shim = cell.directory / "domain", str(cell.directory / "shim.so")
     for old in (domain, cell.directory / "site"):
         shutil.rmtree(old, ignore_errors=True)
