@@ -28,6 +28,7 @@ TOPICS = {
     "savepoints": ["savepoint"] * 3 + ["rollback_to", "error"],
     "timeouts": ["timeout", "lock_timeout", "idle_timeout", "slow"],
     "levels": ["level"],
+    "deferrable": ["level"],
     "cancellations": [],
     "disconnects": [],
     "migrations": [],
@@ -37,8 +38,8 @@ _ALWAYS = ["read", "scan", *sql.APPENDS]
 _MODES = [
     *[READ_COMMITTED, "REPEATABLE READ", "SERIALIZABLE", "SERIALIZABLE"] * 2,
     *(f"{level} READ ONLY" for level in (READ_COMMITTED, "REPEATABLE READ", "SERIALIZABLE")),
-    *["SERIALIZABLE READ ONLY DEFERRABLE"] * 2,
 ]
+_DEFERRABLE = ["SERIALIZABLE", "SERIALIZABLE READ ONLY DEFERRABLE"] * 3
 _EXPOSED = (*sql.CURSORS, *sql.ROW_LOCKS, "era", "caught_advisory")
 _ONLY_IN_BLOCKS = (*sql.CURSORS, "lock_table", "savepoint", "rollback_to", "lock_timeout", "idle_timeout")
 
@@ -82,6 +83,9 @@ class Workload:
     ) -> None:
         self._plan, self._chance, self._record, self._connect = plan, chance, record, connect
         self._kinds = _ALWAYS + [kind for topic in plan.topics for kind in TOPICS[topic]]
+        self._modes = (
+            [READ_COMMITTED] + _MODES * ("levels" in plan.topics) + _DEFERRABLE * ("deferrable" in plan.topics)
+        )
         self._numbers = itertools.count(1)
         self._connections: dict[Session, Connection] = {}
 
@@ -141,7 +145,7 @@ class Workload:
         if chance.random() < 0.3:
             await self._step(session)
             return
-        await self._ask(session, "begin", mode=chance.choice(_MODES) if self._happens("levels", 1) else READ_COMMITTED)
+        await self._ask(session, "begin", mode=chance.choice(self._modes))
         for _ in range(chance.randint(1, 6)):
             if session.status == ABORTED and session.transaction.kept:
                 await self._pause(session)
