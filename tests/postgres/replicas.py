@@ -102,6 +102,8 @@ class Replicas:
         """Whether the next read is ordered after it has run, as if a replica had lied."""
         self.orders_reads = False
         """Whether all reads are ordered, as while a server is down."""
+        self.orders_slow_reads = False
+        """Whether a detached read is ordered while it still runs, as if a third replica had declined it."""
         self.differences: list[object] = []
         self.log: list[tuple[requests.Request, bool]] = []
         """Each request, and whether it was ordered."""
@@ -271,6 +273,8 @@ class Replicas:
         first, second = (reply for reply, _ in reads)
         if first.done() and second.done():
             return self._vote(request, payload, first, second)
+        if self.orders_slow_reads:
+            return self._order(request, payload)
         first.add_done_callback(lambda _: second.add_done_callback(lambda _: vote_later(first, second)))
         return None
 

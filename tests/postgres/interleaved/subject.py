@@ -50,13 +50,14 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
     @contextmanager
     def disturbed(chance: random.Random, topics: list[str]) -> Iterator[str]:
         of_proxy, of_replicas = draw_limits(chance, PROXY), draw_replica_limits(chance)
-        count, replicas.orders_reads = len(replicas.differences), chance.random() < 0.25
+        count, ordered = len(replicas.differences), chance.choice(["none", "none", "slow", "slow", "all"])
+        replicas.orders_reads, replicas.orders_slow_reads = ordered == "all", ordered == "slow"
         set_limits(limits, of_proxy)
         replicas.use_limits(ReplicaLimits(**of_replicas))
         try:
-            yield f"proxy: {of_proxy}; replicas: {of_replicas}; all reads are ordered: {replicas.orders_reads}"
+            yield f"proxy: {of_proxy}; replicas: {of_replicas}; ordered reads: {ordered}"
         finally:
-            replicas.orders_reads = False
+            replicas.orders_reads = replicas.orders_slow_reads = False
         set_limits(limits, {})
         replicas.use_limits(ReplicaLimits())
         if "unordered cursors" in topics:  # Their results depend on the stored order. The states must still be equal.

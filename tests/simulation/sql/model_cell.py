@@ -23,7 +23,6 @@ _ROLLBACK = wire.message(ToServer.QUERY, b"ROLLBACK\0")
 class Replicas(NamedTuple):
     """The behaviour of the replicas. Sizes are counted in rows."""
 
-    revision: int = 2
     outages: tuple[Outcome, ...] = ()
     outage_rate: float = 0
     rebuild_rate: float = 0
@@ -93,7 +92,7 @@ class ModelCell:
     def answer(self, request: Request) -> Reply:
         match request.action:
             case requests.VERIFIER:
-                return Reply(facts={"schemas": [], "role": 1, "revision": self.replicas.revision})
+                return Reply(facts={"schemas": [], "role": 1, "revision": 2})
             case requests.CANCEL:
                 self._canceled.add(request.attempt)
             case requests.STAGE:
@@ -133,6 +132,7 @@ class ModelCell:
             for start, end, [(_, before, _)] in reservations:
                 place.counter = int(before) if offset == start else counter if offset == end else place.counter
             if step[0][0] == requests.PLAIN_STEP and offset >= skips_from:
+                own, _ = own.after([one for one in step if one[0] == requests.CONTEXT], place)
                 continue
             place.is_probe, place.busy_s = request.action == requests.PROBE and digest is None, 0
             if digest is None and request.attempt in self._canceled and self._chance.random() < 0.5:

@@ -4,11 +4,11 @@ import copy
 import hashlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from exec_wrapper.protocol.sql import extras, requests, wire
+from exec_wrapper.protocol.sql import extras, requests, tables, wire
 from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply, Request, Timeouts
 from exec_wrapper.protocol.sql.wire import SqlError, message
@@ -114,6 +114,8 @@ class Transaction:
         if self.status != IDLE:
             facts["has_locks"] = any(one.is_explicit for one in self.effects.locks)
             facts["has_cursors"] = bool(before.cursors or self.effects.cursors)
+            if self.effects.cursors:
+                facts["portals"] = [f"c{one.n}" for one in self.effects.cursors]
             if "xact_locks" in facts or len(self.effects.advisory) < len(before.advisory):
                 facts["xact_locks"] = sorted(set(self.effects.advisory))
             if not self._writes:
@@ -163,7 +165,11 @@ class Transaction:
     def _admit(self, statement: Statement) -> None:
         place, request, kind = self._place, self._place.request, statement.kind
         locks = [_TABLE_LOCKS[kind]] if kind in _TABLE_LOCKS else statement.locks if statement.table else []
-        level = _MODES.index(statement.mode) if kind == "lock_table" else 0
+        locks = [*locks, Lock("copies", "ROW EXCLUSIVE")] if kind == "copy" else locks
+        is_in_proxy = (
+            kind == "lock_table" and not self._writes and self._context.get("tables", "").startswith(tables.HOLD)
+        )
+        level = _MODES.index(statement.mode) if kind == "lock_table" and not is_in_proxy else 0
         is_in_round, is_query = request.sharing == requests.IN_ROUND, sql.TEXTS.get(kind, "")[:3] in ("SEL", "DEC")
         self._stop_if(locks and place.is_probe, requests.WRITES, statement)
         is_exclusive = kind in ("analyze", "truncate", "migrate") or level > _MODES.index("ROW EXCLUSIVE")
@@ -177,9 +183,28 @@ class Transaction:
                 key.hex() for key, one in place.members.items() if any(map(lock.conflicts_with, one.effects.locks))
             ]
             self._stop_if(holders, requests.BLOCKED, statement, holders=holders)
-        if locks:
+        if locks and not is_in_proxy:
             self._add(locks=tuple(locks))
             self._has_read |= kind != "lock_table"
+        if "tables" in self._context and kind not in (
+            "begin",
+            "rollback",
+            "savepoint",
+            "rollback_to",
+            "empty",
+            "error",
+        ):
+            self._check_tables(statement, self.effects.locks if self._writes else locks)
+
+    def _check_tables(self, statement: Statement, locks: Sequence[Lock]) -> None:
+        """Compare locks with those that the proxy holds for other transactions (C11)."""
+        duty, *others = self._context["tables"].split()
+        for name, mode, _ in locks if self.status != ABORTED else ():
+            if name in _TABLES:
+                lock = f"{_TABLES.index(name)}:{_MODES.index(mode)}"
+                self._stop_if(set(others) & set(tables.conflicting(lock)), requests.LOCKED, statement, awaited=lock)
+                if duty != tables.CHECK and self.status != IDLE and not self._writes:
+                    self._facts["tables"] = [lock]
 
     def _call_lock_function(self, statement: Statement) -> bool:
         request, kind = self._place.request, statement.kind

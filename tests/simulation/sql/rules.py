@@ -203,7 +203,9 @@ class Judge:
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
             hinders = is_late and has_written and _has_explicit_locks(own.kept)
             return hinders or any(one.kind == "idle_timeout" for one in own.calls)
-        return session.fatal == LEFT or (self._conditions.has_outages and session.fatal in ("08007", "57P01", "57P03"))
+        return session.fatal == LEFT or (
+            self._conditions.has_outages and session.fatal in ("08007", "57P01", "57P03", "0A000")
+        )
 
     def _may_fail(self, call: Call) -> bool:
         own, kinds = call.transaction, {one.kind for one in [*call.earlier, call]}
@@ -235,6 +237,8 @@ class Judge:
             if other is own or other.has_committed is False or not _overlap(own, other):
                 continue
             if "SERIALIZABLE" in own.mode and "SERIALIZABLE" in other.mode:  # PostgreSQL then tracks whole pages.
+                return True
+            if any(one.kind in sql.CURSORS for one in calls):  # A replay could not check its unread rows (T3).
                 return True
             passed = (one for one in calls if not reads_latest or one.sent_s < _end_of(other))
             written = {
