@@ -130,21 +130,24 @@ def test_a_selective_cell_shares_out_the_calls_and_executes_each_twice(tmp_path:
 
 @pytest.mark.parametrize("mode", ["spare", "rebft", "selective"])
 def test_a_filling_store_is_reported_before_a_write_fails(tmp_path: Path, mode: str) -> None:
-    plan = {"is_selective": mode == "selective", "stall_start_ms": 20_000, "election_ms": 20_000}
+    def status() -> str:
+        return " ".join(run_spare(cell, "status").stdout.split())
+
+    plan = {"is_selective": mode == "selective", "stall_start_ms": 20_000}
     with (
         replicated(tmp_path, mode.replace("selective", "pbft"), ["--quota-bytes=1000000"], **plan) as server,
         over_tcp("127.0.0.1", server.port) as exchange,
     ):
         client, cell = NfsClient(exchange), server.cell
         client.write_file("first", bytes(850_000))
-        until(lambda: "80 % of its quota" in run_spare(cell, "status") and cell.events("store_filling"), "it warns")
-        voted = json.loads(run_spare(cell, "service", "quota", "-o", "json"))
-        assert json.loads(run_spare(cell, "status", "-o", "json"))["store"].items() <= voted.items()
+        until(lambda: "80 % of its quota" in status() and cell.events("store_filling"), "it warns")
+        voted = json.loads(run_spare(cell, "service", "quota", "-o", "json").stdout)
+        assert json.loads(run_spare(cell, "status", "-o", "json").stdout)["store"].items() <= voted.items()
         with pytest.raises(NfsError, match="No space"):
             client.write_file("second", DATA)
-        until(lambda: "store is full" in run_spare(cell, "status") and cell.events("store_full"), "it is full")
+        until(lambda: "store is full" in status() and cell.events("store_full"), "it is full")
         run_spare(cell, "service", "quota", "2000000")
-        until(lambda: "delete data" not in run_spare(cell, "status"), "the warning ends")
+        until(lambda: "delete data" not in status(), "the warning ends")
 
 
 def test_two_proxies_with_one_name_are_told_so(tmp_path: Path) -> None:
