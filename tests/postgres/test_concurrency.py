@@ -202,7 +202,7 @@ def test_a_new_proxy_removes_the_window_of_one_that_has_fallen_silent(replicas, 
 
 @pytest.mark.parametrize("has_effect", [pytest.param(False, marks=long), True])
 def test_an_unknown_outcome_ends_only_the_session_that_was_committing(replicas, sessions, monkeypatch, has_effect):
-    (committer, writer, locker), order = sessions(3), replicas._order
+    (committer, writer, locker, rival), order = sessions(4), replicas._order
     run(committer, "BEGIN", BUMP(1))
     run(writer, "BEGIN", BUMP(2))
     run(locker, "BEGIN", "SELECT FROM t WHERE id = 3 FOR UPDATE")
@@ -216,6 +216,7 @@ def test_an_unknown_outcome_ends_only_the_session_that_was_committing(replicas, 
     monkeypatch.setattr(replicas, "_order", lose_reply)
     with pytest.raises(psycopg.OperationalError, match="may have committed"):
         committer.execute("COMMIT")
+    assert sqlstate(rival, "SET lock_timeout = 300;" + BUMP(3)) == "55P03"
     assert sqlstate(locker, "COMMIT") == "40001"
     writer.execute("COMMIT")
     assert value(writer, ALL) == [has_effect, 1, 0]

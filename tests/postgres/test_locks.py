@@ -26,7 +26,7 @@ def pair(replicas, db, request):
     db.execute(SCHEMA)
     with ExitStack() as stack:
 
-        def connect(idle_s=600, concurrent_writers=request.param, **limits):
+        def connect(idle_s=30, concurrent_writers=request.param, **limits):
             limits = Limits(check_s=0.02, slow_turn_s=0.05, patience_s=0.05, deadlock_s=0.1, **limits)
             port = replicas.add_front(idle_s, concurrent_writers, limits=limits)
             return [stack.enter_context(closing(replicas.connect(port=port, prepare_threshold=None))) for _ in range(2)]
@@ -46,7 +46,6 @@ def ask(connection, *statements):
 
 
 def waits(connection, statement):
-    """Only for a proxy at which nobody has the turn or a pin."""
     code = ask(connection, "SET lock_timeout = 300", statement)
     assert not ask(connection, "RESET lock_timeout")
     return {"": False, "55P03": True}[code]
@@ -112,8 +111,8 @@ def test_a_table_lock_needs_its_privilege_and_ends_with_its_savepoint(pair):
 
 @long
 def test_the_holder_of_a_table_lock_stays_serializable_when_it_writes(pair):
-    holder, other = pair(concurrent_writers=False)
     for between in ("", "TABLE t"):
+        holder, other = pair(concurrent_writers=False)
         assert not ask(holder, "BEGIN", "LOCK t", "TABLE u")
         assert not ask(other, "UPDATE u SET n = n + 1; ANALYZE u")
         assert not ask(holder, between)

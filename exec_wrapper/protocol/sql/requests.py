@@ -209,7 +209,7 @@ class Reply(NamedTuple):
     tables      the table locks of such a step, if its context asks for them; see `tables`
     timeouts    the `Timeouts` after the step, or where it would wait
     is_nowait   the statement that would wait has NOWAIT
-    awaited     with `LOCKED`: the advisory lock; at revision 1, only in a round
+    awaited     with `LOCKED`: the advisory lock or table lock; at revision 1, only in a round
     holders     with `BLOCKED`, if the step asks: the keys of the transactions for which it would wait
     lost        with `STALE`: the keys of the only transactions that are lost; other steps must follow their rollbacks
     index       with `UNDONE`: the step that was the cause

@@ -182,17 +182,17 @@ class Known:
 
     def note_unchecked(self, step: Step, commit_count: int, *, has_portal: bool, has_unchecked_writes: bool) -> None:
         """Remember the state on which depends what the client has not seen, and no digest covers (T3)."""
-        if not (self.has_cursors or has_portal):
+        if not (self.has_cursors or (has_portal and step.needs_unnamed_portal)):
             self.cursors_at = None
-        else:
+        if self.has_cursors or has_portal:
             self.may_hold_cursor |= b"hold" in step.data.lower()
             self.cursors_at = commit_count if self.cursors_at is None else self.cursors_at
         if has_unchecked_writes and self.unchecked_writes_at is None:
             self.unchecked_writes_at = commit_count
 
-    def can_replay(self, commit_count: int, *, only_ends: bool) -> bool:
+    def can_replay(self, step: Step, commit_count: int, *, only_ends: bool) -> bool:
         """Return whether a replay after this many commits would notice every difference that matters."""
-        uses_cursors = self.may_hold_cursor or not only_ends
+        uses_cursors = (self.has_cursors or step.needs_unnamed_portal) and (self.may_hold_cursor or not only_ends)
         return self.unchecked_writes_at in (None, commit_count) and (
             not uses_cursors or self.cursors_at in (None, commit_count)
         )

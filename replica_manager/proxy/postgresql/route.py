@@ -261,7 +261,7 @@ class Route:
                 return reply, None
             is_passing |= self._turn.is_exclusive and not own.has_turn
         assert own.pin is not None
-        own.check_replay(only_ends=self._demand.only_ends)
+        own.check_replay(self._step, only_ends=self._demand.only_ends)
         self._show_tables(Way.PIN)
         if own.pin.is_stored:
             own.pinned_bytes = min(own.pinned_bytes, own.transcript.step_offset)
@@ -426,7 +426,7 @@ class Route:
             await self._waiter.await_readers(math.inf)
             await own.await_rollback()
             patience_s *= 2  # New readers cannot starve it.
-        own.check_replay(only_ends=self._demand.only_ends)
+        own.check_replay(self._step, only_ends=self._demand.only_ends)
         known.use_turn(has_turn=own.has_turn, is_exclusive=turn.is_exclusive)
         if turn.is_exclusive:
             own.transcript.sharing = requests.EXCLUSIVE

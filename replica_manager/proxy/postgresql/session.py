@@ -345,6 +345,7 @@ class Session:
         ):
             self._end_transaction()
             return Reply(), local_replies.answer(step, tag)
+        self.transaction.is_retry |= error.code == "40001"
         # PostgreSQL skips a COMMIT after the failed statement, so later statements must not commit by themselves.
         skips_end = known.is_in_block and len(statements) > 1 and error.code in _ENDED_WAITS
         ends = statements and statements[-1].ends and not skips_end

@@ -97,7 +97,7 @@ class Step:
         """Return whether a portal may have rows left after it."""
         if self.keeps_portals and ("pages" in reply.facts or _SUSPENDED in reply.output):
             return True
-        return not self.executed and bool(self.has_bound or self.needs_unnamed_portal)
+        return bool(self.needs_unnamed_portal) or (self.has_bound and not self.executed)
 
     def sole_beginning(self, reply: Reply) -> bytes:
         """Return the BEGIN with which it starts, if that is its only effect."""

@@ -72,6 +72,8 @@ class Transaction:
         """Of its first query, until it writes."""
         self._hindered_s = 0.0
         """How long its client has been idle while others were waiting, or after they had passed it."""
+        self.is_retry = False
+        """The session has had a conflict, and the replicas have ended no transaction of it since."""
         self._retries_with_turn = False
         self._writing_forms: list[int] = []
         self._rolled_back: asyncio.Event | None = None
@@ -174,9 +176,9 @@ class Transaction:
     def _commit_count(self) -> int:
         return (self.pin or self.shared.pins).commit_count
 
-    def check_replay(self, *, only_ends: bool) -> None:
+    def check_replay(self, step: Step, *, only_ends: bool) -> None:
         """Call this before a step on a pin or with the turn. Raises `SqlError` if it could change unchecked rows."""
-        if not self.known.can_replay(self._commit_count, only_ends=only_ends):
+        if not self.known.can_replay(step, self._commit_count, only_ends=only_ends):
             self._retries_with_turn = self.transcript.round_bytes > 0
             raise CONFLICT()
 
@@ -224,7 +226,8 @@ class Transaction:
     def is_patient(self) -> bool:
         """Whether it waits for the turn and keeps it like a writer, although it has only read (C9)."""
         keeps_until_idle = self.shared.readers_keep_turn or self.shared.idle_s <= self.shared.limits.patience_s
-        return (keeps_until_idle and not self.is_concurrent) or self._form in self._writing_forms
+        expects_conflict = self._form in self._writing_forms and (self.is_retry or not self.known.has_table_locks)
+        return (keeps_until_idle and not self.is_concurrent) or expects_conflict
 
     def note_query(self, step: Step) -> None:
         """The transaction reads, and may write later."""
@@ -401,6 +404,7 @@ class Transaction:
         """The replicas have ended the transaction. `end` must follow."""
         self.transcript.forget_answered()
         self.known.end_membership()
+        self.is_retry = False
         self._rolled_back, self._left_by_rollback = None, {}
 
     def end(self) -> None:

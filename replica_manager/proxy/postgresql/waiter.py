@@ -213,14 +213,13 @@ class Waiter:
             own.release()
         else:
             own.step_aside()
-        own.begin_step(self._step.data)
         own.idle_since_s, own.awaited_lock = self._shared.now_s(), wait_event(lock)
         try:
             with self._waiting(lambda: (Awaited.LOCK, self._holders_of(lock))):
                 yield
         finally:
             own.idle_since_s, own.awaited_lock = None, ""
-        own.renew_step(self._step.data)
+            own.begin_step(self._step.data)
 
     # ── probes ──
 
