@@ -7,6 +7,9 @@ It can be repeated after an interruption, and returns the sentence that tells th
 Rules: `docs/internals/rules.md`, Y9 and Y11.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from msgspec.structs import replace
 
 from replica_manager.admin.byzantine.verdict import shortened
@@ -52,6 +55,16 @@ def _store(sites: Sites, pair: Pair) -> Pair:
     return pair
 
 
+@contextmanager
+def _after_recording(what: str) -> Iterator[None]:
+    """Tell a failure from a refusal, which changes nothing. The error keeps its class, and thus its exit code."""
+    try:
+        yield
+    except ControlError as error:
+        error.args = (f"the {what} is recorded, but {error}",)
+        raise
+
+
 def _require_current(pair: Pair, primary: SeenPrimary) -> None:
     if primary.is_detached:
         raise StandbyError(f"cell {pair.primary} says that {pair.standby} has been detached", OUTDATED)
@@ -94,14 +107,10 @@ def check_create(sites: NewSites) -> Pair | None:
         if pair.phase not in ("promoted", "detached") and not is_repeated and not has_taken_over:
             hint = f"run `spare standby {'promote' if pair.is_promoted else 'detach'}` for {pair.primary} first"
             raise StandbyError(f"cell {pair.standby} is still the standby of {pair.primary}", hint)
-    if own and own.phase == "following":
-        _check_existing(sites, own)
-        return own
-    _check_new(name, own, sites.look_at_primary(own.history if own else "", None))
-    return None
+    return own if own and own.phase == "following" else None
 
 
-def _check_existing(sites: Sites, pair: Pair) -> None:
+def _check_existing(sites: Sites, pair: Pair, waits: bool) -> None:
     _require_present(pair, standby := sites.look_at_standby(pair))
     _require_current(pair, primary := sites.look_at_primary(pair.history, standby.link))
     if standby.link is None or primary.is_stopped:
@@ -111,6 +120,9 @@ def _check_existing(sites: Sites, pair: Pair) -> None:
         raise StandbyError(f"cell {pair.primary} does not continue the history of {pair.standby}", CREATE_AGAIN)
     if standby.link.through < primary.copied and (link := sites.look_at_standby(pair).link):  # It may have moved on.
         _require_kept(pair, link.through, primary.copied, f"start all its servers, or {CREATE_AGAIN}")
+    if waits and not pair.is_lossless:  # Clients must not begin to wait for a standby that cannot confirm anything.
+        sites.rehearse(pair, needs_majority=True)
+        sites.copy(pair, primary.position, is_patient=True)
 
 
 def _require_kept(pair: Pair, position: int, copied: int, hint: str) -> None:
@@ -118,7 +130,9 @@ def _require_kept(pair: Pair, position: int, copied: int, hint: str) -> None:
         raise StandbyError(f"cell {pair.standby} had copied sequence {copied}, but is now at {position}", hint)
 
 
-def _check_new(name: str, own: Pair | None, primary: SeenPrimary) -> None:
+def _check_new(sites: Sites) -> None:
+    name, own = sites.names[0], _records(sites)[0].own
+    primary = sites.look_at_primary(own.history if own else "", None)
     if primary.absent:
         raise StandbyError(primary.absent, "every server of the primary must run; see `spare status`")
     if primary.is_stopped:
@@ -135,6 +149,7 @@ def create(sites: NewSites, pair: Pair | None, *, waits: bool) -> str:
     The caller has the operator's consent to replace the other cell's state.
     """
     if pair is None:
+        _check_new(sites)
         sites.archive_standby()
         pair = sites.new_pair()
         sites.store(pair.primary, pair)
@@ -142,11 +157,16 @@ def create(sites: NewSites, pair: Pair | None, *, waits: bool) -> str:
         sites.archive_standby()  # The cell may have served during the backup.
         pair = sites.start_standby(_store(sites, pair))
         sites.forget_former_role()
-    elif waits and not pair.is_lossless:  # Clients must not begin to wait for a standby that cannot confirm anything.
-        sites.rehearse(pair, needs_majority=True)
-        sites.copy(pair, sites.look_at_primary(pair.history, None).position, is_patient=True)
+    else:
+        _check_existing(sites, pair, waits)
     primary = sites.look_at_primary(pair.history, None)
     pair = _store(sites, replace(pair, phase="following", waits=pair.waits or waits or bool(primary.waits)))
+    with _after_recording("standby"):
+        _activate(sites, pair, primary)
+    return f"cell {pair.standby} is the standby of {pair.primary}"
+
+
+def _activate(sites: NewSites, pair: Pair, primary: SeenPrimary) -> None:
     sites.connect(pair)
     sites.copy(pair, _position(pair.primary, primary), is_patient=True)
     if pair.waits:
@@ -154,7 +174,6 @@ def create(sites: NewSites, pair: Pair | None, *, waits: bool) -> str:
         sites.copy(pair, goal := max(sites.set_waiting(True), primary.position), is_patient=True)
         sites.assure(goal)
         _store(sites, replace(pair, is_lossless=True))
-    return f"cell {pair.standby} is the standby of {pair.primary}"
 
 
 # -- follow ----------------------------------------------------------------------------------------------------
@@ -187,10 +206,8 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     elif primary.state == "serving" and not primary.waits:
         pair = replace(pair, is_lossless=False)
     pair = _store(sites, choose(pair, "promoting"))
-    try:
+    with _after_recording("promotion"):
         cut = sites.promote_standby(replace(pair, last_position=0) if accepts_loss else pair)
-    except ControlError as error:
-        raise StandbyError(f"the promotion is recorded, but {error}", error.hint) from error
     pair = _store(sites, replace(pair, phase="promoted", is_lossless=pair.is_lossless and cut >= pair.last_position))
     _store(sites, replace(pair, is_fenced=_fence(sites, pair, is_repeated)))
     loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"

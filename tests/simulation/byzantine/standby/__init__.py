@@ -10,5 +10,6 @@
 | `canaries` | removed rules that the seeds must find |
 
 Servers and proxies are the real cores, and so are the follower's vote and its commands. The archives' files, the
-follower's threads and the steps of `spare standby` are replaced; `tests/failover` runs those.
+follower's threads and the steps of `spare standby` are replaced; `tests/failover` runs those. `tests/restores`
+simulates the commands, and files that are put back (Y10, Y11).
 """
