@@ -172,7 +172,8 @@ def test_a_reader_sees_each_commit_beyond_the_limits_of_its_transcript(pair):
 
 @long
 def test_a_cursor_never_returns_the_rows_of_a_later_commit(pair):
-    reader, other = pair()
-    assert not ask(reader, "BEGIN", "DECLARE c CURSOR FOR TABLE u")
-    assert not ask(other, "UPDATE u SET n = 2")
-    assert ask(reader, "ANALYZE t", "FETCH c") == "40001"
+    for between, code in (("CLOSE c", ""), ("SELECT", "40001")):
+        reader, other = pair()
+        assert not ask(reader, "BEGIN", "DECLARE c CURSOR FOR TABLE u")
+        assert not ask(other, "UPDATE u SET n = n + 1")
+        assert ask(reader, between, "ANALYZE t", "COMMIT") == code

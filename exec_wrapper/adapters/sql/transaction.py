@@ -155,6 +155,8 @@ class Transaction:
                 result.facts["has_read"] = bool(fields.has_read)
         if options.role and result.status != IDLE:
             result.facts.update(has_locks=bool(fields.first_lock), has_cursors=bool(had_cursors or fields.cursor_count))
+        if backend.revision >= 2 and result.status == requests.IN_BLOCK and had_cursors and not fields.cursor_count:
+            result.facts["has_closed"] = True
         if result.open_cursors and result.status == requests.IN_BLOCK:
             result.facts["portals"] = sorted(result.open_cursors)
         if options.role and (is_probe or result.status != IDLE or fields.effects & SqlFields.CHANGED_SESSION):

@@ -204,6 +204,7 @@ class Reply(NamedTuple):
     is_stateful the step has changed its session
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
     has_cursors a cursor was open before or after the step; at revision 1, not for a writer with the turn
+    has_closed  the step has closed the last cursor
     portals     the names of the open cursors
     has_read    the step has used a table, in a transaction that only reads
     tables      the table locks of such a step, if its context asks for them; see `tables`

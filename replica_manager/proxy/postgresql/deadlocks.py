@@ -24,7 +24,7 @@ class Edges(NamedTuple):
     """The wait of one transaction."""
 
     awaited: Awaited
-    holders: Sequence[Hashable]
+    holders: Sequence[object]
     waited_s: float
     can_give_way: bool = False
     """It has a pin or a place in the rounds, and loses no explicit lock with it."""
@@ -52,7 +52,7 @@ def break_cycle(graph: Mapping[_Node, Edges], deadlock_s: float) -> tuple[_Node,
 
 
 def _cycle_of(graph: Mapping[_Node, Edges]) -> list[_Node]:
-    nodes: dict[Hashable, _Node] = {node: node for node in graph}
+    nodes: dict[object, _Node] = {node: node for node in graph}
     return find_cycle({node: [nodes[one] for one in edges.holders if one in nodes] for node, edges in graph.items()})
 
 

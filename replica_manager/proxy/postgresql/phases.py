@@ -172,7 +172,7 @@ class Known:
             self.has_locks |= any(one.may_lock for one in statements)
             self.keeps_queries |= "is_stateful" in facts and any(one.head[0] != b"set" for one in statements)
         self.is_strict = facts.get("is_strict", False)
-        self.has_cursors = facts.get("has_cursors", False)
+        self.has_cursors = facts.get("has_cursors", False) and "has_closed" not in facts
         self.has_read |= facts.get("has_read", False)
         if "tables" in facts and (self.has_locks or any(one.lock_mode for one in statements)):
             self.has_table_locks = True

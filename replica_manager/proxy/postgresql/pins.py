@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Hashable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -42,7 +42,7 @@ class Pins:
         self._limits = cell.limits
         self._current, self._committing = Pin(), asyncio.Lock()
         self._readers: dict[Reader, Pin] = {}
-        self._queries: set[Hashable] = set()
+        self._queries: set[object] = set()
         self._stored: set[Pin] = set()
         self._in_window: set[Pin] = set()
         """Unlike `_stored`, it keeps a pin until the cell has confirmed its release."""
@@ -81,11 +81,11 @@ class Pins:
             self._queries.remove(token)
             self._notify()
 
-    def users(self) -> set[Hashable]:
+    def users(self) -> set[object]:
         """Return what an exclusive transaction would now have to wait for."""
         return {*self._queries, *self._readers.items()}
 
-    def readers_among(self, users: set[Hashable]) -> list[Reader]:
+    def readers_among(self, users: set[object]) -> list[Reader]:
         """Return those that still have the same pins."""
         return [reader for reader, pin in self._readers.items() if (reader, pin) in users]
 

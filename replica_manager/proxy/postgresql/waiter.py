@@ -3,7 +3,7 @@
 import asyncio
 import math
 import re
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from exec_wrapper.protocol.sql import requests
@@ -23,7 +23,7 @@ NO_CLIENT = 0
 """The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
 """Only a hint, which saves time."""
-_Blockers = Callable[[], tuple[Awaited, Sequence[Hashable]]]
+_Blockers = Callable[[], tuple[Awaited, Sequence[object]]]
 
 
 class Waiter:
@@ -67,7 +67,7 @@ class Waiter:
         else:
             self._own.step_aside()
 
-    def _holders_of(self, lock: str) -> list[Hashable]:
+    def _holders_of(self, lock: str) -> list[object]:
         """An older image does not name the lock. That makes no difference if all holders wait for such locks."""
         shared, process_id = self._shared, self._own.process_id
         locks = shared.tables if is_table_lock(lock) else shared.locks
@@ -76,14 +76,14 @@ class Waiter:
         is_certain = lock or sum(one.awaited_lock == "advisory" for one in found) == len(holders)
         return [*found] if is_certain else []
 
-    def _holders_of_turn(self, *, is_for_round: bool) -> Sequence[Hashable]:
+    def _holders_of_turn(self, *, is_for_round: bool) -> Sequence[object]:
         holder, rounds = self._turn.holder, self._shared.rounds
         if holder is rounds:
             return rounds.writers if rounds.is_draining or not is_for_round else []
         passes_it_on = isinstance(holder, Transaction) and holder.can_pass_turn
         return [] if holder is self._own or passes_it_on else [holder]
 
-    def _blockers_in_rounds(self) -> tuple[Awaited, Sequence[Hashable]]:
+    def _blockers_in_rounds(self) -> tuple[Awaited, Sequence[object]]:
         entry = self.entry
         assert entry is not None
         if entry.is_decided:
@@ -126,7 +126,7 @@ class Waiter:
         def is_over() -> bool:
             return given.done() or bool(may_pass and may_pass())
 
-        def blockers() -> tuple[Awaited, Sequence[Hashable]]:
+        def blockers() -> tuple[Awaited, Sequence[object]]:
             is_stuck = is_probed and not is_over() and (may_pass is None or turn.is_slow)
             return Awaited.PLACE, self._holders_of_turn(is_for_round=is_for_round) if is_stuck else []
 
