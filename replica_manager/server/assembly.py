@@ -70,6 +70,7 @@ from replica_manager.server.settings import background_weight, core_settings
 from replica_manager.server.stopping import stop_as_planned
 from replica_manager.server.storage.archive_feed import ArchiveFeed
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
+from replica_manager.server.storage.member_log import put_import
 from replica_manager.server.storage.recorder import Recorder, recording_path
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.startup import ServerLog
@@ -77,7 +78,6 @@ from replica_manager.server.storage.stored_state import (
     LogCompactor,
     delete_all_checkpoints,
     put_disks_seen,
-    put_import,
     put_no_disk_is_empty,
 )
 from replica_manager.server.storage.update_archive import FLUSH_S, UpdateArchive

@@ -27,3 +27,29 @@ def test_after_a_loss_of_all_disks_both_ways_in_the_hint_work(make_cell: MakeCel
         assert "has backups of it" in refusal(cell, "cell", "up")
         cell.ok(*words)
         assert digest_of(cell) == digest
+
+
+def test_with_pbft_a_disk_that_has_lost_the_imported_state_is_not_served(make_cell: MakeCell) -> None:
+    cell = make_cell(cell=UNSUPERVISED, mode="pbft")
+    cell.up()
+    append(cell, "kept")
+    backup = cell.json("backup", str(cell.directory / "saved"), "--no-load")
+    cell.ok("restore", backup["file"], "--fresh", "--yes")
+    disks = list(map(cell.disk_of, cell.rows()))
+    cell.down()
+    for disk in disks:
+        disk.rename(cell.directory / disk.name)
+        disk.mkdir()
+    for server in cell.servers:
+        cell.start_member("server", server)
+    cell.wait("the servers", lambda: all(map(cell.ask, cell.servers)))
+    cell.wait(
+        "the refusals", lambda: cell.serves() or all(one.name in str(cell.events("domain_gone")) for one in disks)
+    )
+    assert not cell.serves()
+    cell.down()
+    for disk in disks[1:]:
+        shutil.rmtree(disk)
+        (cell.directory / disk.name).rename(disk)
+    cell.up()
+    assert digest_of(cell) == backup["digest"]

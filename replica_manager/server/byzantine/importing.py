@@ -20,6 +20,7 @@ from replica_manager.server.byzantine.log import ServerLog
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.domains.local_domains import ConnectLink, DomainLink
 from replica_manager.server.lifecycle import Lifecycle
+from replica_manager.server.storage.member_log import put_import
 from replica_manager.server.transfer.state_import import StateImport
 
 
@@ -70,6 +71,7 @@ async def open_import(
     file = stack.enter_context(OpenStateFile(imported.path))
     state = await asyncio.to_thread(file.verify)
     require_fit(state, file.name, config, time.time_ns() // 1000, imported.digest)
+    log.storage.write([put_import(state.head.state_format, state.content_digest)])
     return FirstImport(state, file.name, connect, config.timeouts.state_ms / 1000, events, lifecycle)
 
 

@@ -40,7 +40,7 @@ from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
-from replica_manager.server.storage.member_log import keep_agreed_settings
+from replica_manager.server.storage.member_log import keep_agreed_settings, read_import
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.update_archive import FLUSH_S
 from replica_manager.server.transfer.part_spool import DirectorySpool
@@ -267,6 +267,10 @@ class _Assembly:
             directory = self._paths.state("server", self._id)
             connect = StandbyService(directory, connect, is_new=imported is not None).connect
         if imported is None:
+            if (began_with := read_import(log.storage)) is not None:
+                from replica_manager.server.transfer.state_import import expecting_import
+
+                connect = expecting_import(connect, *began_with, config.timeouts.state_ms / 1000)
             return connect, None
         from replica_manager.server.byzantine.importing import open_import
 

@@ -1,5 +1,6 @@
 """Opens the agreement log of a server or a witness, and checks that this release and this configuration can use it."""
 
+import struct
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,8 @@ from replica_manager.system.errors import OtherSettings
 
 _VERSION_KEY = b"m/version"
 _VERSION_KEY_END = b"m/version\0"
+_IMPORT_KEY = b"m/imported-state"
+_IMPORT = struct.Struct(">Q32s")
 MODE_FILE: Final = "mode"
 """A separate file, because releases of protocol version 1 know only this one."""
 SETTINGS_FILE: Final = "agreed-settings"
@@ -70,6 +73,17 @@ def require_readable(storage: StableStorage, newest: int) -> None:
     """
     for _, value in storage.scan(_VERSION_KEY, _VERSION_KEY_END):
         require_known("the log on the disk", msgspec.msgpack.decode(value, type=int), newest)
+
+
+def put_import(state_format: int, digest: bytes) -> Write:
+    """Return the write that notes the state with which the cell has begun."""
+    return Put(_IMPORT_KEY, _IMPORT.pack(state_format, digest))
+
+
+def read_import(storage: StableStorage) -> tuple[int, bytes] | None:
+    """Return the arguments of `put_import`; None if the log has no such note."""
+    found = [_IMPORT.unpack(value) for _, value in storage.scan(_IMPORT_KEY, _IMPORT_KEY + b"0")]
+    return found[0] if found else None
 
 
 def keep_agreed_settings(directory: Path, config: Config, *, is_new: bool) -> None:

@@ -13,13 +13,17 @@ from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import NOT_SYNCED
 from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.storage.clean_stop import CUT_SHORT, DAMAGED, LOG, OLDER_COPY, LogMarks, label_for
-from replica_manager.server.storage.member_log import keep_agreed_settings, open_member_log, require_readable
+from replica_manager.server.storage.member_log import (
+    keep_agreed_settings,
+    open_member_log,
+    read_import,
+    require_readable,
+)
 from replica_manager.server.storage.stable_log import SqliteStableStorage
 from replica_manager.server.storage.stored_state import (
     StartState,
     may_hide_changes,
     put_disks_seen,
-    read_import,
     read_log,
     recall,
 )

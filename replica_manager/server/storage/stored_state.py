@@ -24,8 +24,6 @@ _KEY_END = b"m/cell-state0"
 _CHANGE_KEY = b"m/compacted-change"
 _SEEN_KEY = _CHANGE_KEY + b"/seen"
 """Is read together with `_CHANGE_KEY`, and the higher value counts."""
-_IMPORT_KEY = b"m/imported-state"
-_IMPORT = struct.Struct(">Q32s")
 _CHANGES_NOTED_SINCE = 5
 """Releases that know only earlier protocol versions compact the log without `put_compacted_change`."""
 _POSITION = struct.Struct(">Q")
@@ -68,17 +66,6 @@ def may_hide_changes(storage: StableStorage, checkpoint: CellState | None, newes
     if checkpoint is None or not checkpoint.last_timestamp_us or list(storage.scan(_CHANGE_KEY, _CHANGE_KEY + b"0")):
         return False
     return checkpoint.version < _CHANGES_NOTED_SINCE <= newest_version or not checkpoint.mode.has_passive_replicas
-
-
-def put_import(state_format: int, digest: bytes) -> Write:
-    """Return the write that notes the state with which the cell has begun."""
-    return Put(_IMPORT_KEY, _IMPORT.pack(state_format, digest))
-
-
-def read_import(storage: StableStorage) -> tuple[int, bytes] | None:
-    """Return the arguments of `put_import`; None if the log has no such note."""
-    found = [_IMPORT.unpack(value) for _, value in storage.scan(_IMPORT_KEY, _IMPORT_KEY + b"0")]
-    return found[0] if found else None
 
 
 def _read_compacted_change(storage: StableStorage) -> int:
