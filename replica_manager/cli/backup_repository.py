@@ -342,7 +342,7 @@ def _plan(config: Config, repository: Repository, target: Target, name: str) -> 
     except OutsideArchive as error:
         if target.time_us is None or not (other := _other_serving_cell(config)):
             raise
-        command = f"`spare restore --until {moment_text(target.time_us)} --to-file FILE`"
+        command = "`spare restore --until TIME --to-file FILE`"
         hint = f"if cell {other} served at that time, run {command} in the directory of {other}, and restore that file"
         raise OutsideArchive(str(error), f"{hint}; otherwise, {error.hint}") from error
     if not name and running and plan.base.timeline > running:

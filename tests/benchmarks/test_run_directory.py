@@ -18,7 +18,7 @@ def test_a_cell_takes_the_place_of_one_with_another_name(tmp_path: Path) -> None
     former.config = replace_cell(tmp_path, FILE, former.lines.append)
     former.up()
     state = former.paths.state("server", 0)
-    state.mkdir()
+    state.mkdir(exist_ok=True)
     config = replace_cell(tmp_path, FILE.replace('"proc"', '"other"'), former.lines.append)
     assert find_marked(former.paths) == []
     assert not state.exists()

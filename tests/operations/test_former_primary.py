@@ -1,6 +1,7 @@
 """A primary that returns after its standby was promoted."""
 
 import shutil
+from datetime import UTC, datetime
 
 import pytest
 
@@ -60,3 +61,18 @@ def test_a_start_says_what_the_servers_do_whatever_the_records_say(make_cell: Ma
     for cell, words in ((a, "but refuses clients"), (b, "but its files are not")):
         cell.down()
         assert words in refusal(cell, "cell", "up")
+
+
+@pytest.mark.needs("restic")
+def test_a_time_at_which_the_other_cell_served_is_referred_to_its_backups(make_cell: MakeCell) -> None:
+    a, b = two_cells(make_cell, "spare", rest='[backup]\nrepository = "vault"\n')
+    a.ok("backup", "--init")
+    a.ok("backup", "--no-load")
+    a.ok("standby", "create", str(b.directory))
+    a.ok("standby", "promote", str(b.directory), "--yes")
+    restore = ("restore", "--until", datetime.now(UTC).isoformat(), "--to-file", str(a.directory / "file"))
+    assert f"in the directory of {b.config.cell.name}" in refusal(a, *restore)
+    b.ok("standby", "create", str(a.directory), "--fresh", "--yes")
+    b.ok("standby", "promote", str(a.directory), "--yes")
+    a.ok("backup", "--no-load")
+    assert f"in the directory of {b.config.cell.name}" in refusal(a, *restore)

@@ -1,14 +1,19 @@
 """A cell that has had a state starts empty only if the operator says so (rule D5)."""
 
 import shutil
+from functools import partial
 
 import pytest
 
 from replica_manager.state.presence import record_file
+from tests.exec_wrapper.adapters.http.conftest import Sites, sites
+from tests.exec_wrapper.conftest import shim_library
 from tests.operations.live_cell import UNSUPERVISED
 from tests.operations.test_point_in_time import append, digest_of
 from tests.operations.test_standby_commands import MakeCell, refusal
+from tests.operations.wrapped_cell import wrapped_cell
 
+__all__ = ["shim_library", "sites"]
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
@@ -53,3 +58,14 @@ def test_with_pbft_a_disk_that_has_lost_the_imported_state_is_not_served(make_ce
         (cell.directory / disk.name).rename(disk)
     cell.up()
     assert digest_of(cell) == backup["digest"]
+
+
+def test_a_wrapped_service_restarts_with_an_imported_state(sites: Sites, make_cell: MakeCell) -> None:
+    with wrapped_cell(make_cell, sites, description := sites.describe()).running() as source:
+        source.ok("service", "run", "note", "written")
+        backup = source.json("backup", str(source.directory / "saved"), "--no-load")
+    cell = wrapped_cell(partial(make_cell, mode="pbft", cell=UNSUPERVISED), sites, description)
+    cell.ok("restore", backup["file"])
+    cell.down()
+    cell.up()
+    assert (digest_of(cell), cell.events("domain_gone")) == (backup["digest"], [])

@@ -53,6 +53,8 @@ def test_a_cell_switches_it_on_recovers_scrubs_restores_and_switches_it_off(make
     written = cell.json("backup", str(cell.directory / "backups"))
     cell.send(encode_set(b"a", b"lost"))
     cell.ok("restore", written["file"], "--fresh", "--yes")
+    cell.down()
+    cell.up()  # The disks are compared with the imported state.
     cell.wait("selective execution", lambda: executions_of_a_round(cell) == [2] * 4)
 
     switch(cell, "selective", "all")
