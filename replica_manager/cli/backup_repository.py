@@ -293,8 +293,9 @@ def archive_last_updates(config: Config) -> None:
             _push(config, repository, progress())
     except ControlError as error:
         stop = "spare deploy --stop" if config.cell.kind == "hosts" else "spare cell down"
-        message = f"the cell was not replaced, because its newest writes cannot be archived: {error}"
-        hint = f"save them with `spare backup`, or give them up by stopping the cell with `{stop}`; then restore again"
+        message = f"cell {config.cell.name} was not replaced, because its newest writes cannot be archived: {error}"
+        there = f"in the directory of {config.cell.name}"  # `spare standby create` runs in that of another cell.
+        hint = f"save them with `spare backup` {there}, or lose them with `{stop}` {there}; then repeat the command"
         raise BackupError(message, hint) from error
 
 
