@@ -13,7 +13,7 @@ def assert_up_to_date(store: SqlStore) -> None:
         assert followed == read, (field, _contrast(followed, read))
     assert store.captured_sequences == Session.sequences(session)
     followed, connection = _derived(store.schema), Connection("check", store.database)
-    connection.open(type(session)(store.socket_directory, store.database, ""))
+    connection.open(type(session)(store.socket_directory, store.database, "", lambda: None, store.limits))
     try:
         connection.session.query("BEGIN")
         assert connection.session.query("SELECT spare_capture.normalize()") == [(False,)]

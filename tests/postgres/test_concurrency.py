@@ -363,7 +363,7 @@ def test_a_round_that_only_one_replica_has_canceled_is_ordered_and_takes_effect_
 
     monkeypatch.setattr(late._writers, "_watch", start_and_cancel)
     session.execute(f"{BUMP(1)}; SELECT pg_sleep(1)")
-    [(_, replies, kind)], replicas.differences = replicas.differences, []
-    assert (kind, [b"C57014".hex().encode() in reply for reply in replies]) == ("unordered", [False, True])
+    request, was_ordered = [one for one in replicas.log if b"pg_sleep" in one[0].tail][-1]
+    assert (request.action, was_ordered) == (ROUND, True)
     session.execute("COMMIT")
     assert value(session, ALL) == expected
