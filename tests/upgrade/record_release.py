@@ -62,7 +62,8 @@ def _keys(archive: Path) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         of_images = image_keys(Path(directory))
     return {
-        "cell keys": sorted(set.intersection(*runs)),
+        # Whether a start raises this alarm depends on the machine's speed.
+        "cell keys": sorted(key for key in set.intersection(*runs) if not key.endswith(".alarm_ages_s.not_serving")),
         "image keys": sorted(of_images),
         "event keys": {kind: sorted(set.intersection(*keys)) for kind, keys in sorted(events.items())},
     }
