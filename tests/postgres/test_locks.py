@@ -177,3 +177,16 @@ def test_a_cursor_never_returns_the_rows_of_a_later_commit(pair):
         assert not ask(reader, "BEGIN", "DECLARE c CURSOR FOR TABLE u")
         assert not ask(other, "UPDATE u SET n = n + 1")
         assert ask(reader, between, "ANALYZE t", "COMMIT") == code
+
+
+@long
+def test_a_write_that_is_cut_after_its_bind_waits_for_a_commit_without_a_conflict(pair):
+    writer, other = pair(step_bytes=100)
+    assert not ask(other, "BEGIN", "UPDATE u SET n = 2")
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(writer.execute, "UPDATE u SET n = n + length(%s)", ["x" * 100])
+        while not value(other, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"):
+            pass
+        assert not ask(other, "COMMIT")
+        waiting.result()
+    assert value(other, "TABLE u") == 102

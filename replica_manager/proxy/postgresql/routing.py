@@ -77,7 +77,8 @@ class Demand:
         """The highest mode of LOCK TABLE, if the proxy can hold the locks. The step is then a read (C11)."""
         self.writes &= not self.lock_mode
         self.takes_locks = bool(_MAY_TAKE_ADVISORY_LOCK.search(step.data))
-        self.needs_pin = self.needs_turn = self.has_stopped_reading = False
+        self.needs_pin = self.needs_turn = False
+        self.has_stopped_reading = has_written and not any(one.is_exclusive for one in statements)
         self.reorders = False
         """The replicas have differed on it."""
         if locked and not (self.writes or self.sees_sessions):

@@ -94,10 +94,10 @@ class Step:
         )
 
     def leaves_rows(self, reply: Reply) -> bool:
-        """Return whether a portal may have rows left after it."""
+        """Return whether a portal may have rows left. One that is only bound has promised none yet."""
         if self.keeps_portals and ("pages" in reply.facts or _SUSPENDED in reply.output):
             return True
-        return bool(self.needs_unnamed_portal) or (self.has_bound and not self.executed)
+        return bool(self.needs_unnamed_portal)
 
     def sole_beginning(self, reply: Reply) -> bytes:
         """Return the BEGIN with which it starts, if that is its only effect."""
