@@ -53,7 +53,7 @@ def waits(connection, statement):
 
 def test_a_migration_runs_beside_the_table_lock_of_its_other_connection(pair, replicas):
     holder, migration = pair()
-    assert not ask(holder, "BEGIN", "SET LOCAL a.b = 1", "LOCK t IN SHARE UPDATE EXCLUSIVE MODE", COUNT)
+    assert not ask(holder, "BEGIN", "SET LOCAL a.b = 1", "LOCK t IN SHARE UPDATE EXCLUSIVE MODE", ADVISORY(1), COUNT)
     assert not ask(migration, "BEGIN", "ALTER TABLE u ADD added int", "INSERT INTO t VALUES (2)", "COMMIT")
     replicas.do(replicas.rotate)
     assert ask(migration, "BEGIN", "LOCK t IN SHARE UPDATE EXCLUSIVE MODE NOWAIT") == "55P03"

@@ -18,7 +18,6 @@ from replica_manager.proxy.postgresql.transcript import new_step
 
 GATHER_SHARE = 0.5
 """A request waits for the clients that the last one has answered, but only for this share of the usual latency."""
-_OUTPUT_BYTES_MAX = requests.PAGE_BYTES // 100
 
 
 class _Member(NamedTuple):
@@ -80,7 +79,11 @@ class Batches:
         finally:
             self._quick.discard(form)
             self._finish(is_quick, started_s)
-        is_plain = reply.status == requests.IDLE and not reply.facts and len(reply.output) <= _OUTPUT_BYTES_MAX
+        is_plain = (
+            reply.status == requests.IDLE
+            and not reply.facts
+            and len(reply.output) <= self._limits.batch_output_bytes_max
+        )
         if is_plain and self._loop.time() - started_s < self._limits.quick_s:
             if len(self._quick) >= self._limits.quick_forms_max:
                 self._quick.clear()

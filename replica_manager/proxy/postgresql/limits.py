@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from exec_wrapper.protocol.sql.requests import PART_BYTES
+from exec_wrapper.protocol.sql.requests import PAGE_BYTES, PART_BYTES
 from exec_wrapper.protocol.sql.rounds import WRITERS_MAX
 
 
@@ -35,6 +35,8 @@ class Limits:
     """Earlier steps are staged once they exceed this, so that a request stays small enough for an unordered read."""
     part_bytes: int = PART_BYTES
     """A longer step is staged in parts."""
+    copy_bytes_max: int = 80 * 1024 * 1024
+    """The proxy keeps a copy of this much of what it stages. Beyond it, a staged step fails instead of waiting."""
     essential_bytes_max: int = 256 * 1024
     """A reader whose steps with an effect exceed this can no longer drop its queries."""
     writing_forms_max: int = 64
@@ -61,7 +63,8 @@ class Limits:
 
     # ── batches ──
     quick_s: float = 0.05
-    """A query joins a batch only if it last took less."""
+    batch_output_bytes_max: int = PAGE_BYTES // 100
+    """A query joins a batch only if it last stayed below both."""
     batch_gather_s: float = 0.002
     """A query waits for the request before it, until that has taken this much longer than usual."""
     batch_pause_s: float = 1.0

@@ -145,10 +145,14 @@ class Transaction:
         self.transcript.begin_step(self.state.context(), data)
 
     def renew_step(self, data: bytes | bytearray) -> bool:
-        """Give the last step the present time and advisory locks, if that is still possible."""
-        if self.status != requests.COPYING and self.transcript.has_staged_step(self.state.context()):
+        """Give the last step the present time and advisory locks, if that is still possible. Raises `SqlError`."""
+        if self.status == requests.COPYING:
+            return False
+        if self.transcript.has_staged_step(self.state.context()):
             return True  # A new time is not worth staging it again.
-        if self.status == requests.COPYING or not self.transcript.drop_step(was_sent=False):
+        if not self.transcript.drop_step(was_sent=False):
+            if self.seen_locks != self.shared.locks.version:  # It could take a lock that another session has.
+                raise CONFLICT()
             return False
         self.begin_step(data)
         return True

@@ -11,8 +11,6 @@ from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, message
 from replica_manager.proxy.postgresql.cell import Cell
 
-_COPY_BYTES_MAX = 80 * 1024 * 1024
-"""The proxy keeps a copy of this much of what it stages, which exceeds the largest message."""
 _ROLLBACK = message(ToServer.QUERY, b"ROLLBACK\0")
 _ROLLBACK_IN_ANY_STATE = message(ToServer.COPY_FAIL, b"\0") + _ROLLBACK + message(ToServer.SYNC) + _ROLLBACK
 """The server may be reading the data of COPY, or skipping messages. A Sync alone could commit."""
@@ -216,7 +214,7 @@ class Transcript:
         if not start:
             self._copy = Spool()
             self._staged_keys.append(self.key)
-        if self._copy is not None and start + size <= _COPY_BYTES_MAX:
+        if self._copy is not None and start + size <= self._limits.copy_bytes_max:
             self._copy.write(part)
         else:
             self._copy = None

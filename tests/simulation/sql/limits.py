@@ -30,6 +30,8 @@ PROXY = {
     "quick_s": [0.005, 0.02],
     "batch_gather_s": [0.0001, 0.001],
     "batch_pause_s": [0.01, 0.1],
+    "batch_output_bytes_max": [20, 60],
+    "copy_bytes_max": [4000, 8000],
     "batch_queries_max": [1, 2],
 }
 REPLICA = {
