@@ -23,6 +23,8 @@ _ROLLBACK = wire.message(ToServer.QUERY, b"ROLLBACK\0")
 class Replicas(NamedTuple):
     """The behaviour of the replicas. Sizes are counted in rows."""
 
+    revision: int = 2
+    """1 is an image of release 0.4.0. With 0, the proxy takes it for one of 0.3.0, but still gets all facts of 1."""
     outages: tuple[Outcome, ...] = ()
     outage_rate: float = 0
     rebuild_rate: float = 0
@@ -92,7 +94,8 @@ class ModelCell:
     def answer(self, request: Request) -> Reply:
         match request.action:
             case requests.VERIFIER:
-                return Reply(facts={"schemas": [], "role": 1, "revision": 2})
+                revision = self.replicas.revision
+                return Reply(facts={"schemas": [], "role": min(revision, 1), "revision": max(revision, 1)})
             case requests.CANCEL:
                 self._canceled.add(request.attempt)
             case requests.STAGE:
@@ -115,7 +118,7 @@ class ModelCell:
         return Reply(facts={"has_more": False})
 
     def _place(self, request: Request, state: State, counter: int) -> Place:
-        return Place(request, state, counter, self.replicas.shared_rows_max)
+        return Place(request, state, counter, self.replicas.shared_rows_max, self.replicas.revision)
 
     @property
     def _is_window_full(self) -> bool:

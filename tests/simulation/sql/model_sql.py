@@ -64,7 +64,8 @@ class Refusal(Exception):
 class Place:
     """What a step finds in the replica."""
 
-    def __init__(self, request: Request, state: State, counter: int, shared_rows_max: int) -> None:
+    def __init__(self, request: Request, state: State, counter: int, shared_rows_max: int, revision: int) -> None:
+        self.revision = revision
         self.request, self.state, self.counter, self.shared_rows_max = request, state, counter, shared_rows_max
         self.members: Mapping[bytes, Transaction] = {}
         """The other transactions of the rounds."""
@@ -125,6 +126,8 @@ class Transaction:
         if request.sharing == requests.IN_ROUND and counter != place.counter:
             facts["drawn"] = drawn(counter, place.counter)
         hidden = self.effects.writes[len(before.writes) :], self.effects.extras[len(before.extras) :]
+        if place.revision < 2:
+            hidden, facts = (), {name: one for name, one in facts.items() if name not in ("xact_locks", "portals")}
         digest = hashlib.blake2b(output + repr(hidden).encode(), digest_size=requests.DIGEST_BYTES).digest()
         return Reply(self.status, output, digest, facts)
 
@@ -216,7 +219,8 @@ class Transaction:
             return False
         if not may_lock and request.pin in (requests.NO_PIN, requests.LATEST):
             raise Refusal(requests.NEEDS_TURN)
-        self._stop_if(is_held, requests.LOCKED, statement, awaited=lock)
+        is_named = self._place.revision > 1 or request.sharing == requests.IN_ROUND
+        self._stop_if(is_held, requests.LOCKED, statement, awaited=lock * is_named)
         call = {"unlock": "unlock_all ", "session_advisory": f"lock {lock}"}.get(kind, f"xact_lock {lock}")
         self._facts.setdefault("locks", []).append(call)
         if kind == "caught_advisory":

@@ -12,7 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
-from itertools import combinations
+from itertools import combinations, pairwise
 from typing import NamedTuple
 
 from tests.simulation.sql import statements as sql
@@ -31,6 +31,8 @@ class Conditions(NamedTuple):
     idle_s: float
     has_outages: bool = False
     """Whether the cell has left requests without a result."""
+    has_old_image: bool = False
+    """Its replays cannot check written rows, so any commit may cause a conflict."""
 
 
 class _Sight(NamedTuple):
@@ -200,6 +202,8 @@ class Judge:
         own = session.transaction
         if session.fatal == "25P03":
             has_written = any(one.kind in sql.WRITES for one in own.calls)
+            if self._conditions.concurrent_writers:  # These make a transaction a member of the rounds.
+                has_written |= any(one.kind in sql.CURSORS or "advisory" in one.kind for one in own.calls)
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
             hinders = is_late and has_written and _has_explicit_locks(own.kept)
             return hinders or any(one.kind == "idle_timeout" for one in own.calls)
@@ -223,7 +227,7 @@ class Judge:
             case "40P01":
                 return any(one.answered_s > call.sent_s or one.released_s == math.inf for one in self._others(call))
             case "40001":
-                return self._conditions.has_outages or self._may_conflict(call)
+                return self._conditions.has_outages or self._may_conflict(call) or self._may_lose_table(call)
             case "0A000":
                 return self._conditions.has_outages or any(one.kind == "unordered_cursor" for one in own.calls)
         return self._conditions.has_outages and call.answer.error == "57P03"
@@ -238,8 +242,8 @@ class Judge:
                 continue
             if "SERIALIZABLE" in own.mode and "SERIALIZABLE" in other.mode:  # PostgreSQL then tracks whole pages.
                 return True
-            if any(one.kind in sql.CURSORS for one in calls):  # A replay could not check its unread rows (T3).
-                return True
+            if self._conditions.has_old_image or any(one.kind in sql.CURSORS for one in calls):
+                return True  # A replay could not check all rows (T3).
             passed = (one for one in calls if not reads_latest or one.sent_s < _end_of(other))
             written = {
                 row for one in other.kept if one.kind in (*sql.APPENDS, "truncate") for row in one.statement.rows
@@ -247,6 +251,17 @@ class Judge:
             if any(written.intersection(one.statement.rows) for one in passed):
                 return True
         return any(one.kind == "unordered_cursor" for one in calls)
+
+    def _may_lose_table(self, call: Call) -> bool:
+        """A reader fails if it has been idle while another session has wanted one of its tables alone (C11)."""
+        calls = call.transaction.calls[: call.transaction.calls.index(call) + 1]
+        was_idle = any(later.sent_s - one.answered_s >= self._conditions.idle_s / 2 for one, later in pairwise(calls))
+        locks = [lock for one in calls[:-1] for lock in one.statement.locks if lock.mode == "ACCESS SHARE"]
+        rivals = (
+            one for one in self._record.calls if calls[0].sent_s < one.released_s and one.sent_s < call.answered_s
+        )
+        wanted = [lock for one in rivals if one.kind in ("truncate", "lock_table") for lock in one.statement.locks]
+        return was_idle and any(one.conflicts_with(lock) for one in wanted for lock in locks)
 
     def _check_wait(self, call: Call) -> None:
         """A statement may wait for a transaction that can still commit. Two statements do not excuse each other."""

@@ -16,11 +16,16 @@ from tests.simulation.sql.workload import Plan, Workload, draw_topics
 from tests.simulation.sql.world import Connection, simulate
 
 EVENTS = (
-    *("staged transcript", "stored pin", "pages", "commit in parts", "full window", "lost member"),
+    *("staged transcript", "stored pin", "pages", "commit in parts", "full window", "lost member", "undone round"),
     *("40001", "40P01", "55P03", "57014", "25P03", "08007"),
 )
 """Each must occur in a campaign."""
 _OUTAGES = [Outcome.UNAVAILABLE, Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED, Outcome.REPLY_LOST]
+_FIRST_REVISIONS = {
+    **dict.fromkeys(["exceptions", "migrations", "table locks", "truncation", "unordered cursors"], 2),
+    **dict.fromkeys(["payloads", "sequences"], 1),
+}
+"""An older image cannot keep the rules for these topics."""
 _SLACK_S, _PATIENCE_S = 6, 90
 
 
@@ -38,8 +43,11 @@ def draw_options(seed: int) -> Options:
     idle_s = chance.choice([0.05, 0.2, 0.5, 1, 10])
     pauses_s = [0] * 20 + [TICK_S] * 10 + [0.1] * 4 + chance.choice([[], [0.5, 0.5, 1.5 * idle_s], [0.5, 8]])
     interruptions_s = [ticks * TICK_S for ticks in (0, 0, 1, 2, 4, 50)]
-    plan = Plan(draw_topics(chance), chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S)
+    revision = chance.choice([2] * 10 + [1, 0])
+    topics = [one for one in draw_topics(chance) if revision >= _FIRST_REVISIONS.get(one, 0)]
+    plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S)
     replicas = Replicas(
+        revision=revision,
         outages=tuple(chance.sample(_OUTAGES, 2)),
         outage_rate=chance.choice([0] * 6 + [0.02, 0.1]),
         rebuild_rate=chance.choice([0, 0.1, 0.5]),
@@ -75,7 +83,10 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
         await asyncio.sleep(_SLACK_S)
 
     await Workload(options.plan, chance, record, connect).run(end_faults)
-    Judge(record, Conditions(options.concurrent_writers, options.idle_s, has_outages)).check()
+    revision = options.replicas.revision
+    Judge(
+        record, Conditions(options.concurrent_writers and revision > 0, options.idle_s, has_outages, revision < 2)
+    ).check()
     await asyncio.sleep(_SLACK_S)
     assert not database.is_busy, "the turn has a holder although all sessions have ended"
     assert not cell.pins, "a pin is left in the state"

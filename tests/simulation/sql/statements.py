@@ -29,6 +29,7 @@ TEXTS = {
     "append": "UPDATE {table} SET v = v || ' {n}' WHERE k = '{row}'",
     "append_returning": "UPDATE {table} SET v = v || ' {n}' WHERE k = '{row}' RETURNING k, v",
     "append_in_function": "SELECT append('{row}', {n})",
+    "append_after_set": "SET TRANSACTION READ WRITE; UPDATE {table} SET v = v || ' {n}' WHERE k = '{row}'",
     "copy": "INSERT INTO copies SELECT {n}, k, v FROM {table} WHERE k = '{row}'",
     "notify": "SELECT pg_notify('seen', concat_ws(':', {n}, k, v)) FROM {table} WHERE k = '{row}'",
     "cursor": "DECLARE c{n} CURSOR FOR SELECT k, v FROM {table} ORDER BY k",
@@ -59,7 +60,7 @@ TEXTS = {
     "copies": "SELECT n, k, v FROM copies ORDER BY n",
 }
 READ_COMMITTED = "READ COMMITTED"
-APPENDS = ("append", "append_returning", "append_in_function")
+APPENDS = ("append", "append_returning", "append_in_function", "append_after_set")
 CURSORS = ("cursor", "unordered_cursor")
 ROW_LOCKS = ("lock_row", "lock_row_nowait")
 WRITES = (*APPENDS, *ROW_LOCKS, "copy", "draw", "analyze", "deferred", "truncate", "migrate", "version")
@@ -121,6 +122,8 @@ class Statement(NamedTuple):
             return [Lock(self.table, "ROW SHARE", True), Lock(self.row, ROW_MODES[self.mode], True)]
         if self.kind == "lock_table":
             return [Lock(self.table, self.mode, True)]
+        if self.kind in ("era", "truncate"):
+            return [Lock("eras", "ACCESS SHARE" if self.kind == "era" else "ACCESS EXCLUSIVE")]
         if self.kind.endswith("advisory"):
             mode = "SHARE" if self.kind == "shared_advisory" else "EXCLUSIVE"
             return [Lock(f"advisory {self.key}", mode, self.kind != "caught_advisory")]
