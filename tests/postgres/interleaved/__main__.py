@@ -46,7 +46,7 @@ def _parse_options() -> argparse.Namespace:
         options.concurrent_writers = service.get("concurrent_writers", False)
     known = [*episodes_for(options.concurrent_writers), *scripts_for(options.concurrent_writers)]
     options.episode = known if options.episode == ["all"] else options.episode
-    if not set(options.episode or ()) <= {*known, "crowd"}:
+    if not set(options.episode or ()) <= set(known):
         parser.error(f"in this mode, --episode must be one of: {', '.join(known)}")
     if options.rebuilds and (options.plain or options.cell or "PGHOST" in os.environ):
         parser.error("--rebuilds needs the checker's own replicas; unset PGHOST and omit --plain and --cell")

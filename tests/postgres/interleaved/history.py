@@ -24,6 +24,7 @@ _SLOW = ["SELECT pg_sleep(3600)", "SELECT count(*) FROM (SELECT generate_series(
 _STAGED = {
     "slow_query": lambda stage, _count: slow_query(stage),
     "transfers": lambda stage, count: Transfers(stage).run(2 * count),
+    "crowd": lambda stage, count: Crowd(stage).run(count),
 }
 _STAGED_WRITERS = {
     "writers": lambda stage, count: Writers(stage).run(4 * count),
@@ -72,7 +73,7 @@ class History:
     def _choose_episodes(self) -> list[str]:
         is_concurrent = self._subject.concurrent_writers
         staged = [*self._random.sample(sorted(scripts_for(is_concurrent)), 5), self._choose(sorted(_STAGED))]
-        staged += ["writers", "writers", "deadlock"] * is_concurrent
+        staged += ["writers", "writers", "deadlock"] * is_concurrent + ["crowd"] * 4
         episodes, at = self._random.choices(EPISODES, k=6), self._random.randrange(7)
         return episodes[:at] + self._random.sample(staged, len(staged)) + episodes[at:]
 
@@ -81,7 +82,7 @@ class History:
         for session in self._sessions:
             if session.alone.status != "IDLE":
                 self._step(session, "COMMIT")
-        staged = _STAGED | _STAGED_WRITERS | {"crowd": lambda stage, count: Crowd(stage).run(count)}
+        staged = _STAGED | _STAGED_WRITERS
         episode = (lambda stage: staged[name](stage, count)) if name in staged else partial(run_script, name=name)
         stage = Stage(self._subject, self._alone, self._schema, self._random, self._log)
         stage.play(episode, is_patient=name != "crowd" and needs_patience(name))
@@ -179,6 +180,8 @@ class History:
         """A transaction locks the accounts, reads them, and writes what it has computed. Others try to get between."""
         lock = self._choose(sql.LOCKS)
         has_turn = self._subject.is_cell and ("CK " in lock or not self._subject.concurrent_writers)
+        is_in_proxy = lock.startswith("LOCK")  # Its holder is never ended (C11).
+        has_turn &= not is_in_proxy
         texts = [lock]
         with self._connect("holder") as holder, self._connect("waiter") as waiter:
             for text in ("BEGIN", lock):
@@ -191,7 +194,7 @@ class History:
                 if locks_table := any("CK " in one for one in texts):
                     self._mark_open("met DDL")
                 may_end = (has_turn or locks_table) and time.monotonic() - started_s > 5 * self._subject.idle_s
-                return not holder.run(text, permitted=["25P03"] if may_end else []).error
+                return not holder.run(text, permitted=["25P03"] if may_end and not is_in_proxy else []).error
 
             def contend(session: Twin, text: str, given: Answer) -> bool:
                 texts.append(text)

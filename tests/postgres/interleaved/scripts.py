@@ -91,6 +91,7 @@ _WRITERS = {
         B: BEGIN | B: SELECT bump(2) | A waits: FETCH c | C: SELECT bump(3) | B: {end} | A resumes | replace
         A: FETCH c | A: COMMIT""",
     "locking_cursor": """A: BEGIN | A: DECLARE c CURSOR FOR {rows} FOR UPDATE | B: SELECT bump(2) | replace
+        A risks: FETCH c | A: ROLLBACK | A: BEGIN | A: DECLARE c CURSOR FOR {rows} FOR UPDATE | replace
         A: FETCH c | A: FETCH c | A: UPDATE parents SET n = n + 10 WHERE CURRENT OF c | replace | A: FETCH c
         A: COMMIT""",
     "old_cursor": """A: BEGIN | A: DECLARE c CURSOR FOR {rows} | B: SELECT bump(2) | A: FETCH c | A: SELECT bump(2)

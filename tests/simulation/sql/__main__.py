@@ -19,6 +19,6 @@ if __name__ == "__main__":
             draw_options=draw_options,
             run_seed=run_seed,
             events=EVENTS,
-            removals={name: removal for name, (removal, _) in REMOVALS.items()},
+            removals={name: removal for name, (removal, *_) in REMOVALS.items()},
         )
     )

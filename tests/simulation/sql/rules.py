@@ -203,7 +203,8 @@ class Judge:
         if session.fatal == "25P03":
             has_written = any(one.kind in sql.WRITES for one in own.calls)
             if self._conditions.concurrent_writers:  # These make a transaction a member of the rounds.
-                has_written |= any(one.kind in sql.CURSORS or "advisory" in one.kind for one in own.calls)
+                has_written |= any(one.kind in ("notify", *sql.CURSORS) or "advisory" in one.kind for one in own.calls)
+            has_written |= self._conditions.has_outages  # A read on which replicas differ runs again exclusively.
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
             hinders = is_late and has_written and _has_explicit_locks(own.kept)
             return hinders or any(one.kind == "idle_timeout" for one in own.calls)

@@ -38,13 +38,13 @@ class Options(NamedTuple):
     limits: dict[str, float]
 
 
-def draw_options(seed: int) -> Options:
+def draw_options(seed: int, topics: list[str] | None = None) -> Options:
     chance = random.Random(f"options {seed}")
     idle_s = chance.choice([0.05, 0.2, 0.5, 1, 10])
     pauses_s = [0] * 20 + [TICK_S] * 10 + [0.1] * 4 + chance.choice([[], [0.5, 0.5, 1.5 * idle_s], [0.5, 8]])
     interruptions_s = [ticks * TICK_S for ticks in (0, 0, 1, 2, 4, 50)]
     revision = chance.choice([2] * 10 + [1, 0])
-    topics = [one for one in draw_topics(chance) if revision >= _FIRST_REVISIONS.get(one, 0)]
+    topics = [one for one in topics or draw_topics(chance) if revision >= _FIRST_REVISIONS.get(one, 0)]
     plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S)
     replicas = Replicas(
         revision=revision,
@@ -56,11 +56,13 @@ def draw_options(seed: int) -> Options:
     return Options(chance.random() < 0.65, chance.random() < 0.5, idle_s, plan, replicas, draw_limits(chance, PROXY))
 
 
-def run_seed(seed: int, trace: Callable[[str], None] | None = None) -> dict[str, list[str]]:
+def run_seed(
+    seed: int, trace: Callable[[str], None] | None = None, topics: list[str] | None = None
+) -> dict[str, list[str]]:
     """Return the events that have occurred. Raises `AssertionError`."""
     events: set[str] = set()
     try:
-        simulate(_run(draw_options(seed), random.Random(seed), trace, events))
+        simulate(_run(draw_options(seed, topics), random.Random(seed), trace, events))
     except Exception as error:
         error.add_note(f"python -m tests.simulation.sql --seed {seed} --trace")
         raise

@@ -1,0 +1,128 @@
+"""Interleavings that random seeds would rarely reach, or that the rules do not judge."""
+
+import asyncio
+import random
+from contextlib import closing, contextmanager
+
+import pytest
+
+from exec_wrapper.protocol.sql import wire
+from exec_wrapper.protocol.sql.kinds import ToClient
+from exec_wrapper.protocol.sql.rounds import split_round
+from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.session import Session
+from replica_manager.proxy.postgresql.steps import Steps
+from tests.simulation.sql.model_cell import TICK_S, ModelCell, Replicas
+from tests.simulation.sql.statements import Statement
+from tests.simulation.sql.world import simulate
+
+pytestmark = pytest.mark.plain
+ADVISORY, STRICT = "SELECT pg_advisory_xact_lock(1)", "BEGIN ISOLATION LEVEL SERIALIZABLE"
+FIRST, SECOND, QUERY = (
+    Statement(kind, n, "a", "a0").text for n, kind in enumerate(["append", "append_returning", "read"], 1)
+)
+OUTAGE = Replicas(outages=(Outcome.UNDECIDED,), outage_rate=1)
+
+
+async def ask(session: Session, *texts: str) -> bytes | wire.SqlError | None:
+    """Return the last value of the last statement, or its error."""
+    for text in texts:
+        _, output = await session.run(next(Steps().feed(b"Q", text.encode() + b"\0")))
+    messages = dict(wire.read_messages(output))
+    if ToClient.ERROR in messages:
+        return wire.decode_error(messages[ToClient.ERROR])
+    return wire.values(messages[ToClient.DATA_ROW])[-1] if ToClient.DATA_ROW in messages else None
+
+
+@contextmanager
+def two_sessions():
+    shared = Database(cell := ModelCell(random.Random(1), Replicas()), b"key", 2, concurrent_writers=True)._shared
+    with closing(Session(shared, 1, {}, 1)) as first, closing(Session(shared, 2, {}, 1)) as second:
+        yield cell, first, second
+
+
+@pytest.mark.parametrize("iterations", range(3))
+def test_a_canceled_write_commits_only_if_its_client_is_told_so(iterations):
+    async def scenario():
+        with two_sessions() as (cell, session, _):
+            call_soon = asyncio.get_running_loop().call_soon
+            call_soon(*[call_soon] * iterations, session.cancel)
+            error = await ask(session, FIRST)
+            await asyncio.sleep(1)
+            assert cell.state["a0"] == (() if error else (1,))
+
+    simulate(scenario())
+
+
+def test_a_probe_and_a_round_never_get_the_same_advisory_lock():
+    async def scenario(ticks):
+        with two_sessions() as (_, member, waiter):
+            await ask(member, "BEGIN", FIRST)
+            await asyncio.sleep(1)
+            tasks = [asyncio.create_task(ask(waiter, STRICT, ADVISORY))]
+            await asyncio.sleep(ticks * TICK_S)
+            tasks.append(asyncio.create_task(ask(member, ADVISORY)))
+            await asyncio.wait(tasks, timeout=1)
+            assert [one.cancel() for one in tasks].count(False) == 1
+            await asyncio.wait(tasks)
+
+    for ticks in range(20):
+        simulate(scenario(ticks))
+
+
+def test_a_write_fails_during_an_outage_and_a_reader_keeps_its_state():
+    async def scenario():
+        with two_sessions() as (cell, reader, writer):
+            cell.replicas = OUTAGE
+            for _ in range(2):  # The second round is ordered, so its outcome is unknown.
+                assert (await ask(writer, "BEGIN", FIRST)).code == "57P03"
+                await ask(writer, "ROLLBACK")
+            cell.replicas = Replicas()
+            await ask(reader, STRICT + " READ ONLY", QUERY)
+            cell.replicas = OUTAGE
+            assert (await ask(writer, FIRST)).code == "57P03"
+            cell.replicas = Replicas()
+            assert (await ask(writer, FIRST, QUERY), await ask(reader, QUERY)) == (b"1", b"")
+
+    simulate(scenario())
+
+
+def test_a_statement_shares_a_round_with_a_commit_only_if_it_was_quick_the_last_time(monkeypatch):
+    async def scenario():
+        with two_sessions() as (cell, holder, waiter):
+            run_round, is_ordered = cell._run_round, []
+
+            def observe(request):
+                if any(SECOND.encode() in step.data for step in split_round(request)[1]):
+                    is_ordered[-1] |= request.must_be_ordered
+                return run_round(request)
+
+            monkeypatch.setattr(cell, "_run_round", observe)
+            for delay_s in (TICK_S, TICK_S, 1, TICK_S):
+                cell.delays_s = [delay_s]
+                is_ordered.append(False)
+                await ask(holder, "BEGIN", FIRST)
+                waiting = asyncio.create_task(ask(waiter, "BEGIN", SECOND, "COMMIT"))
+                await asyncio.sleep(5)
+                await ask(holder, "COMMIT")
+                await waiting
+            assert (is_ordered, cell.state["a0"]) == ([False, True, False, False], (1, 2) * 4)
+
+    simulate(scenario())
+
+
+def test_a_statement_that_runs_again_is_no_longer_shown_as_waiting():
+    async def scenario():
+        with two_sessions() as (cell, holder, waiter):
+            await ask(holder, "BEGIN", FIRST)
+            waiting = asyncio.create_task(ask(waiter, "BEGIN", SECOND))
+            await asyncio.sleep(1)
+            assert waiter.transaction.awaited_lock == "transactionid"
+            cell.delays_s = [1]
+            await ask(holder, "COMMIT")
+            await asyncio.sleep(1)
+            assert (waiting.done(), waiter.transaction.awaited_lock) == (False, "")
+            await waiting
+
+    simulate(scenario())

@@ -1,0 +1,77 @@
+"""Fixed seeds of the simulation, and tests of its checker."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.adapters.sql.limits import Limits as ReplicaLimits
+from replica_manager.proxy import postgresql
+from replica_manager.proxy.postgresql.limits import Limits
+from tests.simulation.sql.canaries import REMOVALS
+from tests.simulation.sql.limits import PROXY, REPLICA, undrawn
+from tests.simulation.sql.run import draw_options, run_seed
+from tests.tiers import long, release
+
+pytestmark = pytest.mark.plain
+_QUICK = ("replay-changes-copy", "truncate-passes-reader", "migration-ends-its-holder", "deadlock-never-ends")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(40), long(range(40, 500)), release(range(500, 2000))], ids=str)
+def test_sessions_keep_their_promises_through_faults_and_cancellations(seeds):
+    for seed in seeds:
+        run_seed(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [one if one in _QUICK else long(one) for one in REMOVALS])
+def test_a_planted_fault_is_found(monkeypatch, name):
+    removal, topics, text = REMOVALS[name]
+    removal(monkeypatch)
+    for seed in range(500):
+        try:
+            run_seed(seed, topics=topics)
+        except AssertionError as violation:
+            if text in str(violation):
+                print("found with seed", seed)
+                return
+    pytest.fail(f"no seed has reported: {text}")
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_exactly():
+    first, second = [], []
+    for trace in (first, second):
+        run_seed(3, trace.append)
+    assert first
+    assert first == second
+
+
+def test_every_limit_and_timer_is_drawn():
+    assert undrawn(Limits, PROXY) + undrawn(ReplicaLimits, REPLICA) == []
+    assert {name for seed in range(20) for name in draw_options(seed).limits} == PROXY.keys()
+    assert undrawn(Limits, PROXY | {"check_s": [Limits().check_s]}) == ["check_s"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "batches",
+        "deadlocks",
+        "phases",
+        "pins",
+        "round_queue",
+        "rounds",
+        "route",
+        "routing",
+        "session",
+        "table_locks",
+        "transaction",
+        "transcript",
+        "waiter",
+    ],
+)
+def test_no_decision_has_a_limit_that_cannot_be_drawn(name):
+    source = Path(postgresql.__file__).with_name(f"{name}.py").read_text()
+    assert not re.findall(r"^[A-Z_, ]+_(?:MAX|MIN|S|MS|BYTES|COUNT|FACTOR)\b.*=.*", source, re.MULTILINE)
