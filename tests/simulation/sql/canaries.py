@@ -55,7 +55,13 @@ REMOVALS: dict[str, tuple[Removal, list[str], str]] = {
         "40001 without a cause",
     ),
     "migration-ends-its-holder": (_returning(routing.Demand, "_mode_for_proxy", 0), ["migrations"], "ended with 25P03"),
-    "disconnect-keeps-turn": (edit(Session.close, "self._end_transaction()", "pass"), ["disconnects"], "has waited"),
+    "disconnect-keeps-turn": (
+        edit(
+            Session.close, "self._end_transaction()", "asyncio.get_running_loop().call_later(9, self._end_transaction)"
+        ),
+        ["disconnects"],
+        "has waited",
+    ),
     "deadlock-never-ends": (_returning(deadlocks, "find_cycle", []), ["advisory locks", "levels"], "statements hang"),
     "deferrable-hangs": (
         edit(

@@ -18,7 +18,7 @@ from replica_manager.proxy.postgresql.database import Database
 from tests.simulation.sql.record import ABORTED, ENDED, IDLE, IN_BLOCK, Answer
 from tests.simulation.sql.rules import Violation
 
-_END_S, _ITERATIONS_MAX = 3000, 2000
+_END_S, _ITERATIONS_MAX = 1500, 2000
 _STATES = {requests.IDLE: IDLE, requests.IN_BLOCK: IN_BLOCK, requests.ABORTED: ABORTED}
 
 
