@@ -74,6 +74,8 @@ class Record:
         self._started_s, self._latest_s = clock(), 0.0
         self.calls: list[Call] = []
         self.sessions: list[Session] = []
+        self.pauses: list[tuple[float, float]] = []
+        """When clients were idle with a session's lock, or in a transaction that could still commit."""
         self.values: dict[str, str] = {}
         self.copies: list[list[str]] = []
         """Like `values`, what the database has at the end."""
@@ -102,6 +104,7 @@ class Session:
         self.fatal = ""
 
     def send(self, statement: Statement) -> Call:
+        self._note_pause()
         if self.status == IDLE:
             self.transaction = Transaction(self, statement.mode if statement.kind == "begin" else READ_COMMITTED)
         own = self.transaction
@@ -136,6 +139,7 @@ class Session:
 
     def end(self, fatal: str, trusted_s: float = math.inf) -> None:
         """The client has left, or has been told that its session has ended."""
+        self._note_pause()
         own, locking, self.locking = self.transaction, self.locking, []
         self.status, self.fatal, self.ended_s = ENDED, fatal, self._record.now()
         self._record.log("   ", self.name, "ends:", fatal)
@@ -143,6 +147,10 @@ class Session:
         released_s = math.inf if fatal == LEFT and trusted_s < math.inf else self.ended_s + self._record.slack_s
         self._release(locking, min(trusted_s, self.ended_s), released_s)
         self._release(own.calls, own.failure.sent_s if own.failure else min(trusted_s, self.ended_s), released_s)
+
+    def _note_pause(self) -> None:
+        if self.locking or (self.status != IDLE and self.transaction.kept):
+            self._record.pauses.append((self.transaction.calls[-1].answered_s, self._record.now()))
 
     def _release(self, calls: list[Call], trusted_s: float, released_s: float) -> None:
         for call in calls:

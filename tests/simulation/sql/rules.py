@@ -265,15 +265,12 @@ class Judge:
         return was_idle and any(one.conflicts_with(lock) for one in wanted for lock in locks)
 
     def _check_wait(self, call: Call) -> None:
-        """A statement may wait for a transaction that can still commit. Two statements do not excuse each other."""
-        excused_s, slack_s = call.sent_s, self._record.slack_s
-        if call.answered_s - call.sent_s <= slack_s:
+        """A statement may wait only while others are answered, or a client pauses that may hold a lock."""
+        record, excused_s = self._record, call.sent_s
+        if call.answered_s - call.sent_s <= record.slack_s or self._conditions.has_outages:
             return
-        for start_s, end_s in sorted(
-            (one.sent_s if one.kind in ("slow", "timeout") else one.answered_s, one.released_s)
-            for one in self._others(call)
-        ):
-            if start_s - excused_s <= slack_s:
+        for start_s, end_s in sorted([*record.pauses, *((one.answered_s, one.answered_s) for one in record.calls)]):
+            if start_s - excused_s <= record.slack_s:
                 excused_s = max(excused_s, end_s)
-        if call.answered_s - excused_s > slack_s and not self._conditions.has_outages:
-            raise Violation(3, f"{call} has waited from {excused_s:.3f} on, although no transaction was open")
+        if excused_s < call.answered_s:
+            raise Violation(3, f"{call} has waited from {excused_s:.3f} on, although no client was in its way")
