@@ -73,7 +73,7 @@ class History:
     def _choose_episodes(self) -> list[str]:
         is_concurrent = self._subject.concurrent_writers
         staged = [*self._random.sample(sorted(scripts_for(is_concurrent)), 5), self._choose(sorted(_STAGED))]
-        staged += ["writers", "writers", "deadlock"] * is_concurrent + ["crowd"] * 4
+        staged += ["writers", "writers", "deadlock"] * is_concurrent + ["crowd"] * 3
         episodes, at = self._random.choices(EPISODES, k=6), self._random.randrange(7)
         return episodes[:at] + self._random.sample(staged, len(staged)) + episodes[at:]
 

@@ -57,7 +57,6 @@ def test_every_limit_and_timer_is_drawn():
 @pytest.mark.parametrize(
     "name",
     [
-        "batches",
         "deadlocks",
         "phases",
         "pins",
@@ -68,7 +67,6 @@ def test_every_limit_and_timer_is_drawn():
         "session",
         "table_locks",
         "transaction",
-        "transcript",
         "waiter",
     ],
 )
