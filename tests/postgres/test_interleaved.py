@@ -31,6 +31,21 @@ def test_a_short_history_gives_the_answers_of_postgresql(replicas, alone, concur
     History(1, subject_of(replicas, 0.1, concurrent_writers), alone, print).run([*episodes, "dump"], statement_count=12)
 
 
+@pytest.mark.parametrize(
+    "topics",
+    [
+        ["copies", "payloads", "cursors", "the turn", "migrations"],
+        long(["unordered cursors", "row locks", "timeouts", "disconnects"]),
+        long(["advisory locks", "exceptions", "levels"]),
+        long(["truncation", "table locks", "savepoints"]),
+        long(["deferrable", "sequences", "cancellations"]),
+    ],
+    ids=lambda topics: topics[0],
+)
+def test_a_crowd_with_small_limits_keeps_the_four_rules(replicas, alone, topics):
+    History(1, subject_of(replicas, 0.1, True)._replace(topics=topics), alone, print).run(["crowd"], statement_count=12)
+
+
 @pytest.mark.long
 @both_modes
 @pytest.mark.parametrize("rebuilds", [False, True], ids=["kept", "rebuilt"])

@@ -57,6 +57,7 @@ def test_every_limit_and_timer_is_drawn():
 @pytest.mark.parametrize(
     "name",
     [
+        "batches",
         "deadlocks",
         "phases",
         "pins",
@@ -67,6 +68,7 @@ def test_every_limit_and_timer_is_drawn():
         "session",
         "table_locks",
         "transaction",
+        "transcript",
         "waiter",
     ],
 )
