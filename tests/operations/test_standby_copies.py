@@ -4,9 +4,10 @@ import contextlib
 import shutil
 
 import pytest
+from msgspec.structs import replace
 
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
-from replica_manager.records.standby_pair import standby_record
+from replica_manager.records.standby_pair import as_primary, standby_record, write_pair
 from tests.operations.test_point_in_time import BACKUP, append
 from tests.operations.test_standby_commands import copied, following, refusal, two_cells
 from tests.operations.test_standby_refusals import pair
@@ -117,3 +118,13 @@ def test_a_former_primary_uploads_its_last_updates_before_it_is_replaced(make_ce
     b.ok("standby", "create", str(a.directory), "--fresh", "--yes")
     a.ok("restore", "--to-file", str(file := tmp_path / "last.state"))
     assert b"the last write" in file.read_bytes()
+
+
+def test_a_follower_that_cannot_reach_the_standby_learns_of_the_promotion_from_the_record(make_cell):
+    a, b, _ = pair(make_cell, "spare")
+    with following(a, b) as follower:
+        copied(a, "1")
+        b.ok("cell", "down")
+        write_pair(replace(as_primary(a.config), phase="promoted"), a.config, b.config)
+        assert follower.wait(60) == 0
+    assert all(one["standby"]["is_retired"] for one in a.statuses())

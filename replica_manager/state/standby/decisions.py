@@ -77,7 +77,7 @@ def _require_present(pair: Pair, standby: SeenStandby) -> None:
     if pair.is_promoted:
         way_out = f"save the state of {pair.primary} with `spare backup DIR`, and restore the newest backup there"
     first = f"start cell {pair.standby} and repeat the command" if standby.role == "silent" else OUTDATED
-    raise StandbyError(standby.problem, f"{first}; if {pair.standby} has lost its state, {way_out}")
+    raise standby.error(standby.problem, f"{first}; if {pair.standby} has lost its state, {way_out}")
 
 
 def _position(name: str, primary: SeenPrimary) -> int:

@@ -24,7 +24,7 @@ from replica_manager.protocol.control_errors import ControlError, RequestRefused
 from replica_manager.protocol.following import TEXT_LENGTH_MAX, Progress, Question, Standing
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import Pair, as_standby
+from replica_manager.records.standby_pair import Pair, StandbyError, as_standby
 from replica_manager.state.backups.collecting import voters_of
 from replica_manager.state.standby.decisions import may_fence
 from replica_manager.state.standby.images import Running, running_on
@@ -45,6 +45,7 @@ class Follower:
     ) -> None:
         self._primary, self._standby, self._pair, self._target = primary, standby, pair, target
         self._report, self._round_s, self._connections = report, round_s, Connections(primary)
+        self._first_phase = pair.phase
         self._voters: Voters | None = None
         self._link: Link | None = None
         """What the standby has on its disks; None while this follower does not know."""
@@ -151,9 +152,16 @@ class Follower:
         with contextlib.closing(self._connections), self._standby.path.open() as file:
             name = follower_name(self._standby.path)
             while not self.stop.wait(self._round_s if self._said else self._round_s / 10):
+                self._require_unpromoted()
                 self._round(name, has_lock=_try_lock(file.fileno()))
             if self._has_turn.is_set() and not self.obstacle.problem:
                 self._round("", has_lock=True)  # This gives up the lease.
+
+    def _require_unpromoted(self) -> None:
+        """The standby may be out of reach. No report may go to a later cell in the primary's place."""
+        with contextlib.suppress(StandbyError):  # A damaged record must not stop the copying.
+            if self._recorded().phase == "promoted" != self._first_phase:
+                raise Promoted(f"cell {self._pair.standby} has been promoted")
 
     def _round(self, name: str, *, has_lock: bool) -> None:
         pair, voters, link, trouble = self._pair, self._voters, self._link, self._trouble

@@ -20,7 +20,7 @@ from replica_manager.admin.members import start_thread
 from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.following import OFFER_BYTES, Assurance, Progress, Question, Standing
 from replica_manager.protocol.modes import mode_of
 from replica_manager.records.archive.chain import Link
@@ -130,6 +130,8 @@ class Cells:
             link = self.target(pair).look()
         except Promoted:
             return SeenStandby("promoted")
+        except ControlUnavailable as error:
+            return SeenStandby("silent", problem=str(error), error=ControlUnavailable)
         except ControlError as error:
             return SeenStandby("other" if isinstance(error, Refused) else "silent", problem=str(error))
         stated = (one.complete_at for one in self._standby_standings()) if pair.waits else ()

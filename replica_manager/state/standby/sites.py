@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple, Protocol
 
 from replica_manager.admin.byzantine.verdict import reached
+from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.following import Standing
 from replica_manager.records.archive.chain import Link
-from replica_manager.records.standby_pair import Pair, Records
+from replica_manager.records.standby_pair import Pair, Records, StandbyError
 from replica_manager.state.standby.judgement import judge, stated_waiting
 
 Lineage = Literal["continues", "behind", "diverged", "unknown"]
@@ -52,6 +53,8 @@ class SeenStandby(NamedTuple):
     """From this position on, it has every acknowledged write. Its servers forget that when they stop (Y11)."""
     problem: str = ""
     """Why it is `silent` or `other`."""
+    error: type[ControlError] = StandbyError
+    """The class of that problem, which decides the exit code."""
 
 
 class Sites(Protocol):
