@@ -3,7 +3,28 @@
 _PAIR = "a: cell up; a: write; a: standby create OTHER; a: standby follow OTHER; a: write; a: status"
 _WAITING = _PAIR.replace("create OTHER", "create OTHER --wait")
 _PROMOTE = "a: write; a: standby promote OTHER"
+
+
+def _killed(step: str, *points: int) -> str:
+    """Kill a command at each of these points, and then let it end."""
+    return "".join(f"{step} @{point}; a: write; b: write; " for point in points) + f"{step}; a: status; b: status"
+
+
+_THERE_AND_BACK = (
+    "a: backup --no-load",
+    _killed("a: standby promote OTHER", 2, 3, 4, 5, 6, 8),
+    _killed("b: standby create OTHER --fresh", 3, 6, 12, 20, 45),
+    _killed("b: standby detach", 2, 3, 4, 5),
+)
+_REPLACEMENTS = (
+    "a: cell up; a: write; a: state export FILE --overwrite --no-load; a: write",
+    *(f"a: restore FILE --fresh @{point}; a: cell up; a: write" for point in (3, 7, 12, 20, 30)),
+    *(f"a: cell down --purge @{point}; a: cell up; a: write" for point in (4, 8, 10, 12)),
+)
 MISHAPS = {
+    "killed_switches": ("spare", "; ".join((_PAIR, *_THERE_AND_BACK))),
+    "killed_waiting_switches": ("rebft", "; ".join((_WAITING, *_THERE_AND_BACK))),
+    "killed_replacements": ("spare", "; ".join(_REPLACEMENTS)),
     "primary_put_back": (
         "pbft",
         (

@@ -105,8 +105,9 @@ class Checker:
             own.may_wait |= own.copy.may_wait
             if own.role == "standby" != own.copy.role and own.may_be_promoted:
                 own.role = ""  # The operator has taken a promoted cell back in time.
-            if not own.waits:  # The operator has overwritten these writes, without any command.
-                own.due &= self._world.on_disks("a") | self._world.on_disks("b")
+            for one in self.cells.values():
+                if one.is_put_back and not one.waits:  # The operator has overwritten these, without any command.
+                    one.due &= self._world.on_disks("a") | self._world.on_disks("b")
         elif step.text == "roll_back":
             for one in self.cells.values():
                 one.backups = [set().union(*one.backups)] if one.backups else []

@@ -1,5 +1,6 @@
 """Fixed seeds and directed sequences on real cells."""
 
+import re
 from itertools import product
 
 import pytest
@@ -20,7 +21,7 @@ def test_a_mishap_breaks_no_rule(name: str) -> None:
     mode, steps = MISHAPS[name]
     counts = check(0, mode, steps.split("; "))
     assert counts["writes acknowledged"]
-    assert counts["standby create: done"] >= steps.count("standby create")
+    assert counts["standby create: done"] >= len(re.findall("standby create[^@;]*;", steps))
 
 
 @pytest.mark.long
