@@ -1,5 +1,6 @@
 """The `NewSites` of two simulated cells, and their follower. It mirrors `state.standby.procedures`."""
 
+import contextlib
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -176,16 +177,15 @@ class SimulatedSites:
         """Take one round of the follower in the background, if there is one."""
         cell, pair, recorded = self._primary, self._primary.follower, self._standby.records.followed
         cell.reported = None
-        if pair and recorded and pair.history == recorded.history:
+        if pair and recorded and pair.history == recorded.history and pair.phase != "promoted":
             pair = recorded
         if pair is None or pair.phase == "creating":
             return
-        try:
-            is_over = self._round(pair).is_detached
-        except Promoted:
-            is_over = self._fence(pair, is_forced=False)
-        if is_over:
-            cell.follower = None
+        with contextlib.suppress(Promoted):
+            if pair.phase != "promoted":
+                cell.follower = None if self._round(pair).is_detached else pair
+                return
+        cell.follower = None if self._fence(pair, is_forced=False) else replace(pair, phase="promoted")
 
     def _round(self, pair: Pair) -> Judgement:
         primary, standby, seen = self._primary, self._standby, self.look_at_standby(pair)
