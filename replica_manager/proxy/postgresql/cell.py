@@ -46,13 +46,15 @@ class Cell:
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
+        self._hold_progress: dict[str, Any] | None = None
+        self._progressed_s = 0.0
+        """When any request has last seen a hold change. One that times out would never see the lease expire."""
         self._is_pinging = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
     async def execute(self, request: Request) -> tuple[Reply, Spool | None]:
         """Return a reply, and its whole output if that has several pages."""
-        progress, since_s = None, 0.0
         while True:
             if request.action == COMMIT:
                 async with self._committing:
@@ -61,13 +63,13 @@ class Cell:
                 reply, output = await self._complete(request)
             if reply.status != requests.BUSY:
                 return reply, output
-            if reply.facts != progress:
-                progress, since_s = reply.facts, self._loop.time()
-            has_expired = self._loop.time() - since_s >= self.limits.lease_s
+            if reply.facts != self._hold_progress:
+                self._hold_progress, self._progressed_s = reply.facts, self._loop.time()
+            has_expired = self._loop.time() - self._progressed_s >= self.limits.lease_s
             async with self._committing:  # Any hold that is left now was abandoned, or is that of another proxy.
-                if self._may_have_hold or has_expired:
+                if self._may_have_hold or (has_expired and reply.facts == self._hold_progress):
                     await self.unstage(HOLD)
-                    self._may_have_hold, progress = False, None
+                    self._may_have_hold, self._hold_progress = False, None
                     continue
             await asyncio.sleep(self.limits.poll_s)
 
