@@ -412,8 +412,6 @@ NAMES: dict[str, str] = {
     ".peer_messages:Presence": ".protocol.peer_messages:StatusMessage",
     ".protocol.masking:Pause": ".moved_names:Pause",
     ".protocol_version:ProgramTooOld": ".protocol.version:ReleaseTooOld",
-    ".proxy.postgresql.round_queue:find_cycle": ".proxy.postgresql.deadlocks:find_cycle",
-    ".proxy.postgresql.route:run_apart": ".proxy.postgresql.transaction:run_apart",
     ".recovery.agreed_parts:convict": ".core.transfer.agreed_parts:mark_proven_faulty",
     ".recovery.agreed_parts:may_still_give": ".core.transfer.agreed_parts:may_still_send",
     ".recovery.export:EVERYBODY": ".core.transfer.export:ALL_DONORS_ATTEMPT",

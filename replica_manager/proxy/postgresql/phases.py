@@ -176,7 +176,7 @@ class Known:
         self.has_read |= facts.get("has_read", False)
         if "tables" in facts and (self.has_locks or any(one.lock_mode for one in statements)):
             self.has_table_locks = True
-            self.has_checked_query |= facts["has_read"]
+            self.has_checked_query |= facts.get("has_read", False)
         self.has_snapshot |= self.is_strict and (self.has_read or step.has_query)
         self.has_plain_query = self.has_plain_query or (not has_written and step.has_query)
 

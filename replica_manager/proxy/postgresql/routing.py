@@ -160,13 +160,14 @@ def _fits_round(demand: Demand, known: Known, situation: Situation, limits: Limi
 
 def table_duty(way: Way, demand: Demand, image: Image) -> tuple[str, int]:
     """Return what a step must do about table locks, and the lowest mode of those that it may conflict with."""
+    duty = REPORT if image.reports_tables and not (demand.may_end or demand.writes) else CHECK
     if way is Way.EXCLUSIVE:
-        return CHECK, ACCESS_SHARE
+        return duty, ACCESS_SHARE
     if way in (Way.ROUND, Way.TURN):
         return CHECK, SHARE
     if demand.lock_mode:
         return HOLD, ACCESS_SHARE if demand.lock_mode == ACCESS_EXCLUSIVE else ROW_SHARE
-    return REPORT if image.reports_tables and not demand.may_end else CHECK, ACCESS_EXCLUSIVE
+    return duty, ACCESS_EXCLUSIVE
 
 
 def record_refusal(demand: Demand, known: Known, way: Way, status: bytes) -> None:

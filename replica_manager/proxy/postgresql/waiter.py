@@ -258,7 +258,9 @@ class Waiter:
         own, step = self._own, self._step
         if len(step.data) > self._limits.step_bytes or not own.renew_step(step.data):
             return None
-        has_other_state = own.pin or (own.transcript.writes and own.transcript.has_begun)
+        has_other_state = (
+            own.pin or own.known.cursors_at is not None or (own.transcript.writes and own.transcript.has_begun)
+        )
         if has_other_state or (own.transcript.needs_staging and not may_stage):
             await self._probe_apart()
             return None
