@@ -31,7 +31,7 @@ PROXY = {
     "batch_gather_s": [0.0001, 0.001],
     "batch_pause_s": [0.01, 0.1],
     "batch_output_bytes_max": [20, 60],
-    "copy_bytes_max": [4000, 8000],
+    "copy_bytes_max": [200, 1000, 4000],
     "batch_queries_max": [1, 2],
 }
 REPLICA = {
