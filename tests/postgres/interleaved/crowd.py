@@ -12,6 +12,7 @@ import psycopg
 
 from tests.postgres.interleaved.clients import PATIENCE_S, Client
 from tests.postgres.interleaved.stage import Stage
+from tests.simulation.sql.limits import has_large_steps
 from tests.simulation.sql.record import ENDED, Answer, Record
 from tests.simulation.sql.rules import Conditions, Judge
 from tests.simulation.sql.statements import SCHEMA
@@ -73,10 +74,11 @@ class Crowd:
         created = owner.ask(f"CREATE SCHEMA {self._schema}; SET LOCAL search_path = {self._schema}; {SCHEMA}")
         assert not created.error, owner.message
         record = Record(time.monotonic, stage.log, PATIENCE_S / 2)
-        with subject.disturbed(chance, topics) as conditions:
-            stage.log(conditions)
+        with subject.disturbed(chance, topics) as drawn:
+            stage.log(str(drawn))
             asyncio.run(self._run(Workload(plan, chance, record, self._connect)))
-        Judge(record, Conditions(subject.concurrent_writers, subject.idle_s)).check()
+        is_large = has_large_steps(drawn["proxy"])
+        Judge(record, Conditions(subject.concurrent_writers, subject.idle_s, has_large_steps=is_large)).check()
         assert not owner.ask(f"DROP SCHEMA {self._schema} CASCADE").error, owner.message
 
     async def _run(self, workload: Workload) -> None:

@@ -35,8 +35,8 @@ class Subject(NamedTuple):
     """Otherwise it is another PostgreSQL, which tests the checker."""
     topics: Sequence[str] = ()
     """Those of each crowd, instead of random ones."""
-    disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext("default limits")
-    """Draws and sets the limits for a crowd with these topics, and describes them."""
+    disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext({"proxy": {}})
+    """Draws and sets the limits for a crowd with these topics, and gives them."""
 
 
 def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool = CONCURRENT_WRITERS) -> Subject:
@@ -48,14 +48,14 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
         return replicas.environment | {"PGPORT": str(replicas.add_front(seconds, concurrent_writers, limits=limits))}
 
     @contextmanager
-    def disturbed(chance: random.Random, topics: list[str]) -> Iterator[str]:
+    def disturbed(chance: random.Random, topics: list[str]) -> Iterator[dict]:
         of_proxy, of_replicas = draw_limits(chance, PROXY), draw_replica_limits(chance)
         count, ordered = len(replicas.differences), chance.choice(["none", "none", "slow", "slow", "all"])
         replicas.orders_reads, replicas.orders_slow_reads = ordered == "all", ordered == "slow"
         set_limits(limits, of_proxy)
         replicas.use_limits(ReplicaLimits(**of_replicas))
         try:
-            yield f"proxy: {of_proxy}; replicas: {of_replicas}; ordered reads: {ordered}"
+            yield {"proxy": of_proxy, "replicas": of_replicas, "ordered reads": ordered}
         finally:
             replicas.orders_reads = replicas.orders_slow_reads = False
         set_limits(limits, {})
@@ -77,9 +77,9 @@ def cell_subject(
     with _proxy(site, idle_s) as (front, process), _proxy(site, 3600) as (patient, _):
 
         @contextmanager
-        def disturbed(chance: random.Random, _topics: list[str]) -> Iterator[str]:
-            print(drawn := json.dumps(draw_limits(chance, PROXY)), file=process.stdin, flush=True)
-            yield f"proxy: {drawn}"
+        def disturbed(chance: random.Random, _topics: list[str]) -> Iterator[dict]:
+            print(json.dumps(drawn := draw_limits(chance, PROXY)), file=process.stdin, flush=True)
+            yield {"proxy": drawn}
             print("{}", file=process.stdin, flush=True)
 
         yield Subject(front, idle_s, replace, patient, concurrent_writers, disturbed=disturbed)

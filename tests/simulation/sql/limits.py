@@ -31,7 +31,7 @@ PROXY = {
     "batch_gather_s": [0.0001, 0.001],
     "batch_pause_s": [0.01, 0.1],
     "batch_output_bytes_max": [20, 60],
-    "copy_bytes_max": [200, 1000, 4000],
+    "copy_bytes_max": [200, 8000, 16_000],
     "batch_queries_max": [1, 2],
 }
 REPLICA = {
@@ -62,7 +62,7 @@ REPLICA = {
     "cancel_grace_s": [0.5],
     "writing_wait_s": [0.001, 0.1],
     "redo_wait_s": [0.01, 0.2],
-    "interrupt_s": [0.001, 0.2],
+    "interrupt_s": [2],  # Replicas differ on a step that stops close to this limit.
     "exit_s": [20],
 }
 """Those that refuse a statement when they are crossed, such as `session_bytes_max`, stay above the workload's needs."""
@@ -87,6 +87,11 @@ def draw_replica_limits(chance: random.Random) -> dict[str, float]:
     drawn = draw_limits(chance, REPLICA)
     smaller = ("shared_bytes_max", "committed_bytes_max") * ("part_bytes" in drawn)
     return drawn | {name: chance.choice(REPLICA[name]) for name in smaller}
+
+
+def has_large_steps(of_proxy: dict[str, float]) -> bool:
+    """See `rules.Conditions`."""
+    return of_proxy.get("copy_bytes_max") == min(PROXY["copy_bytes_max"])
 
 
 def undrawn(limits: type, small: dict[str, list]) -> list[str]:

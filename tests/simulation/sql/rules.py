@@ -33,6 +33,8 @@ class Conditions(NamedTuple):
     """Whether the cell has left requests without a result."""
     has_old_image: bool = False
     """Its replays cannot check written rows, so any commit may cause a conflict."""
+    has_large_steps: bool = False
+    """Transcripts exceed `copy_bytes_max`. A staged step then fails where it would have to be sent again."""
 
 
 class _Sight(NamedTuple):
@@ -205,6 +207,7 @@ class Judge:
             if self._conditions.concurrent_writers:  # These make a transaction a member of the rounds.
                 has_written |= any(one.kind in ("notify", *sql.CURSORS) or "advisory" in one.kind for one in own.calls)
             has_written |= self._conditions.has_outages  # A read on which replicas differ runs again exclusively.
+            has_written |= self._conditions.has_large_steps
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
             hinders = is_late and has_written and _has_explicit_locks(own.kept)
             return hinders or any(one.kind == "idle_timeout" for one in own.calls)
@@ -219,6 +222,10 @@ class Judge:
                 return call.kind == "error"
             case "57014":
                 return call.kind == "timeout" or own.session.canceled_s < call.answered_s
+            case "55P03" if "large statement" in call.answer.message:
+                return self._conditions.has_large_steps
+            case "40001" if self._conditions.has_large_steps:
+                return True
             case "55P03":
                 return call.kind == "lock_row_nowait" or "lock_timeout" in kinds
             case "3B001":  # An error may cost a transaction its savepoints.
@@ -269,6 +276,8 @@ class Judge:
         record, excused_s = self._record, call.sent_s
         if call.answered_s - call.sent_s <= record.slack_s or self._conditions.has_outages:
             return
+        if self._conditions.has_old_image and any("advisory" in one.kind for one in self._others(call)):
+            return  # It does not name the awaited lock, so only a time limit ends some deadlocks.
         for start_s, end_s in sorted([*record.pauses, *((one.answered_s, one.answered_s) for one in record.calls)]):
             if start_s - excused_s <= record.slack_s:
                 excused_s = max(excused_s, end_s)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.postgresql.database import Database
 from replica_manager.proxy.postgresql.limits import Limits
-from tests.simulation.sql.limits import MODEL, PROXY, draw_limits
+from tests.simulation.sql.limits import MODEL, PROXY, draw_limits, has_large_steps
 from tests.simulation.sql.model_cell import TICK_S, ModelCell, Replicas
 from tests.simulation.sql.record import Record
 from tests.simulation.sql.rules import Conditions, Judge
@@ -86,9 +86,9 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
 
     await Workload(options.plan, chance, record, connect).run(end_faults)
     revision = options.replicas.revision
-    Judge(
-        record, Conditions(options.concurrent_writers and revision > 0, options.idle_s, has_outages, revision < 2)
-    ).check()
+    is_concurrent = options.concurrent_writers and revision > 0
+    conditions = Conditions(is_concurrent, options.idle_s, has_outages, revision < 2, has_large_steps(options.limits))
+    Judge(record, conditions).check()
     await asyncio.sleep(_SLACK_S)
     assert not database.is_busy, "the turn has a holder although all sessions have ended"
     assert not cell.pins, "a pin is left in the state"
