@@ -21,7 +21,18 @@ _REPLACEMENTS = (
     *(f"a: restore FILE --fresh @{point}; a: cell up; a: write" for point in (3, 7, 12, 20, 30)),
     *(f"a: cell down --purge @{point}; a: cell up; a: write" for point in (4, 8, 10, 12)),
 )
+_UPKEEP = (
+    "cell apply --restart",
+    "recover --timeout 30",
+    "server leave 1",
+    "disks prune",
+    "server join 1 --timeout 30",
+)
 MISHAPS = {
+    "upkeep": (
+        "spare",
+        "; ".join((_PAIR, *(f"{cell}: {one}; a: write" for one in _UPKEEP for cell in "ab"), _PROMOTE)),
+    ),
     "killed_switches": ("spare", "; ".join((_PAIR, *_THERE_AND_BACK))),
     "killed_waiting_switches": ("rebft", "; ".join((_WAITING, *_THERE_AND_BACK))),
     "killed_replacements": ("spare", "; ".join(_REPLACEMENTS)),

@@ -20,9 +20,10 @@ from tests.restores.service import request_for
 from tests.restores.site import Site
 from tests.restores.steps import OTHER, Step
 from tests.restores.vault import Vault
-from tests.restores.world import STUCK, Reply, Result
+from tests.restores.world import KILLED, STUCK, Reply, Result
 
 COMMAND_S, EXPECTED_S, UNEXPECTED_S = 180.0, 90.0, 1.5
+STEADY_S = 3.0
 ASK_NOTHING = ("backup", "state export", "standby follow", "server join", "recover")
 
 
@@ -60,9 +61,17 @@ class RealWorld:
             finally:
                 process.kill()
             output = re.sub(rf"\b([ab])-{os.getpid()}\b", r"\1", Path(file.name).read_text())
+        if code == KILLED:
+            self._await_steady_members()
         if choices != self.choices():
             self._former_records = records if code == 0 else {}
         return Result(STUCK if code is None else code, output)
+
+    def _await_steady_members(self) -> None:
+        """A member that a killed command has told to stop would seem to be stopped by the next command."""
+        before = list(map(self.members, OTHER))
+        if wait_for(lambda: list(map(self.members, OTHER)) != before, STEADY_S, 0.1):
+            self._await_steady_members()
 
     def _start(self, step: Step, output) -> subprocess.Popen:
         site = self.sites[step.cell]

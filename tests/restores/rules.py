@@ -12,7 +12,7 @@ from tests.restores.world import KILLED, Reply, Result, World
 
 LOSS_FLAGS = ("--fresh", "--purge", "--accept-loss", "--force", "--without")
 NAMES_A_LOSS = re.compile(r"\b(los[est]|replace|delete|discard|give up|empty|last copy)")
-HAS_BEGUN = re.compile(r"is recorded, but|is promoted, but|taking a backup of cell")
+HAS_BEGUN = re.compile(r"is recorded, but|is promoted, but|taking a backup of cell|server \d: process \d")
 """With these words, a failure is no refusal: it says that a part of the work is done."""
 HARMLESS = ("backup", "state export", "disks prune", "cell apply", "standby detach")
 """A cell that serves goes on serving after these commands."""
@@ -105,8 +105,9 @@ class Checker:
             own.may_wait |= own.copy.may_wait
             if own.role == "standby" != own.copy.role and own.may_be_promoted:
                 own.role = ""  # The operator has taken a promoted cell back in time.
-            for one in self.cells.values():
-                if one.is_put_back and not one.waits:  # The operator has overwritten these, without any command.
+            # Without any command, the operator may have overwritten every copy and every trace of some writes.
+            for name, one in self.cells.items():
+                if one.is_put_back and (not one.waits or self.cells[OTHER[name]].is_put_back):
                     one.due &= self._world.on_disks("a") | self._world.on_disks("b")
         elif step.text == "roll_back":
             for one in self.cells.values():
