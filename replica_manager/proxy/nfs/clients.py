@@ -37,6 +37,9 @@ class Run(msgspec.Struct, frozen=True):
     first_xid: int
     since_us: int
     mount_xid: int
+    has_twin: bool = False
+    open_xids: tuple[int, int] | None = None
+    """The first and the last id that it may repeat. None while it has a connection."""
 
 
 class Memory(msgspec.Struct):
@@ -76,8 +79,6 @@ class _Client:
     first_xid: int
     since_us: int
     """When it started; 0 if that is unknown."""
-    open_xid: int
-    """The first of its latest calls that were under way together."""
     last_xid: int
     mount: "_Mount | None" = None
     """The mount that preceded its first connection, and may be its own."""
@@ -85,17 +86,30 @@ class _Client:
     seen_us: int = 0
     is_restored: bool = False
     """Whether it is known only as a `Run`."""
-    is_waiting: bool = False
-    """Whether its last connection ended with a call under way."""
+    open_count: int = 0
+    """How many ids before `last_xid` it may repeat. `RUN_IDS` if a restart of the proxy has lost its position."""
+    is_little_endian: bool = False
+    """Linux counts its ids in its processor's byte order."""
     has_twin: bool = False
-    """Whether a later client of its machine has started with the same ids."""
-    is_replaced: bool = False
-    """Whether it had no connection then, and so has presumably ended."""
+    """Whether another client of its machine with the same ids has had a connection since this one started."""
+    doubtful_xid: int | None = None
+    """Up to this id, its calls may repeat those of any of several clients."""
     changes: dict[CallKey, Change] = field(default_factory=dict)
+
+    def lead(self, xid: int) -> int:
+        """Return how far `xid` is ahead of this client's last id."""
+        return _ahead_little_endian(xid, self.last_xid) if self.is_little_endian else _ahead(xid, self.last_xid)
 
     def distance(self, xid: int) -> int:
         """Return 0 for an id with which this client would continue on a new connection."""
-        return max(0, _ahead(self.open_xid, xid), _ahead(xid, self.last_xid) - 1)
+        lead = self.lead(xid)
+        return max(0, -lead - self.open_count, lead - 1)
+
+    def is_twin_of(self, other: "_Client") -> bool:
+        """Whether the two may use the same ids. Without a known start, ids that are only close are taken as random."""
+        span = RUN_IDS if self.since_us and other.since_us else 1
+        is_close = abs(_ahead(self.first_xid, other.first_xid)) < span
+        return self is not other and self.machine == other.machine and is_close and self.since_us + other.since_us > 0
 
 
 @dataclass(slots=True, eq=False)
@@ -116,8 +130,8 @@ class Connection:
     is_first: bool = False
     """Whether its client has had no other connection."""
     reuses_ids: bool = False
-    is_doubtful: bool = False
-    """Whether the calls that are under way may repeat those of any of several clients."""
+    is_unplaced: bool = False
+    """Whether it may continue a client whose last id is unknown, and has not yet got past its first call."""
     last_key: CallKey | None = None
     pending_count: int = 0
 
@@ -160,23 +174,29 @@ class Clients:
         if (client := connection.client) is None:
             client = connection.client = self._identify(connection, call, now_us)
             client.connection_count += 1
+            self._note_twins(client)
+            self._save_runs()
         key = CallKey(self._address(connection, call), call.xid, call.procedure, hash(call.arguments.rest()))
         last, connection.last_key = connection.last_key, key
         # A client that gives two calls one id cannot match late replies, so it repeats nothing on this connection.
         connection.reuses_ids |= last is not None and last.xid == key.xid and last[2:] != key[2:]
-        is_ahead = _ahead(call.xid, client.last_xid) > 0
-        if is_ahead:
+        if not client.since_us and 0 < abs(_ahead_little_endian(call.xid, client.last_xid)) < CHANGES_MAX:
+            client.is_little_endian = True
+        if is_ahead := client.lead(call.xid) > 0:
             client.last_xid = call.xid
-            if not connection.pending_count:
-                client.open_xid = call.xid
-        if last is not None and last != key and not connection.pending_count:
-            connection.is_doubtful = False
+        if last is not None and last != key:
+            if connection.pending_count:
+                client.open_count = CHANGES_MAX
+                if connection.is_unplaced:
+                    client.doubtful_xid = client.last_xid = (client.last_xid + CHANGES_MAX) % 2**32
+            connection.is_unplaced = False
+        is_doubtful = client.doubtful_xid is not None and 0 <= _ahead(client.doubtful_xid, call.xid) <= RUN_IDS
         connection.pending_count += 1
         client.seen_us = now_us
         is_unknown = not client.changes and (client.mount is None or not client.mount.at_us)
         is_new = connection.reuses_ids or (connection.is_first and (is_ahead or last is None))
         sender = (call.machine_name, call.credentials and call.credentials[:2])
-        return Arrival(client, key, sender, is_new, connection.is_doubtful, is_unknown)
+        return Arrival(client, key, sender, is_new, is_doubtful and not is_new, is_unknown)
 
     def on_answered(self, connection: Connection) -> None:
         """Note that a call has ended."""
@@ -187,10 +207,11 @@ class Clients:
         if (client := connection.client) is not None:
             connection.client = connection.last_key = None
             client.connection_count, client.seen_us = client.connection_count - 1, now_us
-            client.is_waiting = connection.pending_count > 0
+            connection.is_unplaced = False
             absent = [one for one in self._clients if not one.connection_count]
             if len(absent) > REMEMBERED_MAX:
-                self._clients.remove(min(absent, key=lambda one: (not one.is_replaced, one.seen_us)))
+                self._clients.remove(min(absent, key=lambda one: (not one.has_twin, one.seen_us)))
+            self._save_runs()
 
     def begin_change(self, arrival: Arrival, now_us: int) -> Change:
         """Return the change that a call begins or repeats. No other call with its key may be under way."""
@@ -204,7 +225,8 @@ class Clients:
         for other in others:
             if other.reply is None and not is_doubtful:  # The cell's reply will be that of the new change.
                 other.since_us = None
-        change = Change(sender, None if is_doubtful else now_us if is_new or others else client.since_us, now_us)
+        since_us = now_us if is_new or others or client.has_twin else client.since_us
+        change = Change(sender, None if is_doubtful else since_us, now_us)
         client.changes.pop(key, None)
         client.changes[key] = change
         while len(client.changes) > CHANGES_MAX:
@@ -224,21 +246,24 @@ class Clients:
             self._save()
         mounts = [one for one in self._mounts if one.address == connection.address and now_us < one.at_us + MOUNT_US]
         own = connection.mount or next((one for one in mounts if self._is_start(one, machine, xid)), None)
-        connection.is_first = own is not None
-        client = _Client(machine, xid, now_us, xid, xid, own)
-        if own is not None:
+        candidates = self._candidates(connection, machine, xid)
+        if own is not None:  # A twin may reconnect between another client's mount and its first call.
+            twins = [one for one in candidates if one.mount and one.mount.xid == own.xid and one.first_xid != xid]
+            candidates = [] if connection.mount else [one for one in twins if -one.open_count <= one.lead(xid) <= 0]
+        connection.is_first = own is not None and not candidates
+        client = _Client(machine, xid, now_us, xid, own)
+        if connection.is_first:
             self._claim(own)
-            self._note_twins(client)
-        elif not (candidates := self._candidates(machine, xid)):
+        elif not candidates:
             client.since_us, client.mount = 0, next((one for one in reversed(mounts) if not one.is_followed), None)
-        elif len(candidates) == 1 or not any(one.since_us for one in candidates):
-            return self._resume(candidates[0], xid)
+        elif own is None and _is_certain(candidates):
+            return _resume(candidates[0], xid)
         else:
-            client.first_xid, client.mount, connection.is_doubtful = candidates[0].first_xid, candidates[0].mount, True
+            _continue_any(client, candidates)
+            connection.is_unplaced = any(one.open_count == RUN_IDS for one in candidates)
         self._clients.append(client)
         if client.mount is not None:
             client.mount.is_followed = True
-            self._save_runs()
         return client
 
     def _is_start(self, mount: _Mount, machine: bytes, xid: int) -> bool:
@@ -251,30 +276,20 @@ class Clients:
         is_rerun = any(mount.xid == one.xid for one in earlier)
         return (not mount.is_followed and is_rerun) or 0 <= _ahead(xid, mount.xid) <= MOUNT_IDS
 
-    def _note_twins(self, new: _Client) -> None:
-        for one in self._clients:
-            if one.machine == new.machine and abs(_ahead(one.first_xid, new.first_xid)) < RUN_IDS:
-                one.has_twin, one.is_replaced = True, not one.connection_count and not one.is_waiting
-                one.is_waiting = False
-        self._clients = [one for one in self._clients if not (one.is_restored and one.is_replaced)]
+    def _note_twins(self, connected: _Client) -> None:
+        for one in filter(connected.is_twin_of, self._clients):
+            one.has_twin = True
+            connected.has_twin |= one.connection_count > 0
 
-    def _candidates(self, machine: bytes, xid: int) -> list[_Client]:
-        """Return the clients that fit `xid` best. The proxy may not have noticed the end of a connection."""
+    def _candidates(self, connection: Connection, machine: bytes, xid: int) -> list[_Client]:
+        """Return the clients that fit `xid` best. The proxy may not have noticed the end of a remote connection."""
 
-        def rank(client: _Client) -> tuple[int, bool, bool]:
-            return client.distance(xid), client.connection_count > 0, client.is_replaced
+        def rank(client: _Client) -> tuple[int, bool]:
+            return client.distance(xid), client.connection_count > 0 and connection.address in _LOOPBACK
 
         near = [one for one in self._clients if one.machine == machine and one.distance(xid) <= RESUME_IDS]
         best = min(map(rank, near), default=None)
         return [one for one in near if rank(one) == best]
-
-    def _resume(self, client: _Client, xid: int) -> _Client:
-        if client.is_restored:
-            client.is_restored, client.open_xid, client.last_xid = False, xid, xid
-        if client.is_replaced:
-            client.is_replaced = False
-            self._save_runs()
-        return client
 
     def _claim(self, mount: _Mount | None) -> None:
         if mount is not None and mount in self._mounts:
@@ -284,20 +299,56 @@ class Clients:
         """Every proxy that a call may be repeated through, of any release, must give it the same address."""
         if connection.address not in _LOOPBACK or not self._identity:
             return connection.address
-        if any(abs(_ahead(call.xid, one)) <= RESUME_IDS for one in self._memory.inherited_xids):
+        inherited, orders = self._memory.inherited_xids, (_ahead, _ahead_little_endian)
+        if any(abs(ahead(call.xid, one)) <= RESUME_IDS for one in inherited for ahead in orders):
             return connection.address
         return (LOCAL_PREFIX + hashlib.sha256(self._identity + call.machine_name).digest())[:16]
 
     def _save_runs(self) -> None:
-        running = [one for one in self._clients if not one.is_replaced]
-        runs = [Run(one.machine, one.first_xid, one.since_us, one.mount.xid) for one in running if one.mount]
-        self._memory.runs = runs[-REMEMBERED_MAX:]
-        self._save()
+        kept = sorted(self._clients, key=lambda one: one.connection_count > 0)
+        runs = [_run_of(one, one.mount) for one in kept if one.mount][-REMEMBERED_MAX:]
+        if runs != self._memory.runs:
+            self._memory.runs = runs
+            self._save()
+
+
+def _is_certain(candidates: list[_Client]) -> bool:
+    """Whether the first candidate's replies are the right ones. Those in the cell may be a twin's."""
+    if any(one.is_restored and one.has_twin for one in candidates):
+        return False
+    return len(candidates) == 1 or not any(one.since_us or one.has_twin for one in candidates)
+
+
+def _resume(client: _Client, xid: int) -> _Client:
+    if client.open_count == RUN_IDS:
+        client.open_count, client.last_xid = 0, xid
+    client.is_restored = False
+    return client
+
+
+def _continue_any(client: _Client, candidates: list[_Client]) -> None:
+    """Let a new record stand for whichever candidate has come back. The others may still do so."""
+    xid, placed = client.last_xid, [one for one in candidates if one.open_count < RUN_IDS]
+    lead = min(one.lead(xid) if one in placed else 0 for one in candidates)
+    client.first_xid, client.mount = candidates[0].first_xid, candidates[0].mount
+    client.doubtful_xid = client.last_xid = (xid - lead) % 2**32
+    client.open_count = max((one.open_count for one in placed), default=0)
+
+
+def _run_of(client: _Client, mount: _Mount) -> Run:
+    open_xids = None if client.connection_count else (client.last_xid - client.open_count, client.last_xid)
+    return Run(client.machine, client.first_xid, client.since_us, mount.xid, client.has_twin, open_xids)
 
 
 def _restored(run: Run) -> _Client:
-    first, mount = run.first_xid, _Mount(b"", run.mount_xid, 0)
-    return _Client(run.machine, first, run.since_us, first, first + RUN_IDS, mount, is_restored=True)
+    first, last = run.open_xids or (run.first_xid, run.first_xid + RUN_IDS)
+    client = _Client(run.machine, run.first_xid, run.since_us, last % 2**32, _Mount(b"", run.mount_xid, 0))
+    client.is_restored, client.open_count, client.has_twin = True, last - first, run.has_twin
+    return client
+
+
+def _ahead_little_endian(xid: int, other: int) -> int:
+    return _ahead(int.from_bytes(xid.to_bytes(4), "little"), int.from_bytes(other.to_bytes(4), "little"))
 
 
 def _ahead(xid: int, other: int) -> int:

@@ -31,6 +31,8 @@ from replica_manager.proxy.nfs.prediction import UNPREDICTED, predict
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.01, 1.0
 """The pause between two attempts doubles from the first to the second."""
+REFUSAL_PAUSE_S = 0.5
+"""Precedes the refusal of a change, so that the calls that were sent with it arrive while it is under way."""
 REMEMBERED_US = 150_000_000
 """After this time, the service may forget a reply."""
 _LEAD_US = 1_000_000
@@ -49,7 +51,7 @@ _UNKNOWN_CLIENT = (
 _LATE = "{} took over 150 s; if other NFS proxies made many changes meanwhile, it may have run twice"
 _DOUBTFUL = (
     "an NFS client gets an error for {}, which may have been executed: its connection broke, and another client of "
-    "its machine uses the same ids; let each client start with a random id"
+    "its machine, or an earlier run, has used the same ids; let each client start with a random id"
 )
 
 
@@ -79,6 +81,7 @@ class Relay:
                 return None
             change = self.clients.begin_change(arrival, self.now_us())
             if change.since_us is None:
+                await asyncio.sleep(REFUSAL_PAUSE_S)
                 self._log("nfs-doubtful", _DOUBTFUL.format(_name_of(arrival.key)))
                 return encode_reply(arrival.key.xid, status=AcceptStatus.SYSTEM_ERR)
             if arrival.is_unknown:

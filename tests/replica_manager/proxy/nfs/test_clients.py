@@ -23,10 +23,20 @@ REFUSAL = encode_reply(0, status=AcceptStatus.SYSTEM_ERR)[4:]
 STYLES = ["one connection", "one counter", "two counters", "one id", "linux"]
 
 
+@pytest.fixture(autouse=True)
+def _refuse_at_once(monkeypatch):
+    monkeypatch.setattr("replica_manager.proxy.nfs.relay.REFUSAL_PAUSE_S", 0)
+
+
+def linux_ids(first):
+    """Linux counts in its processor's byte order."""
+    return (int.from_bytes((one % 2**32).to_bytes(4, "little")) for one in itertools.count(first))
+
+
 async def started(style, rng, *machine):
     """All styles but the first mount on a separate connection, and all but the last always use the same ids."""
-    first = {"two counters": 500_000, "linux": rng.getrandbits(32)}.get(style, 1)
-    program = Program(*machine, xids=itertools.repeat(10**9) if style == "one id" else itertools.count(first))
+    xids = {"two counters": itertools.count(500_000), "one id": itertools.repeat(10**9)}
+    program = Program(*machine, xids=linux_ids(rng.getrandbits(32)) if style == "linux" else xids.get(style))
     await program.mount(xid={"two counters": 900_000, "linux": rng.getrandbits(32)}.get(style))
     if style != "one connection":
         program.disconnect()
@@ -36,7 +46,7 @@ async def started(style, rng, *machine):
 
 
 class History:
-    """Clients take and release one lock. Twins are clients of one machine that use the same ids at the same time."""
+    """Clients take and release one lock. Twins are clients of one machine that use the same ids, at any time."""
 
     def __init__(self, nfs, seed):
         self.nfs, self.rng, self.programs, self.is_locked, self.counts = nfs, random.Random(seed), [], False, Counter()
@@ -44,7 +54,7 @@ class History:
         places = [(local[0], ADDRESS), (local[1], ADDRESS), (self.fronts[0], REMOTE), (self.fronts[0], bytes(4))]
         machines = [*((*place, b"host") for place in places), (local[0], ADDRESS, b"container")]
         self.machines, self.styles = self.rng.sample(machines, self.rng.randint(1, 4)), self.rng.sample(STYLES, 2)
-        self.programs_max = self.rng.randint(1, 4)
+        self.programs_max, self.started = self.rng.randint(1, 4), []
 
     async def run(self):
         for _ in range(80):
@@ -57,10 +67,9 @@ class History:
 
     async def start(self):
         style, machine = self.rng.choice(self.styles), self.rng.choice(self.machines)
-        twins = [one for one in self.programs if one.machine == machine and "linux" not in (one.style, style)]
-        if any(one.caller is None for one in twins):
-            return  # No server could tell this start from a restart of that twin.
+        twins = [one for one in self.started if one.machine == machine and "linux" not in (one.style, style)]
         self.programs.append(new := await started(style, self.rng, *machine))
+        self.started.append(new)
         for one in twins:
             one.has_twin = new.has_twin = True
 
@@ -82,9 +91,11 @@ class History:
     async def change(self, program):
         call = self.rng.choice([LOCK, UNLOCK])
         record, first = program.lost or (program.record(*call), None)
+        is_reconnecting = program.caller is None
         reply, program.lost = await program.send(record), None
         if reply[4:] == REFUSAL:
             assert program.has_twin
+            assert is_reconnecting
             assert "may have been executed" in program.proxy.lines[-1]
             self.counts["refused"] += 1
             await self.end(program)
@@ -100,7 +111,8 @@ class History:
             if program.style == "linux" and self.rng.random() < 0.3:  # A further mount shares the connection.
                 await Program(program.proxy, *program.machine[1:]).mount(xid=self.rng.getrandbits(32))
             if self.rng.random() < 0.8:
-                program.disconnect(is_noticed=program.style != "linux" or self.rng.random() < 0.5)
+                is_local = program.style != "linux" and program.address == ADDRESS
+                program.disconnect(is_noticed=is_local or self.rng.random() < 0.5)
 
 
 @pytest.mark.parametrize("seed", [*range(8), *map(long, range(8, 400))])
@@ -144,12 +156,14 @@ def test_one_of_several_simultaneous_clients_gets_the_lock_although_outcomes_are
 
 
 @pytest.mark.parametrize("address", [ADDRESS, REMOTE])
-def test_a_change_that_a_proxy_of_release_0_4_0_has_passed_on_is_not_executed_again(nfs, address):
+@pytest.mark.parametrize("ids", [itertools.count, linux_ids])
+def test_changes_that_a_proxy_of_release_0_4_0_has_passed_on_are_not_executed_again(nfs, address, ids):
     async def scenario():
-        program = Program(proxy := Proxy(nfs), address)
-        reply = nfs.send(record := program.record(*LOCK), address)
+        program = Program(proxy := Proxy(nfs), address, xids=ids(1))
+        records = [program.record(Procedure.MKDIR, TOP, name, changes()) for name in (b"a", b"b")]
+        replies = [nfs.send(record, address) for record in records]
         for _ in range(2):
-            assert await program.send(record) == reply
+            assert [await program.send(record) for record in records] == replies
             assert "may run twice" in proxy.lines.pop()
             await started("linux", random.Random(1), proxy, address)
             proxy.restart()
@@ -166,6 +180,66 @@ def test_a_client_gets_its_lost_reply_after_a_twin_has_started_and_made_the_same
         first.disconnect()
         assert (await (await started("one connection", rng, proxy)).call(*LOCK))[0] == Status.EXIST
         assert await first.send(record) == reply
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize("count", [1, 3])
+def test_all_repeated_changes_are_refused_if_they_may_be_those_of_an_earlier_run(nfs, restarts, is_noticed, count):
+    async def scenario():
+        proxy = Proxy(nfs)
+        for is_last in (False, True):
+            program = await started("one connection", random.Random(1), proxy, REMOTE)
+            records = [program.record(Procedure.MKDIR, TOP, b"%d" % name, changes()) for name in range(count)]
+            await asyncio.gather(*map(program.send, records))
+            program.disconnect(is_noticed or not is_last)
+        if restarts:
+            proxy.restart()
+        assert {reply[4:] for reply in await asyncio.gather(*map(program.send, records))} == {REFUSAL}
+        if count == 1:
+            assert (await program.call(*LOCK))[0] == Status.OK
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("style", STYLES[:3])
+def test_a_repetition_is_answered_if_the_earlier_runs_have_ended_at_other_ids(nfs, restarts, style):
+    async def scenario():
+        proxy = Proxy(nfs)
+        for _ in range(3):
+            program = await started(style, random.Random(1), proxy)
+            reply = await program.send(record := program.record(*LOCK))
+            program.disconnect(is_noticed=not restarts)
+            if restarts:
+                proxy.restart()
+            assert await program.send(record) == reply
+            assert (await program.call(*UNLOCK))[0] == Status.OK
+            program.disconnect()
+
+    asyncio.run(scenario())
+
+
+def test_a_repetition_is_not_taken_for_the_first_call_of_a_twin_that_has_just_mounted(nfs):
+    async def scenario():
+        first = await started("one counter", random.Random(1), proxy := Proxy(nfs))
+        await first.send(record := first.record(*LOCK))
+        first.disconnect()
+        await Program(proxy).mount()
+        assert (await first.send(record))[4:] == REFUSAL
+
+    asyncio.run(scenario())
+
+
+def test_linux_reconnects_without_a_warning(nfs):
+    async def scenario():
+        program = await started("linux", random.Random(1), Proxy(nfs))
+        for call in (LOCK, UNLOCK):
+            await program.call(*call)
+            program.disconnect()
+        assert program.proxy.lines == []
 
     asyncio.run(scenario())
 
