@@ -522,6 +522,7 @@ def _parts(
     config: "Config", options: _Options, monitor: "ProxyMonitor | None", tell: Callable[[str], None]
 ) -> Iterator[tuple[socket.socket | None, socket.socket | None, list[object]]]:
     """Yield the sockets for HTTP and the framed protocol, and the settings of the proxy's other parts."""
+    from replica_manager.protocol.version import LISTING_ENDS_SINCE
     from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings
     from replica_manager.proxy.postgresql.part import PostgresSettings
 
@@ -539,7 +540,9 @@ def _parts(
             allowed = options.nfs.allowed or LOOPBACK_NETWORKS
             is_selective = config.byzantine.execution == "selective"
             # The name has no cell in it, because a mount outlasts the switch to a standby.
-            parts.append(NfsSettings(nfs, options.nfs.key, allowed, is_selective, options.state_dir / "nfs-clients"))
+            memory = options.state_dir / "nfs-clients"
+            ends_listings = config.cell.speak_at_most >= LISTING_ENDS_SINCE
+            parts.append(NfsSettings(nfs, options.nfs.key, allowed, is_selective, memory, ends_listings))
         yield http, framed, parts
 
 

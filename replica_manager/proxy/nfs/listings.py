@@ -51,15 +51,15 @@ def _dropped_bits(width: int) -> int:
     return max(0, 2 * width - _BITS)
 
 
-async def list_directory(call: RpcCall, record: bytes, ask: Ask) -> bytes:
-    """Return the reply to READDIR or READDIRPLUS."""
+async def list_directory(call: RpcCall, record: bytes, ask: Ask, *, adds_end: bool) -> bytes:
+    """Return the reply to READDIR or READDIRPLUS. A listing that already has an end keeps it."""
     try:
         handle, (start, end) = call.arguments.opaque(HANDLE_BYTES_MAX), decode_cookie(call.arguments.uint64())
     except XdrError:
         return await ask(record)
     reply = await ask(record[: call.arguments.offset - 8] + uint64(start) + call.arguments.rest())
     page = _decode_page(reply, is_plus=call.procedure == Procedure.READDIRPLUS)
-    if not page.entries:
+    if not page.entries or (end is None and not adds_end):
         return reply
     if end is None:
         found = page.entries[-1][0] if page.is_last else await _find_end(call, handle, page.entries[-1][0], ask)

@@ -25,6 +25,8 @@ class NfsSettings:
     """Whether the cell has selective execution. A wrong value costs only speed."""
     memory: Path | None = None
     """The path, without a suffix, of the files in which the proxy remembers its clients."""
+    ends_listings: bool = True
+    """False while a client may return to release 0.4.0. Linux takes its BAD_COOKIE for the end of the directory."""
 
 
 class NfsPart(Part):
@@ -39,7 +41,14 @@ class NfsPart(Part):
         self._log, port = context.log, settings.listening.getsockname()[1]
         self._file = file = None if settings.memory is None else MemoryFile(settings.memory, port, context.log)
         clients = None if file is None else Clients(file.identity, file.memory, file.save)
-        relay = Relay(context.port, settings.key, context.log, is_selective=settings.is_selective, clients=clients)
+        relay = Relay(
+            context.port,
+            settings.key,
+            context.log,
+            is_selective=settings.is_selective,
+            clients=clients,
+            ends_listings=settings.ends_listings,
+        )
         self._listener = NfsListener(
             relay, settings.allowed, context.door, context.connections_max, context.on_rejected, time.monotonic
         )

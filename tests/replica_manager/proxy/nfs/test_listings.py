@@ -60,6 +60,19 @@ def test_a_listing_has_the_entries_from_its_beginning(nfs, monkeypatch, seed):
     assert asyncio.run(scenario()) == [b".", b"..", *names]
 
 
+def test_release_0_4_0_can_continue_a_listing_while_a_downgrade_is_possible(nfs):
+    """Its proxy passes each cookie on unchanged."""
+
+    async def first_cookie():
+        (proxy := Proxy(nfs)).relay.ends_listings = False
+        _, results = await Program(proxy).call(Procedure.READDIR, TOP, wide(0), wide(0), 140)
+        return results[2][0][2]
+
+    nfs.create(b"a")
+    entries = nfs.call(Procedure.READDIR, TOP, wide(asyncio.run(first_cookie())), wide(0), 4000)[2]
+    assert [name for _, name, _ in entries] == [b"..", b"a"]
+
+
 def test_a_cookie_is_a_positive_offset_that_keeps_its_position_and_never_lowers_its_end():
     rng = random.Random(1)
     for width in range(1, 57):
