@@ -9,7 +9,7 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, is_provisional, mark_served
+from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, mark_served
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import has_leftovers
 from replica_manager.lab.directories import claim, require_own, require_usable_directory
@@ -37,7 +37,6 @@ from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.state.presence import (
     checked_start,
-    evidence_of_state,
     forget_promotion,
     record_presence,
     recorded_presence,
@@ -225,8 +224,7 @@ def _start(
         discard(plan_fresh(config))
     claim(config)
     if is_new:
-        is_restore = imported is not None and (is_provisional(config) or evidence_of_state(config))
-        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"restore" if is_restore else b"")
+        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"" if imported is None else b"restore")
     if is_new and imported is None:
         forget_promotion(config)
     record_presence(config, report, has_state=True)

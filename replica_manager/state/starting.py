@@ -68,7 +68,8 @@ def decide_start(facts: StartFacts, *, fresh: bool, imports: bool) -> Start:
     command = "spare deploy" if facts.is_on_hosts else "spare cell up"
     give_up = f"if you accept that its data is lost, `{command} --fresh` starts an empty cell"
     if disks is Disks.UNFINISHED_RESTORE:
-        raise StartRefused(f"a restore of cell {name} did not finish", f"repeat `spare restore`; {give_up}")
+        hint = f"repeat `spare restore` or the import; {give_up}"
+        raise StartRefused(f"a restore of cell {name} did not finish", hint)
     if disks is Disks.REMAINS:
         hint = "mount the missing disks, or copy what is left and replace it with `spare restore --fresh`"
         raise StartRefused(f"only a part of the state of cell {name} is left", f"{hint}; {give_up}")

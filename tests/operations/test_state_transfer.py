@@ -139,7 +139,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
 def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     make_cell: Callable[..., LiveCell], source: tuple[LiveCell, Writers], tmp_path: Path
 ) -> None:
-    """Before any client is served; the next start is the birth of the cell again."""
+    """No client is served, and the cell then starts empty only with --fresh."""
     old, _ = source
     exported(old, tmp_path / "shop.state")
     new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS, service="tests.operations.forgetful_service")
@@ -147,7 +147,8 @@ def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     assert code == 1
     assert "of the state that it returned differs from the file" in err
     assert_not_started(new)
-    said = new.ok("cell", "up")
+    assert "did not finish" in new.spare("cell", "up")[2]
+    said = new.ok("cell", "up", "--fresh", "--yes")
     assert "restarting" not in said
 
 

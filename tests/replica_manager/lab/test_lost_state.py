@@ -41,7 +41,10 @@ def test_d5_a_start_without_the_state_is_refused_and_changes_nothing(cell: Cell,
     cell.up()
 
 
-def test_a_failed_restore_does_not_make_the_cell_new(cell: Cell) -> None:
+@pytest.mark.parametrize("is_new_machine", [False, True])
+def test_a_failed_restore_does_not_make_the_cell_new(cell: Cell, is_new_machine: bool) -> None:
+    if is_new_machine:
+        record_file(cell.config).unlink()
     shutil.rmtree(cell.paths.state_dir)
     cell.behaviour["server", 1] = "fail"
     with pytest.raises(ProcessError, match="exited"):
