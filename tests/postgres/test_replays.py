@@ -13,6 +13,7 @@ from tests.tiers import long
 
 pytestmark = pytest.mark.db
 FIRST, CURSOR = "(SELECT n FROM t WHERE id = 1)", "DECLARE c CURSOR FOR SELECT id FROM t"
+SWAPPED = "repeat('a', 3 - length(note))"
 LOCK = "SELECT FROM t WHERE id = {} FOR UPDATE NOWAIT".format
 
 
@@ -52,6 +53,29 @@ def test_a_rebuild_that_writes_another_row_fails_only_its_transaction(replicas, 
     assert sqlstate(other, LOCK(3)) == "55P03"
     run(worker, BUMP(3), "COMMIT")
     assert rows(other, f"SELECT ({ALL}), nextval('s'), (TABLE notes)") == [([1, 0, 1], 2, None)]
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "DO 'BEGIN PERFORM FROM t WHERE id = (SELECT id + 1 FROM t LIMIT 1) FOR UPDATE; END'",
+        long("SELECT FROM t LIMIT 1 FOR KEY SHARE"),
+        long("UPDATE t SET n = n WHERE id = (SELECT id + 1 FROM t LIMIT 1)"),
+    ],
+)
+def test_a_rebuild_that_locks_another_row_fails_its_transaction(replicas, sessions, lock):
+    holder, other = sessions(2)
+    run(holder, "BEGIN", lock)
+    other.execute(BUMP(1))
+    rebuild_all(replicas)
+    assert sqlstate(holder, "COMMIT") == "40001"
+
+
+def test_a_replay_recognizes_a_locked_row_by_its_key(sessions):
+    holder, other = sessions(2)
+    run(holder, "BEGIN", "SELECT FROM t WHERE id = 1 FOR KEY SHARE")
+    other.execute(BUMP(1))
+    run(holder, "ANALYZE notes", "COMMIT")
 
 
 def test_a_transaction_whose_cursor_cannot_be_rebuilt_keeps_its_locks_until_it_is_told(replicas, sessions):
@@ -104,16 +128,27 @@ def test_a_key_share_lock_follows_a_row_without_a_key_through_a_rebuild(replicas
 
 
 @pytest.mark.long
-def test_a_lock_whose_row_cannot_be_followed_fails_only_its_holder(replicas, sessions):
+def test_a_key_share_lock_does_not_pass_to_a_row_that_gets_the_same_contents(replicas, sessions):
+    holder, other = sessions(2)
+    other.execute("INSERT INTO notes VALUES ('a')")
+    run(holder, "BEGIN", "SELECT FROM notes FOR KEY SHARE")
+    run(other, "UPDATE notes SET note = 'b'", "INSERT INTO notes VALUES ('a')")
+    rebuild_all(replicas)
+    assert rows(other, "TABLE notes FOR UPDATE SKIP LOCKED") == [("a",)]
+    holder.execute("COMMIT")
+
+
+@pytest.mark.parametrize(("new", "left"), [long("note || 'a'", ["aa", "aaa"]), (SWAPPED, ["a", "aa"])])
+def test_a_lock_whose_row_cannot_be_followed_fails_only_its_holder(replicas, sessions, new, left):
     holder, worker, other = sessions(3)
     other.execute("INSERT INTO notes VALUES ('a'), ('aa'), ('z')")
     run(holder, "BEGIN", "SELECT FROM notes WHERE note = 'a' FOR KEY SHARE")
     run(worker, "BEGIN", "SELECT FROM notes WHERE note = 'z' FOR UPDATE")
-    other.execute("UPDATE notes SET note = note || 'a' WHERE note < 'z'")
+    other.execute(f"UPDATE notes SET note = {new} WHERE note < 'z'")
     rebuild_all(replicas)
     with pytest.raises(psycopg.errors.SerializationFailure):
         holder.execute("SELECT")
-    assert rows(other, "TABLE notes FOR UPDATE SKIP LOCKED") == [("aa",), ("aaa",)]
+    assert rows(other, "TABLE notes FOR UPDATE SKIP LOCKED") == [(one,) for one in left]
     worker.execute("COMMIT")
 
 

@@ -6,7 +6,7 @@ from exec_wrapper.adapters.sql.postgresql_session import Log, SqlSession
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.rows import Effect, RowCapture, row_records, sequence_records
 from exec_wrapper.stores.sql_records import net_effect
-from exec_wrapper.stores.store import Change
+from exec_wrapper.stores.store import Change, StoreError
 
 
 class SqlRowCapture(RowCapture[SqlSession]):
@@ -23,7 +23,9 @@ class SqlRowCapture(RowCapture[SqlSession]):
         """Check and return the change of the logged rows, and of the sequences that have `moved` since `before`."""
         effects = [(name, *net_effect(*rows)) for name, rows in sorted(log.items())]
         self.accept(effects, before, before_undo)
-        netted = (name for name, gone, _ in effects if len(gone) < len(log[name][0]))
+        netted = (
+            name for name, gone, _ in effects if len(gone) < len(log[name][0]) and len(log[name][1]) + len(gone) > 1
+        )
         keyless = (name for name in netted if not self._session.tables[name].lookup)
         self.netted = pack_fields([pack_fields([b"rows", name.encode()]) for name in keyless])
         forward, backward = self.change_records(effects)
@@ -66,10 +68,29 @@ class SqlRowCapture(RowCapture[SqlSession]):
         with self._connection.errors(), session.transaction(), session.suspended(name for name, *_ in effects):
             session.query("SET LOCAL lock_timeout = %d" % max(1, 1000 * session.limits.redo_wait_s))
             for name, gone, new in sorted(effects, key=lambda effect: session.tables[effect[0]].calls_functions):
+                if self._untraceable(name, records, is_merged=len(updates) > 1):
+                    raise StoreError("an update may have changed a locked row of table %s" % name)
                 is_whole = len(updates) == 1 and [b"rows", name.encode()] not in records
                 session.replace_beside_locks(name, gone, new, is_whole)
                 self._connection.history.add(session.tables[name].oid, False, gone)
                 self._connection.history.add(session.tables[name].oid, True, new)
+
+    def await_untraceable(self, update: bytes) -> None:
+        """Wait for the locks that `repeat` could leave on the wrong rows."""
+        records = [unpack_fields(one) for one in unpack_fields(update)]
+        with self._connection.errors():
+            for name, *_ in _net_effects(records):
+                if places := self._untraceable(name, records, is_merged=False):
+                    self._session.await_rows(name, places)
+
+    def _untraceable(self, name: str, records: List[List[bytes]], is_merged: bool) -> List[str]:
+        """Return the places of the locked rows without a key that may have changed, unseen in the net effect."""
+        if self._session.tables[name].lookup:
+            return []
+        is_netted = [b"rows", name.encode()] in records
+        gone = {row for record in records if record[:2] == [b"delete", name.encode()] for row in record[2:]}
+        locked = self._session.key_shared_rows(name) if gone or is_netted else []
+        return [place for text, place, count in locked if is_netted or (text in gone and (is_merged or count > 1))]
 
     def revert_sequences(self) -> None:
         """Set the sequences back to their values in the replicated state."""

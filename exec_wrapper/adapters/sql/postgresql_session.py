@@ -394,6 +394,25 @@ class SqlSession(Session):
         if new:
             self.insert(name, new)
 
+    def key_shared_rows(self, name: str) -> List[Tuple[bytes, str, int]]:
+        """Return the text, the place and the number of equal rows for each row that is locked only FOR KEY SHARE."""
+        select = "SELECT ctid::text FROM ONLY %s WHERE xmax <> 0 FOR %s SKIP LOCKED"
+        updatable, free = ({one for (one,) in self.query(select % (name, how))} for how in ("NO KEY UPDATE", "UPDATE"))
+        if not (places := sorted(updatable - free)):
+            return []
+        image = self.tables[name].image(self.tables[name].columns)
+        counted = "SELECT %s, t.ctid::text AS place, count(*) OVER (PARTITION BY %s) FROM ONLY %s t" % (
+            image,
+            image,
+            name,
+        )
+        found = self.query("SELECT * FROM (%s) counted WHERE place = ANY (%s)" % (counted, self._literal(places)))
+        return [(text.encode(), place, count) for text, place, count in found]
+
+    def await_rows(self, name: str, places: List[str]) -> None:
+        """Return when no other transaction locks these rows."""
+        self.query("SELECT 1 FROM ONLY %s WHERE ctid = ANY (%s::tid[]) FOR UPDATE" % (name, self._literal(places)))
+
     def _delete_unlocked(self, name: str, rows: List[bytes]) -> List[bytes]:
         """In a table without a key, delete one unlocked row for each text. Return the texts that are left over."""
         image, wanted, places = self.tables[name].image(self.tables[name].columns), Counter(rows), []

@@ -361,6 +361,11 @@ class SqlStore(BaseStore[SqlSession]):
         with self._connection.errors():
             self.schema.note_own_rebuilds()
 
+    def redo_after_locks(self, update: bytes) -> None:
+        """Redo an update of the window. Wait for each transaction that locks a row which it may have changed."""
+        self._rows.await_untraceable(update)
+        self.repeat_rows([update])
+
     # ── staging ──
 
     def stage(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> None:

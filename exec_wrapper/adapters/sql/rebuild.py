@@ -88,14 +88,14 @@ class Rebuild:
                 self._redo(updates[:half])
                 self._redo(updates[half:])
             else:
-                self._redo_by_force(updates)
+                self._redo_by_force(updates[0])
 
-    def _redo_by_force(self, updates: List[bytes]) -> None:
+    def _redo_by_force(self, update: bytes) -> None:
         """Give up only the transactions for which the store has to wait."""
         with self._store.own_session() as session:
             process_id = session.query("SELECT real_pg_backend_pid()")[0][0]
         with ThreadPoolExecutor(1) as thread:
-            redone = thread.submit(self._store.repeat_rows, updates)
+            redone = thread.submit(self._store.redo_after_locks, update)
             try:
                 while not wait([redone], self._store.limits.check_s).done:
                     self._writers.lose(self._store.snapshots.blockers(process_id))

@@ -8,7 +8,7 @@ enum { TABLE_INSERT_SKIP_FSM = 2 };
 /* The beginning of the server's TableAmRoutine, which is the same in PostgreSQL 15 to 17. */
 struct table_methods {
     void *others[19], *index_delete_tuples, *tuple_insert, *tuple_insert_speculative, *tuple_complete_speculative;
-    void *multi_insert, *tuple_delete, *tuple_update;
+    void *multi_insert, *tuple_delete, *tuple_update, *tuple_lock;
 };
 
 static void (*insert_anywhere)(void *relation, void *row, uint32_t command, int options, void *bulk);

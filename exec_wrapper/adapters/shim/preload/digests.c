@@ -1,5 +1,5 @@
-/* Reports a digest of the rows that each statement writes, and of its notifications, so that a replay can be checked.
- * See docs/internals/rules/postgresql.md, T3.
+/* Reports a digest of the rows that each statement writes or locks, and of its notifications, so that a replay can be
+ * checked. See docs/internals/rules/postgresql.md, T3.
  *
  * The digest is the sum of the hashes of new rows minus those of old ones. It thus depends neither on the order in which
  * a replica finds rows, nor on their intermediate versions. It uses their text, because replicas copy that and not their
@@ -7,10 +7,14 @@
  */
 
 enum { TID_OID = 27, SUBXACT_EVENT_START = 0, TM_OK = 0, SMALL_BLOCK_BYTES = 8192 };
-struct subtransaction_start { uint64_t statement, digest; };
+enum { LOCK_OF_QUERY = 1, SYSTEM_COLUMN_COUNT = 7 }; /* TUPLE_LOCK_FLAG_LOCK_UPDATE_IN_PROGRESS; the offset in a set of columns */
+struct subtransaction_start { uint64_t statement, digest; size_t lock_count; };
+struct hashed_row { uint64_t hash; bool is_own; /* The transaction has written this version. */ };
+struct row_lock { uint64_t hash; uint16_t place[4]; };
 
 static struct table_methods plain_heap;
 static uint64_t statement_digest, statement_number;
+static struct { struct row_lock *all; size_t count, capacity; } statement_locks;
 
 static uint64_t hash_value(const char *text, uint64_t seed) {
     return SERVER(uint64_t (*)(const char *, int, uint64_t), "hash_bytes_extended")(text ?: "", text ? strlen(text) + 1 : 0, seed);
@@ -26,9 +30,9 @@ static uint64_t hash_name(const char *name, uint64_t seed) {
 }
 
 /* The row is in `slot`, or else at `place`. REFRESH CONCURRENTLY stores such places, which differ between replicas. */
-static uint64_t hash_row(struct relation *table, void *slot, const void *place) {
+static struct hashed_row hash_row(struct relation *table, void *slot, const void *place, bool prefers_key) {
     static void *memory;
-    if (table->oid < FIRST_AGREED_OID) return 0;
+    if (table->oid < FIRST_AGREED_OID) return (struct hashed_row){0, true};
     if (!memory)
         memory = SERVER(void *(*)(void *, const char *, size_t, size_t, size_t), "AllocSetContextCreateInternal")(
             *SERVER(void **, "TopMemoryContext"), "row digests", 0, SMALL_BLOCK_BYTES, SMALL_BLOCK_BYTES);
@@ -46,7 +50,10 @@ static uint64_t hash_row(struct relation *table, void *slot, const void *place) 
     uint32_t schema = SERVER(uint32_t (*)(uint32_t), "get_rel_namespace")(table->oid);
     uint64_t hash = hash_name(SERVER(char *(*)(uint32_t), "get_namespace_name")(schema), 0);
     hash = hash_name(SERVER(char *(*)(void *), "SPI_getrelname")(table), hash);
+    void *key = prefers_key ? SERVER(void *(*)(void *), "RelationGetIdentityKeyBitmap")(table) : NULL;
+    bool is_own = slot || SERVER(bool (*)(uint32_t), "TransactionIdIsCurrentTransactionId")(*(uint32_t *)row->header);
     for (int column = 1; column <= *(int *)table->columns; column++) {
+        if (key && !SERVER(bool (*)(int, void *), "bms_is_member")(column + SYSTEM_COLUMN_COUNT, key)) continue;
         uint32_t type = SERVER(uint32_t (*)(void *, int), "SPI_gettypeid")(table->columns, column);
         if (!type || type == TID_OID) continue;
         const char *value = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(row, table->columns, column);
@@ -55,27 +62,27 @@ static uint64_t hash_row(struct relation *table, void *slot, const void *place) 
     if (buffer) SERVER(void (*)(int), "ReleaseBuffer")(buffer);
     *current = outer;
     SERVER(void (*)(void *), "MemoryContextReset")(memory);
-    return hash;
+    return (struct hashed_row){hash, is_own};
 }
 
 static void digest_insert(void *table, void *slot, long command, long options, void *bulk) {
     ((__typeof__(&digest_insert))plain_heap.tuple_insert)(table, slot, command, options, bulk);
-    statement_digest += hash_row(table, slot, NULL);
+    statement_digest += hash_row(table, slot, NULL, false).hash;
 }
 
 static void digest_upsert(void *table, void *slot, long token, bool has_succeeded) {
     ((__typeof__(&digest_upsert))plain_heap.tuple_complete_speculative)(table, slot, token, has_succeeded);
-    if (has_succeeded) statement_digest += hash_row(table, slot, NULL);
+    if (has_succeeded) statement_digest += hash_row(table, slot, NULL, false).hash;
 }
 
 static void digest_copy(void *table, void **slots, int count, long command, long options, void *bulk) {
     ((__typeof__(&digest_copy))plain_heap.multi_insert)(table, slots, count, command, options, bulk);
-    for (int at = 0; at < count; at++) statement_digest += hash_row(table, slots[at], NULL);
+    for (int at = 0; at < count; at++) statement_digest += hash_row(table, slots[at], NULL, false).hash;
 }
 
 static int digest_delete(void *table, void *place, long c, long d, long e, long f, long g, long h) {
     int result = ((__typeof__(&digest_delete))plain_heap.tuple_delete)(table, place, c, d, e, f, g, h);
-    if (result == TM_OK) statement_digest -= hash_row(table, NULL, place);
+    if (result == TM_OK) statement_digest -= hash_row(table, NULL, place, false).hash;
     return result;
 }
 
@@ -83,8 +90,40 @@ static int digest_update(void *table, void *place, void *slot, long d, long e, l
     uint16_t former[3];
     memcpy(former, place, sizeof former);
     int result = ((__typeof__(&digest_update))plain_heap.tuple_update)(table, place, slot, d, e, f, g, h, i, j);
-    if (result == TM_OK) statement_digest += hash_row(table, slot, NULL) - hash_row(table, NULL, former);
+    if (result != TM_OK) return result;
+    struct hashed_row old = hash_row(table, NULL, former, false);
+    statement_digest += hash_row(table, slot, NULL, false).hash - old.hash;
+    if (!old.is_own) statement_digest += hash_value("updated", old.hash); /* It is locked even if nothing changes. */
     return result;
+}
+
+/* The locks of foreign keys follow from the written rows. Others may change a row that is locked FOR KEY SHARE. */
+static int digest_lock(void *table, void *place, long c, long d, long e, int mode, long g, uint8_t flags, long i) {
+    int result = ((__typeof__(&digest_lock))plain_heap.tuple_lock)(table, place, c, d, e, mode, g, flags, i);
+    if (result != TM_OK || !(flags & LOCK_OF_QUERY) || SERVER(bool (*)(void), "InNoForceRLSOperation")()) return result;
+    struct hashed_row row = hash_row(table, NULL, place, true);
+    if (row.is_own) return result;
+    struct row_lock lock = {hash_value("locked", row.hash + mode)};
+    memcpy(lock.place, place, sizeof(uint16_t[3]));
+    if (statement_locks.count == statement_locks.capacity) {
+        statement_locks.capacity = 2 * statement_locks.capacity + 1;
+        if (!(statement_locks.all = realloc(statement_locks.all, statement_locks.capacity * sizeof lock))) abort();
+    }
+    statement_locks.all[statement_locks.count++] = lock;
+    return result;
+}
+
+static int compare_row_locks(const void *one, const void *other) { return memcmp(one, other, sizeof(struct row_lock)); }
+
+/* Each lock counts once, because the plan decides how often a subquery takes it. */
+static void add_row_locks(void) {
+    struct row_lock *all = statement_locks.all;
+    if (!all) return;
+    qsort(all, statement_locks.count, sizeof *all, compare_row_locks);
+    for (size_t at = 0; at < statement_locks.count; at++)
+        if (!at || compare_row_locks(&all[at - 1], &all[at])) statement_digest += all[at].hash;
+    free(all);
+    memset(&statement_locks, 0, sizeof statement_locks);
 }
 
 /* What a block with EXCEPTION has written before its error depends on the order of rows. */
@@ -93,14 +132,18 @@ static void undo_digest(int event) {
     static int capacity;
     int level = SERVER(int (*)(void), "GetCurrentTransactionNestLevel")();
     if (level >= capacity && !(starts = realloc(starts, (capacity = 2 * level) * sizeof *starts))) abort();
-    if (event == SUBXACT_EVENT_START) starts[level] = (struct subtransaction_start){statement_number, statement_digest};
-    if (event == SUBXACT_EVENT_ABORT) statement_digest = starts[level].statement == statement_number ? starts[level].digest : 0;
+    if (event == SUBXACT_EVENT_START)
+        starts[level] = (struct subtransaction_start){statement_number, statement_digest, statement_locks.count};
+    if (event != SUBXACT_EVENT_ABORT) return;
+    struct subtransaction_start start = starts[level].statement == statement_number ? starts[level] : (struct subtransaction_start){0};
+    statement_digest = start.digest, statement_locks.count = start.lock_count;
 }
 
 /* Called before the server sends a message. The report precedes CommandComplete or PortalSuspended. */
 static void report_digest(char kind) {
     char report[32];
     if (page->revision < 2 || !strchr("CsEZ", kind)) return;
+    add_row_locks();
     if (statement_digest && strchr("Cs", kind)) put_message('N', report, sprintf(report, "!W%016lx", statement_digest));
     statement_digest = 0, statement_number++;
 }
@@ -114,5 +157,6 @@ static void digest_writes(void) {
     replace_constant(&heap->multi_insert, digest_copy);
     replace_constant(&heap->tuple_delete, digest_delete);
     replace_constant(&heap->tuple_update, digest_update);
+    replace_constant(&heap->tuple_lock, digest_lock);
     SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(undo_digest, NULL);
 }
