@@ -25,7 +25,9 @@ from exec_wrapper.protocol.description import (
 )
 from exec_wrapper.protocol.http_messages import encode_request
 from exec_wrapper.protocol.image_interface import ADAPTER_COMMAND, DUMP_READER_MARK, LIVE_COPIES_MARK, NOTES_LOGGER
+from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.outside_messages import read_status
+from exec_wrapper.protocol.sql.requests import FINISH_UPGRADE
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES, Selection
 from images.catalog import Catalog, Image
 from replica_manager.config.schema import Config
@@ -202,6 +204,8 @@ class Mover:
                 self._tell(f"  {line}")
         self._tell("starting the service with the new state")
         wrapper = instance.start().connect(_START_TIMEOUT_S, part_bytes_max=target.part_bytes_max)
+        if any(store.kind == "sql" for store in self.description.stores):
+            self._finish_upgrade(wrapper)
         hello, now_us = wrapper.hello, time.time_ns() // 1000
         limits = (hello.state_format, target.part_bytes_max)
         writer.begin(StateHead(target.cell, hello.service, *limits, IMPORT_POINT, now_us, service_time_us))
@@ -215,6 +219,12 @@ class Mover:
         instance.kill()
         writer.finish(self._require_loads)
         return writer.content_digest.hex()
+
+    def _finish_upgrade(self, wrapper: WrapperClient) -> None:
+        """All replicas will have this image, so a served database need not answer as an older release does."""
+        reply = wrapper.execute(OperatorRequest(COMMAND, FINISH_UPGRADE).encode()).reply
+        if not reply.startswith(b"HTTP/1.1 200 "):
+            self._tell("warning: the database still answers as an older release does; the proxy logs what to do")
 
     def _require_loads(self, path: Path) -> None:
         self._tell("loading the state file into a fresh instance")

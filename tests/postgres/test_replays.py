@@ -8,6 +8,7 @@ from tests.postgres.conftest import rows, sqlstate, value
 from tests.postgres.test_concurrency import ALL, BUMP, await_lock_wait
 from tests.postgres.test_concurrency import sessions as sessions
 from tests.postgres.test_concurrency import threads as threads
+from tests.postgres.test_revisions import command
 from tests.postgres.test_waiting import run
 from tests.tiers import long
 
@@ -87,6 +88,20 @@ def test_a_transaction_whose_cursor_cannot_be_rebuilt_keeps_its_locks_until_it_i
     assert sqlstate(other, LOCK(3)) == "55P03"
     assert sqlstate(batch, "COMMIT") == "40001"
     other.execute(BUMP(3))
+
+
+@pytest.mark.parametrize("writer", ["proxy", long("command")])
+@pytest.mark.parametrize("place", ["pin", long("stored pin"), long("turn"), "round"])
+def test_a_cursor_never_returns_rows_that_were_committed_past_its_proxy(replicas, db, sessions, place, writer):
+    batch, neighbor = sessions(2, concurrent_writers=place == "round")
+    elsewhere = db.execute if writer == "proxy" else lambda text: command(replicas, "psql", text)
+    run(batch, "BEGIN", BUMP(1) if place == "turn" else "SELECT", CURSOR)
+    elsewhere("DELETE FROM t WHERE false")
+    batch.execute("MOVE 0 c")
+    elsewhere("DELETE FROM t WHERE id = 3")
+    if place == "stored pin":
+        neighbor.execute(BUMP(2))
+    assert sqlstate(batch, "FETCH ALL c") == "40001"
 
 
 def test_waits_and_timeouts_disturb_no_cursor(sessions, threads):

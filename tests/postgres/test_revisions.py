@@ -2,9 +2,9 @@
 
 import pytest
 
-from exec_wrapper.adapters.sql.adapter import FINISH_UPGRADE
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
 from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql.requests import FINISH_UPGRADE
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import message
 from replica_manager.proxy.postgresql.payloads import Signer
@@ -45,3 +45,14 @@ def test_replies_change_only_when_the_upgrade_is_finished(replicas):
     replicas.do(replicas.rotate)
     assert observe(replicas) == (2, True)
     assert b"reach no listener" in command(replicas, "psql", "NOTIFY jobs")
+
+
+def test_the_proxy_warns_of_an_unfinished_upgrade(replicas):
+    warnings = []
+    port = replicas.add_front(warn=warnings.append)
+    replicas.connect(port=port).close()
+    assert not warnings
+    ask(replicas, requests.UNSTAGE, requests.REVISION_KEY)
+    for _ in range(2):
+        replicas.connect(port=port).close()
+    assert [FINISH_UPGRADE in one for one in warnings] == [True]

@@ -43,7 +43,6 @@ _NOT_THE_FRONT = http.error_reply(
     403, "refused", "Only `spare proxy --postgres-listen` with this site's front_key is served."
 )
 _HELD = http.error_reply(503, "busy", "A large transaction is committing. Nothing was changed; try again.")
-FINISH_UPGRADE = "finish-upgrade"
 _UPGRADED = http.HttpReply(
     200,
     b"OK",
@@ -103,7 +102,7 @@ class SqlAdapter:
         if request.startswith(PREFIX) and not self._store.staging.hold:
             self._settle()
             wanted = decode_operator_request(request)
-            if wanted is not None and wanted[:2] == (COMMAND, FINISH_UPGRADE):
+            if wanted is not None and wanted[:2] == (COMMAND, requests.FINISH_UPGRADE):
                 return self._finish_upgrade(context)
             return self._runner.execute(request, context)
         decoded = self._decode(request)

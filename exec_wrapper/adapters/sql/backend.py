@@ -413,6 +413,7 @@ class Backend:
             return
         if kind in (ToClient.COMMAND_COMPLETE, ToClient.COPY_DONE, ToClient.PORTAL_SUSPENDED):
             result.end_rows(text, self._statement_index, self._description)
+            result.has_suspended |= kind == ToClient.PORTAL_SUSPENDED
             self._statement_index += sent == ToServer.QUERY and kind == ToClient.COMMAND_COMPLETE
         elif kind in (ToClient.ROW_DESCRIPTION, ToClient.NO_DATA):
             self._description = whole[HEAD.size :]

@@ -91,7 +91,10 @@ _TAKE_LOG = """
     WITH fits AS (SELECT coalesce(sum(octet_length(image) + 32), 0) <= $2 FROM spare_capture.changed_rows WHERE {new}),
     taken AS (DELETE FROM spare_capture.changed_rows WHERE (TABLE fits) AND {new} RETURNING relation, is_new, image),
     kept AS (INSERT INTO spare_capture.history SELECT $1::bigint, * FROM taken WHERE $1 > 0)
-    SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), pg_current_snapshot()::text FROM taken
+    SELECT (TABLE fits), array_agg(ARRAY[relation::text, is_new::text, image]), pg_current_snapshot()::text,
+        CASE WHEN $5::bigint > 0 AND bool_or(relation <> 'spare_capture.staged'::regclass)
+        THEN setval('spare_capture.result', $5) END
+    FROM taken
 """.format(new="(writer >= $3 OR writer = ANY ($4))")
 # A database of release 0.3.0 is only read before it is rebuilt, so it needs no index.
 _ADD_WRITER = """
@@ -332,10 +335,13 @@ class SqlSession(Session):
         select = "SELECT array_remove(ARRAY[oid, reltoastrelid], 0::oid) FROM pg_class WHERE oid = $1"
         return list(self.look_up(select, self.tables[name].oid)[0][0])
 
-    def take_log(self, mark: int, bytes_max: int) -> Optional[Log]:
-        """Like `History.take_log`. A log that exceeds the limit is left as it is."""
+    def take_log(self, mark: int, bytes_max: int, result: int = 0) -> Optional[Log]:
+        """Like `History.take_log`. A log that exceeds the limit is left as it is.
+
+        If it has rows of clients, `RESULT` is set to `result`, unless that is 0. This saves each commit a query.
+        """
         end, running = self._taken_until
-        fits, taken, snapshot = self.look_up(_TAKE_LOG, mark, bytes_max, end, "{%s}" % running)[0]
+        fits, taken, snapshot, _ = self.look_up(_TAKE_LOG, mark, bytes_max, end, "{%s}" % running, result)[0]
         if not fits:
             return None
         self._taken_until = snapshot.split(":")[1:]

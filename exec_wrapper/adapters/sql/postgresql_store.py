@@ -40,13 +40,13 @@ from exec_wrapper.adapters.sql.postgresql_large_changes import LargeChanges
 from exec_wrapper.adapters.sql.postgresql_outline import Outline
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture, merge_updates
 from exec_wrapper.adapters.sql.postgresql_schema import Schema, definition_records, emptying_records, merge_additions
-from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, SqlSession
+from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, RESULT, STAGED, Log, SqlSession
 from exec_wrapper.adapters.sql.postgresql_snapshots import Snapshots
 from exec_wrapper.adapters.sql.postgresql_staging import NEVER_ABANDONED_US, Staging
 from exec_wrapper.adapters.sql.postgresql_window import Part
 from exec_wrapper.adapters.sql.server import read_secret
 from exec_wrapper.adapters.sql.unvoted import Unvoted
-from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, REVISION, REVISION_KEY
+from exec_wrapper.protocol.sql.requests import HOLD, NO_PIN, PART_BYTES, REVISION, REVISION_KEY
 from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
@@ -67,6 +67,10 @@ SCHEMA_CHANGE_BYTES = 32 << 10
 def make_store(name: str, options: Mapping[str, Any]) -> "SqlStore":
     """Return the store that `server.sql_server` describes."""
     return SqlStore(name, options)
+
+
+_ONE_COMMIT = 2**32
+"""From revision 2, the upper half of the sequence `RESULT` counts the commits."""
 
 
 class SqlStore(BaseStore[SqlSession]):
@@ -272,7 +276,7 @@ class SqlStore(BaseStore[SqlSession]):
                 unsorted = list(self._large_changes.unsorted_views(difference, orders))
                 unwatched.update(session.tables[name].oid for name in unsorted)
             has_only_rows = difference.is_empty and not unwatched
-            log = session.take_log(self._history.number, self.limits.part_bytes) if has_only_rows else None
+            log = self._take_log(has_only_rows)
             values, self._included = {**self._included, **session.sequences(names)}, {}
             moved = sorted(name for name, value in values.items() if before.get(name) != value)
             self._rows.sequences = values if used is None else {**kept, **values} if moved else kept
@@ -294,6 +298,25 @@ class SqlStore(BaseStore[SqlSession]):
             session.maintain()
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
+    def _take_log(self, has_only_rows: bool) -> Optional[Log]:
+        """Also count the commit, if it has changed rows or definitions."""
+        session, result = self._session, 0
+        if self.staging.revision > 1:
+            result = (_number(self._included.get(RESULT) or self._rows.sequences[RESULT]) + _ONE_COMMIT) % 2**63 or 1
+        log = session.take_log(self._history.number, self.limits.part_bytes, result) if has_only_rows else None
+        if result and (log is None or log.keys() - {STAGED}):
+            self._included = {RESULT: "%d,true" % result}
+            if log is None:
+                session.set_sequence(RESULT, self._included[RESULT])
+        return log
+
+    def commits(self, pin: bytes = NO_PIN) -> int:
+        """Return the fact `commits` for the state of a pin, or for the latest. At revision 1, it is 0."""
+        if self.staging.revision < 2:
+            return 0
+        pinned = pin != NO_PIN and self.window.head.commits.get(pin.hex())
+        return pinned or 1 + _number(self._rows.sequences[RESULT]) // _ONE_COMMIT
+
     def return_cached_values(
         self, take: Callable[[List[int]], Dict[str, int]], used: Optional[List[int]]
     ) -> Dict[str, int]:
@@ -311,6 +334,8 @@ class SqlStore(BaseStore[SqlSession]):
         If replicas differ on that result, the request is void and can be repeated, instead of being disputed.
         """
         value = "%d,true" % (1 + int.from_bytes(digest[:7], "big"))
+        if commits := self.commits():
+            value = "%d,true" % ((commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], "big") or 1))
         with self._connection.errors():
             self._session.set_sequence(RESULT, value)
         self._included = {RESULT: value}
@@ -352,8 +377,8 @@ class SqlStore(BaseStore[SqlSession]):
 
     def set_pins(self, pins: List[str], timestamp_us: int) -> None:
         """Prepare the change after which the window has these pins. A new one names the present state."""
-        _, writers, base = self.window.head
-        self._prepared = self.window.advance(Part(), pins, writers, base, timestamp_us)
+        _, writers, base, _ = self.window.head
+        self._prepared = self.window.advance(Part(), pins, writers, base, timestamp_us, self.commits())
 
     def repeat_rows(self, updates: List[bytes], is_backward: bool = False, is_beside_locks: bool = False) -> None:
         """Undo or redo consecutive updates of the window. The caller must return to the replicated state."""
@@ -464,3 +489,7 @@ class SqlStore(BaseStore[SqlSession]):
             self.ahead = update
         else:
             self._prepared, self.ahead = Change(update.read(0, update.size), None), None
+
+
+def _number(sequence_value: str) -> int:
+    return int(sequence_value.partition(",")[0])

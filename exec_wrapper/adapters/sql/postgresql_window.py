@@ -42,6 +42,8 @@ class Head(NamedTuple):
     writers: Dict[str, int] = {}
     base: str = NO_BASE.hex()
     """The name of the last ordered round, if there are writers."""
+    commits: Dict[str, int] = {}
+    """From revision 2: `SqlStore.commits` for each pin."""
 
     @property
     def starts(self) -> List[int]:
@@ -92,13 +94,17 @@ class Window:
         start, end, head = self._extent
         return start < min(head.starts, default=end)
 
-    def advance(self, part: Part, pins: Iterable[str], writers: Iterable[str], base: str, timestamp_us: int) -> Change:
+    def advance(
+        self, part: Part, pins: Iterable[str], writers: Iterable[str], base: str, timestamp_us: int, commits: int = 0
+    ) -> Change:
         """Add a part if these pins or writers need it, remove parts that they do not need, and return that change."""
         start, end, old = self._extent
         if start == end:  # Unused keys spare the index the rows that a vacuum cannot remove yet.
             start = end = timestamp_us
         places = {key: old.writers.get(key, end) for key in writers}
         head = Head({pin: old.pins.get(pin, end) for pin in pins}, places, base if places else NO_BASE.hex())
+        if commits or old.commits:
+            head = head._replace(commits={pin: old.commits.get(pin, commits) for pin in head.pins})
         kept_from = min([*head.starts, end, start + self._connection.session.limits.removed_bytes_max])
         is_needed = head.starts or (kept_from < end and head != old)
         if not is_needed and start == end:
@@ -140,7 +146,8 @@ class Window:
 
 
 def _encode(head: Head, part: Part) -> str:
-    return (b64encode(json.dumps(head, sort_keys=True).encode()) + b"." + pack_part(pack_fields(list(part)))).decode()
+    text = json.dumps(head if head.commits else head[:-1], sort_keys=True)
+    return (b64encode(text.encode()) + b"." + pack_part(pack_fields(list(part)))).decode()
 
 
 def _row(start: int, data: str) -> bytes:

@@ -58,7 +58,7 @@ class Result:
         self.done_count = 0
         self.ends: List[int] = []
         """The size of the output at each ReadyForQuery."""
-        self.may_depend_on_order = False
+        self.may_depend_on_order = self.has_suspended = False
         self._order, self._local_columns, self._has_turn = (
             row_order.OrderReports(limits.sorted_bytes_max),
             local_columns,

@@ -38,7 +38,7 @@ class Transaction:
         """Whether a cursor may be open on a sequence, which it reads only when it is fetched."""
         self.may_have_read_sequence = False
         """In the latest step."""
-        self._store = store
+        self._store, self._commits = store, 0
         self._result: Optional[Result] = None
         self._timed_since_s = 0.0
         """When the running request has first seen a `transaction_timeout`."""
@@ -59,6 +59,7 @@ class Transaction:
         lane, end = backend.lane, request.staged_bytes + len(request.tail)
         messages = wire.read_messages(chain(staged, [request.tail[max(start - request.staged_bytes, 0) :]]))
         reserves, self._timed_since_s, digests = options_of(request.session).reserves, 0, [b""]
+        self._commits = self._commits_for(request)
 
         def check() -> None:
             if backend.interruption:
@@ -101,6 +102,14 @@ class Transaction:
         backend.on_wait = lambda: watch(backend)
         lane.sql.is_probe, lane.sql.reads_latest, lane.sql.forbids_commit = False, False, request.action != COMMIT
         return self._result
+
+    def _commits_for(self, request: Request) -> int:
+        """No digest covers the unread rows of a cursor, so its state must still be the same (T3)."""
+        may_keep_cursor = request.has_turn or request.pin not in (requests.NO_PIN, requests.LATEST)
+        commits = self._store.commits(request.pin) if may_keep_cursor else 0
+        if request.commits not in (0, commits):
+            raise CONFLICT()
+        return commits
 
     def _has_changed(self, last: Result, digest: bytes) -> bool:
         """A pin covers no sequence, and a replica that has kept the transaction would not notice that one has moved."""
@@ -157,6 +166,8 @@ class Transaction:
             result.facts.update(has_locks=bool(fields.first_lock), has_cursors=bool(had_cursors or fields.cursor_count))
         if backend.revision >= 2 and result.status == requests.IN_BLOCK and had_cursors and not fields.cursor_count:
             result.facts["has_closed"] = True
+        if self._commits and result.status != IDLE and (fields.cursor_count or result.has_suspended):
+            result.facts["commits"] = self._commits
         if result.open_cursors and result.status == requests.IN_BLOCK:
             result.facts["portals"] = sorted(result.open_cursors)
         if options.role and (is_probe or result.status != IDLE or fields.effects & SqlFields.CHANGED_SESSION):

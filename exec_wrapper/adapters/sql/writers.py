@@ -84,6 +84,8 @@ class Writers:
         records, steps = rounds.split_round(request)
         self._deadline_s = time.monotonic() + self._timeout_s
         for record in rounds.read_steps(records[len(self._records) :]):
+            if record.commits not in (0, self._store.commits()):
+                raise Repeat(requests.STALE)  # Another proxy or a command may have changed the rows of its cursor.
             self._repeat(record)
         self._records, self._latest = records, None
         if self._lost and self._store.staging.revision < 2:

@@ -29,6 +29,8 @@ WINDOW = bytes(7) + b"\1"
 REVISION, REVISION_KEY = 2, bytes(7) + b"\2"
 """The latest revision of the replies, and the key under which a state has its own. A state without one has revision 1,
 and is answered as release 0.4.0 does, so that images of both kinds can vote together."""
+FINISH_UPGRADE = "finish-upgrade"
+"""The built-in management command that gives a state the latest revision."""
 NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
 """In place of a pin: the read has only one request; each step reads the latest state."""
 NEVER = 2**64 - 1
@@ -88,6 +90,7 @@ _REPLY = struct.Struct(">c16sI")
 _SHARING = struct.Struct(">B8sQ")
 _VERSION, _SHARING_VERSION = b"\1", b"\2"
 """Images of release 0.3.0 know only the first, which lacks the fields of `_SHARING`."""
+_CURSOR_VERSION, _CURSOR = b"\3", struct.Struct(_SHARING.format + "I")
 _encode_facts = json.JSONEncoder(sort_keys=True).encode
 
 OPTIONS = "_pq_.spare"
@@ -151,6 +154,8 @@ class Request(NamedTuple):
     """A transaction that only reads uses this pin if the window has it, and otherwise the latest state."""
     pinned_bytes: int = NEVER
     """The steps from this offset on were executed while the window had the pin."""
+    commits: int = 0
+    """The fact `commits` of the step that has opened a cursor. Unless it is 0, another state gives 40001."""
 
     @property
     def must_be_ordered(self) -> bool:
@@ -159,7 +164,9 @@ class Request(NamedTuple):
 
     def encode(self, secret: bytes) -> bytes:
         """Return the payload, authenticated with the proxy's key."""
-        version = _SHARING_VERSION + _SHARING.pack(*self[-3:]) if self.sharing else _VERSION
+        version = _SHARING_VERSION + _SHARING.pack(*self[-4:-1]) if self.sharing else _VERSION
+        if self.commits:
+            version = _CURSOR_VERSION + _CURSOR.pack(*self[-4:])
         body = version + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
         head = b"%sHTTP/1.1\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (prefix, len(body) + DIGEST_BYTES)
@@ -171,13 +178,14 @@ def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]
     start = payload.find(b"\r\n\r\n") + 4 + DIGEST_BYTES
     given, body = payload[start - DIGEST_BYTES : start], payload[start:]
     is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
-    version_bytes = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size}.get(body[:1])
+    version_bytes = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _CURSOR_VERSION: 1 + _CURSOR.size}.get(body[:1])
     if not is_authentic or version_bytes is None or len(body) < version_bytes + _REQUEST.size:
         return None
     *fields, session_bytes = _REQUEST.unpack_from(body, version_bytes)
     end = version_bytes + _REQUEST.size + session_bytes
     sharing = _SHARING.unpack_from(body, 1) if version_bytes > 1 else (EXCLUSIVE, NO_PIN, NEVER)
-    return Request._make([*fields, body[end - session_bytes : end], body[end:], *sharing])
+    commits = _CURSOR.unpack_from(body, 1)[-1] if body[:1] == _CURSOR_VERSION else 0
+    return Request._make([*fields, body[end - session_bytes : end], body[end:], *sharing, commits])
 
 
 def prologue(step: bytes) -> bytes:
@@ -205,6 +213,7 @@ class Reply(NamedTuple):
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
     has_cursors a cursor was open before or after the step; at revision 1, not for a writer with the turn
     has_closed  the step has closed the last cursor
+    commits     if a cursor or a portal may be open: a number that each commit changes, whoever has sent it
     portals     the names of the open cursors
     has_read    the step has used a table, in a transaction that only reads
     tables      the table locks of such a step, if its context asks for them; see `tables`

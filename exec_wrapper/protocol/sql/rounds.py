@@ -12,6 +12,7 @@ WRITERS_MAX = 20
 NO_BASE = bytes(8)
 EXECUTED = (requests.IDLE, requests.IN_BLOCK, requests.ABORTED)
 """With any other status, a step has had no effect."""
+_COMMITS = b"\xff" * 4
 _STEP = struct.Struct(">8s8s????16sIII")
 
 
@@ -21,7 +22,7 @@ class RoundStep(NamedTuple):
     key: bytes
     """Names the transaction."""
     attempt: bytes
-    """Names this execution, for `CANCEL`."""
+    """Names this execution, for `CANCEL`. A record may have `commits` here."""
     may_commit: bool = False
     only_commits: bool = False
     is_bare: bool = False
@@ -41,7 +42,14 @@ class RoundStep(NamedTuple):
 
     def record(self, reply: Reply) -> bytes:
         """Return the encoded record of the step."""
-        return RoundStep(*self[:6], reply.digest, self.session, self.data, reply.facts.get("drawn", ())).encode()
+        attempt = _COMMITS + reply.facts["commits"].to_bytes(4, "big") if "commits" in reply.facts else self.attempt
+        drawn = reply.facts.get("drawn", ())
+        return RoundStep(self.key, attempt, *self[2:6], reply.digest, self.session, self.data, drawn).encode()
+
+    @property
+    def commits(self) -> int:
+        """For a record: this fact of its reply, or 0."""
+        return int.from_bytes(self.attempt[len(_COMMITS) :], "big") if self.attempt.startswith(_COMMITS) else 0
 
 
 def read_steps(data: bytes) -> Iterator[RoundStep]:

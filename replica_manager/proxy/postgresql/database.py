@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from contextvars import ContextVar
 
@@ -26,6 +26,15 @@ from replica_manager.proxy.postgresql.waiter import NO_CLIENT
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 
 _BUFFER_BYTES = 1 << 16
+_WARNING_INTERVAL_S = 3600
+_OUTDATED = (
+    "warning: the cell's image or database is of release 0.4.0 or earlier, so concurrent transactions can lose locks "
+    "or get wrong results without an error. Run `spare image build .` and "
+)
+_AFTER_0_3 = "`spare service upgrade`."
+_AFTER_0_4 = (
+    "`spare image roll` if the image is old. Then run `spare service run finish-upgrade`, and restart the proxy."
+)
 _login = ContextVar("login", default=(0, 1))
 """The OID of the role whose password the task of a connection has checked, and the revision of the cell's state."""
 
@@ -41,8 +50,10 @@ class Database:
         concurrent_writers: bool = False,
         readers_keep_turn: bool = False,
         limits: Limits = DEFAULT_LIMITS,
+        warn: Callable[[str], None] = lambda _line: None,
     ) -> None:
-        """A transaction whose client is idle for `idle_s` lets waiting ones go first."""
+        """A transaction whose client is idle for `idle_s` lets waiting ones go first. `warn` gets a log line."""
+        self._warn, self._next_warning_s = warn, 0.0
         cell = self._cell = Cell(port, key, limits)
         self._turn, self._pins, locks = Turn(cell.is_answering, limits), Pins(cell), AdvisoryLocks()
         tables = TableLocks()
@@ -87,6 +98,13 @@ class Database:
         self._schemas.update(reply.facts["schemas"])
         self._has_foreign_pins = "has_pins" in reply.facts and not self._pins.has_stored
         _login.set((reply.facts.get("role", 0), reply.facts.get("revision", 1)))
+        if (
+            reply.output
+            and "revision" not in reply.facts
+            and (now_s := asyncio.get_running_loop().time()) >= self._next_warning_s
+        ):
+            self._next_warning_s = now_s + _WARNING_INTERVAL_S
+            self._warn(_OUTDATED + (_AFTER_0_4 if "role" in reply.facts else _AFTER_0_3))
         return reply.output.decode() or None
 
     def cancel(self, key: bytes) -> None:

@@ -27,7 +27,12 @@ class PostgresPart(Part):
 
         self._port = context.port
         self._database = Database(
-            context.port, settings.key, settings.idle_s, settings.concurrent_writers, settings.readers_keep_turn
+            context.port,
+            settings.key,
+            settings.idle_s,
+            settings.concurrent_writers,
+            settings.readers_keep_turn,
+            warn=lambda line: context.log("postgres-outdated", line),
         )
         self._listener = PostgresListener(
             self._database, settings.key, context.door.certificate, context.connections_max, context.on_rejected

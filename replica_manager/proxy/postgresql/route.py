@@ -150,7 +150,9 @@ class Route:
         raise SqlError("0A000", "COPY FROM or a large statement cannot read sessions, channels or sizes")
 
     async def _request(self, action: bytes, *, has_turn: bool = False) -> Request:
-        return await self._own.request(action, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
+        request = await self._own.request(action, has_turn=has_turn, reorders=self._demand.reorders and has_turn)
+        commits = self._own.expected_commits(self._step, only_ends=self._demand.only_ends)
+        return request._replace(commits=commits) if commits else request
 
     # ── table locks (C11) ──
 

@@ -74,6 +74,7 @@ class Transaction:
         """How long its client has been idle while others were waiting, or after they had passed it."""
         self.is_retry = False
         """The session has had a conflict, and the replicas have ended no transaction of it since."""
+        self._commits_at_cursor = 0
         self._retries_with_turn = False
         self._writing_forms: list[int] = []
         self._rolled_back: asyncio.Event | None = None
@@ -168,6 +169,8 @@ class Transaction:
         """Take the reply to a step that leaves the transaction open."""
         writes = self.transcript.writes
         self.known.record(step, reply, has_written=writes)
+        if self.known.cursors_at is None or not (self.known.has_cursors or step.needs_unnamed_portal):
+            self._commits_at_cursor = reply.facts.get("commits", 0)
         self.known.note_unchecked(
             step,
             self._commit_count,
@@ -185,6 +188,11 @@ class Transaction:
         if not self.known.can_replay(step, self._commit_count, only_ends=only_ends):
             self._retries_with_turn = self.transcript.round_bytes > 0
             raise CONFLICT()
+
+    def expected_commits(self, step: Step, *, only_ends: bool) -> int:
+        """Return `Request.commits`. Only the replicas know of the commits of commands and of other proxies."""
+        allows_commit = self.known.can_replay(step, self._commit_count + 1, only_ends=only_ends)
+        return 0 if allows_commit else self._commits_at_cursor
 
     def drop_queries(self) -> bool:
         """If it has only read at READ COMMITTED, drop its plain queries and any unanswered step (T3)."""
