@@ -354,11 +354,13 @@ class Backend:
 
     def _receive(self) -> None:
         unread, start, kind = self._unread, 0, b""
-        with suppress(BlockingIOError):
+        try:
             if not (data := self._socket.recv(_BUFFER_BYTES)):
                 self._awaited.clear()
                 raise ConnectionResetError("PostgreSQL has closed the connection")
             unread += data
+        except BlockingIOError:
+            pass
         # What follows a CopyInResponse belongs to the next step, however early it arrives.
         while start + HEAD.size <= len(unread) and kind != ToClient.COPY_IN_RESPONSE:
             kind, length = HEAD.unpack_from(unread, start)

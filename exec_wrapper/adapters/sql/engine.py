@@ -52,7 +52,7 @@ class Engine:
 
     def has_result(self, request: Request) -> bool:
         """Return whether `run` would execute nothing."""
-        return self._latest is not None and self._latest[0] == request._replace(page=0, part=0)
+        return self._latest is not None and self._latest[0] == _whole(request)
 
     def run(self, request: Request, is_alone: bool, timestamp_us: int = 0, detach: Detach = None) -> Result:
         """Execute the last step of a request. If that ends a `COMMIT`, the store has prepared the change.
@@ -66,7 +66,7 @@ class Engine:
         with self._writing():
             try:
                 if self._latest is None or not self.has_result(request):
-                    self._latest = request._replace(page=0, part=0), self._continue(request, timestamp_us)
+                    self._latest = _whole(request), self._continue(request, timestamp_us)
                 return self._latest[1]
             except BaseException:
                 self.roll_back()
@@ -300,3 +300,7 @@ class Engine:
         self._readers.note_commit()
         if (last := last or take(moved)) or moved:
             result.facts["sequences"] = last
+
+
+def _whole(request: Request) -> Request:
+    return request._replace(page=0, part=0) if request.page or request.part else request

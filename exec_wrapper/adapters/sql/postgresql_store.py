@@ -17,6 +17,7 @@ The store decides which change is prepared or ahead. Its parts do the work: `Sql
 
 from collections import Counter
 from contextlib import contextmanager
+from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 from typing import (
@@ -491,5 +492,6 @@ class SqlStore(BaseStore[SqlSession]):
             self._prepared, self.ahead = Change(update.read(0, update.size), None), None
 
 
+@lru_cache(1)
 def _number(sequence_value: str) -> int:
     return int(sequence_value.partition(",")[0])

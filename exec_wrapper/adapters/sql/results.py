@@ -83,10 +83,9 @@ class Result:
 
     def reply(self, page: int) -> Reply:
         """Return one page."""
-        if (
-            self.facts
-            and sum(len(str(self.facts.get(name))) for name in ("setup", "locks")) > self._limits.session_bytes_max
-        ):
+        if ("setup" in self.facts or "locks" in self.facts) and sum(
+            len(str(self.facts.get(name))) for name in ("setup", "locks")
+        ) > self._limits.session_bytes_max:
             raise SESSION_TOO_LARGE()
         if self.output.size > self._limits.page_bytes:
             self._require_turn()

@@ -191,6 +191,8 @@ class Transaction:
 
     def expected_commits(self, step: Step, *, only_ends: bool) -> int:
         """Return `Request.commits`. Only the replicas know of the commits of commands and of other proxies."""
+        if not self._commits_at_cursor:
+            return 0
         allows_commit = self.known.can_replay(step, self._commit_count + 1, only_ends=only_ends)
         return 0 if allows_commit else self._commits_at_cursor
 

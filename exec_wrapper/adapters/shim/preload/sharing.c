@@ -145,7 +145,7 @@ struct hash_table { void *methods[6]; struct memory_context *memory; char *name;
  * since DISCARD SEQUENCES. It is not exported, and directly precedes the label of its memory context. */
 static void report_sequences(void) {
     struct memory_context *memory = (*SERVER(struct memory_context **, "TopMemoryContext"))->child;
-    while (memory && strcmp(memory->label ?: "", "Sequence values")) memory = memory->next;
+    while (memory && (!memory->label || *memory->label != 'S' || strcmp(memory->label, "Sequence values"))) memory = memory->next;
     if (!memory) return;
     struct hash_table *table = (struct hash_table *)memory->label - 1;
     if (table->memory != memory || table->name != memory->label) {

@@ -38,8 +38,9 @@ static char table_duty(void) {
     }
     step_tables.generation = page->generation, step_tables.duty = step_tables.others.count = step_tables.reported.count = 0;
     off_t at = strlen(TABLES_KEY) + 1;
-    if (pread(file, text, at, 0) != at || memcmp(text, TABLES_KEY, at - 1)) return 0;
+    if (pread(file, text, at + 1, 0) <= at || memcmp(text, TABLES_KEY, at - 1)) return 0;
     step_tables.duty = text[at - 1];
+    if (text[at] != ' ') return step_tables.duty;
     for (ssize_t size; (size = pread(file, text, 32, at)) > 0 && *text == ' ';) {
         uint32_t table = 0;
         char *next = text + 1;
