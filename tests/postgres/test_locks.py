@@ -82,6 +82,22 @@ def test_a_table_lock_excludes_what_conflicts_however_it_reaches_the_table(pair)
 
 
 @long
+@pytest.mark.parametrize(("mode", "start"), [("ACCESS EXCLUSIVE", "PERFORM FROM"), ("SHARE", "DELETE FROM")])
+def test_a_wait_for_a_partition_does_not_depend_on_cached_plans(pair, replicas, mode, start):
+    holder, other = pair(0.05)
+    holder.execute(f"""
+        CREATE TABLE second PARTITION OF whole FOR VALUES IN (2);
+        CREATE FUNCTION visit(x int) RETURNS void LANGUAGE plpgsql AS 'BEGIN {start} whole WHERE id = x; END'""")
+    assert not ask(holder, "BEGIN", f"LOCK part IN {mode} MODE")
+    assert not ask(other, "ANALYZE u", "INSERT INTO whole VALUES (2)", "DELETE FROM second")
+    for plan in ("custom", "generic"):
+        assert waits(other, f"SET plan_cache_mode = force_{plan}_plan; SELECT visit(2)")
+        replicas.do(replicas.rotate)
+    assert not ask(holder, "COMMIT")
+    assert not ask(other, "SELECT visit(2)")
+
+
+@long
 def test_the_modes_conflict_as_in_postgresql(pair, request):
     def conflicts(holder, other):
         for held in MODES:

@@ -108,10 +108,27 @@ static void take_table_lock(uint32_t table, int mode, bool is_nowait, bool is_re
 }
 
 /* PostgreSQL 17 has moved two pointers to the front of a RangeTblEntry. */
-static uint32_t table_of_entry(const void *entry) {
+struct entry_table { uint32_t table, flags; int mode; };
+static const struct entry_table *entry_table(const void *entry) {
     static int index;
     if (!index) index = EXPORTED("TransamVariables") ? 7 : 2;
-    return ((const uint32_t *)entry)[index];
+    return (const void *)((const uint32_t *)entry + index);
+}
+
+static uint32_t table_of_entry(const void *entry) { return entry_table(entry)->table; }
+
+/* A generic plan locks all partitions, and only some replicas may have cached one. So every plan waits for all of them. */
+static void check_partition_locks(const struct running_query *query) {
+    enum { INSERT_OPERATION = 3, WRITER_LOCK = 3 };
+    const struct server_list *entries = table_duty() && step_tables.others.count ? query->executor->lists[2] : NULL;
+    EACH_CELL(cell, entries) {
+        const struct entry_table *entry = entry_table(cell->pointer);
+        if (entry->table < FIRST_AGREED_OID || kind_of_table(entry->table) != 'p') continue;
+        if (query->operation == INSERT_OPERATION && entry->mode == WRITER_LOCK) continue; /* Its rows decide. */
+        struct server_list *family = with_children(entry->table, true);
+        EACH_CELL(member, family) check_table_locks(&(struct table_lock){member->oid, entry->mode}, false);
+        SERVER(void (*)(void *), "list_free")(family);
+    }
 }
 
 /* Which partitions the planner adds depends on the plans that a connection has cached. */
@@ -173,6 +190,7 @@ static long on_locking_utility(EIGHT_WORDS) {
 
 static long on_locking_query(EIGHT_WORDS) {
     unlocked_start(a, b, c, d, e, f, g, h);
+    check_partition_locks((struct running_query *)a);
     check_writer_locks(false);
     const struct server_list *entries = is_restricted() && table_duty() ? ((struct running_query *)a)->executor->lists[2] : NULL;
     EACH_CELL(cell, entries) {
