@@ -505,7 +505,12 @@ class ManagerCore:
 
     @property
     def last_change(self) -> int:
-        """The last stable request that is known to have a non-empty update; 0 if none."""
+        """The last stable request that is known to have a non-empty update; 0 if none.
+
+        In a mode without updates, any request that the local domains have executed may have changed the state.
+        """
+        if not self.cell.mode.has_passive_replicas:
+            return min((feed.answered_through for feed in self.feeds.values() if feed.is_linked), default=0)
         return self.parts.buffer.last_change
 
     @property

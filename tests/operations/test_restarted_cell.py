@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -222,6 +223,51 @@ def test_empty_disks_need_consent_if_an_older_release_has_compacted_the_log(
         disk.mkdir()
     cell.ok("cell", "up", "--accept-loss")
     assert cell.put_and_get(b"after", b"42").endswith(b"42")
+
+
+@pytest.mark.long
+def test_a_baseline_restarts_without_data_but_not_from_outdated_disks(make_cell) -> None:
+    cell = make_cell(
+        cell='restart = "never"\nmode = "crash"', rest="[limits]\nlog_entries_max = 100\n", crash_ms=30_000
+    )
+    cell.up()
+    disks = list(map(cell.disk_of, cell.rows()))
+
+    def compact() -> None:
+        def is_compacted() -> bool:
+            cell.send(*[b"an invalid command changes nothing"] * 100)
+            return all(compacted_position(cell, one) > goal for one in cell.servers)
+
+        goal = cell.status(0)["delivered"] + 100
+        cell.wait("a compaction", is_compacted)
+        cell.down()
+
+    compact()
+    for disk in disks:
+        shutil.copytree(disk, cell.directory / disk.name)
+    cell.up()
+    cell.put_and_get()
+    compact()
+    for disk in disks:
+        shutil.rmtree(disk)
+        (cell.directory / disk.name).rename(disk)
+    for kind, section in (("server", cell.config.server), ("witness", cell.config.witness)):
+        for member in section:
+            cell.start_member(kind, member.id)
+    cell.wait("the servers", lambda: all(map(cell.ask, cell.servers)))
+    cell.wait(
+        "the refusals", lambda: cell.serves() or all(one.name in str(cell.events("domain_gone")) for one in disks)
+    )
+    assert not cell.serves()
+    cell.down()
+    cell.ok("cell", "up", "--accept-loss")
+
+
+def compacted_position(cell: LiveCell, server: int) -> int:
+    """Return a position up to which the log was compacted: a checkpoint follows the compaction to the one before."""
+    files = cell.paths.state("server", server).glob(f"{LOG}*")
+    found = {one for file in files for one in re.findall(rb"m/cell-state/\0{6}(..)", file.read_bytes(), re.DOTALL)}
+    return sorted([0, 0, *map(int.from_bytes, found)])[-2]
 
 
 def forget_noted_changes(cell: LiveCell) -> None:

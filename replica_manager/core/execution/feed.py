@@ -190,7 +190,7 @@ class Feed:
         self._executing_bytes: deque[int] = deque()
         self._bytes_in_flight = 0
         self.answers = OpenAnswers()
-        self._answered_through = 0
+        self.answered_through = 0
         """The last sequence number that the domain has reported as executed or applied."""
         self.applying_up_to = 0
         """The last sequence number of the batch that it is applying; 0 if none."""
@@ -311,7 +311,7 @@ class Feed:
             raise FeedMisuse(
                 WRONG_ANSWER.format(sequence=sequence, expected=self.executing[0] if self.executing else "nothing")
             )
-        self._answered_through = self.executing.popleft()
+        self.answered_through = self.executing.popleft()
         self._bytes_in_flight -= self._executing_bytes.popleft()
         self._note_confirmed()
         if has_update or not self._settings.has_updates:
@@ -328,7 +328,7 @@ class Feed:
         if self.executing:
             raise FeedMisuse(EARLY_BATCH.format(sequence=up_to, expected=self.executing[0]))
         self.applying_up_to = 0
-        self._answered_through = up_to
+        self.answered_through = up_to
         self._note_confirmed()
         if self.applying_count:
             self._has_unsynced = True
@@ -362,10 +362,8 @@ class Feed:
         Raises:
             FeedMisuse: no sync was requested, or the cursor is beyond what was sent or below what was answered.
         """
-        if not self.is_syncing or not self._answered_through < cursor <= self.cursor:
-            raise FeedMisuse(
-                SYNC_OUT_OF_RANGE.format(cursor=cursor, limit=self.cursor, sequence=self._answered_through)
-            )
+        if not self.is_syncing or not self.answered_through < cursor <= self.cursor:
+            raise FeedMisuse(SYNC_OUT_OF_RANGE.format(cursor=cursor, limit=self.cursor, sequence=self.answered_through))
         self.is_syncing = False
         self.is_state_durable = self.is_filled
         self.synced_cursor = max(self.synced_cursor, cursor)

@@ -126,6 +126,8 @@ class ServerLog:
 
     def _judge_empty_disks(self) -> None:
         """Decide what a disk with the cursor 1 means, if the log has noted no change (docs/internals/rules.md, L4)."""
+        if self._is_loss_accepted and self.start.cell is not None and not self.start.cell.mode.has_passive_replicas:
+            self.start = self.start._replace(compacted_change=0)  # A baseline notes every request as a change.
         if self.member_state is not MemberState.RETURNING or self.start.compacted_change:
             return
         self.imported, checkpoint = read_import(self.storage), self.start.cell
