@@ -5,6 +5,7 @@ the state clears it. A cell without a record is new, unless an earlier release h
 """
 
 import contextlib
+import hashlib
 import os
 from pathlib import Path
 
@@ -28,8 +29,16 @@ def record_file(config: Config) -> Path:
     return config.path.with_suffix(".state.json")
 
 
+def _user_mark(config: Config) -> Path:
+    """Return the file that says that the cell has a state, if the record cannot be written."""
+    top = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    return top / "spare/cells" / f"{config.cell.name}-{hashlib.sha256(bytes(config.path)).hexdigest()[:16]}"
+
+
 def recorded_presence(config: Config) -> bool | None:
     """Return whether the cell should have a state; None without a record. An unreadable record says that it should."""
+    if os.path.exists(_user_mark(config)):
+        return True
     try:
         record = msgspec.json.decode(record_file(config).read_bytes(), type=_Record)
     except (FileNotFoundError, NotADirectoryError):
@@ -40,7 +49,7 @@ def recorded_presence(config: Config) -> bool | None:
 
 
 def record_presence(config: Config, report: Reporter, *, has_state: bool) -> None:
-    """Store the record durably. A cell file in a read-only directory gets a warning instead.
+    """Store the record durably. For a read-only directory, store a mark in the user's home, or else warn.
 
     Raises:
         ProcessError: the record says that the state was discarded, and cannot be changed.
@@ -48,14 +57,22 @@ def record_presence(config: Config, report: Reporter, *, has_state: bool) -> Non
     file, former = record_file(config), recorded_presence(config)
     if former == has_state or not config.path.is_file():
         return
+    mark = _user_mark(config)
     try:
+        if os.path.exists(mark):
+            remove_mark(mark)
         replace_file(file, msgspec.json.encode(_Record(config.cell.name, has_state)) + b"\n")
         file.chmod(0o644)  # It may have been written under sudo.
     except OSError as error:
         message = f"{file} cannot be written: {error.strerror}"
         if former is False:
             raise ProcessError(message, "make its directory writable") from error
-        if has_state:
+        if not has_state:
+            return
+        try:
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(mark, bytes(config.path) + b"\n")
+        except OSError:
             report(f"warning: {message}; after a loss of all its disks, the cell would start empty")
 
 
@@ -75,7 +92,8 @@ def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool) -
 def evidence_of_state(config: Config) -> str:
     """See `StartFacts.evidence`."""
     if (has_state := recorded_presence(config)) is not None:
-        return f"{record_file(config)} records it" if has_state else ""
+        file = mark if os.path.exists(mark := _user_mark(config)) else record_file(config)
+        return f"{file} records it" if has_state else ""
     if pair := next(filter(None, records_of(config)), None):
         return f"{pair.standby} has been the standby of {pair.primary}"
     # Only a deployment writes this file. `spare keys init` may come before the first one.
