@@ -157,6 +157,8 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
         plan = [f"give up the standby {pair.standby} for good"] + ["lose any writes that only it has"] * bool(doubt)
         if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK
+        if not yes:  # The primary may have failed while the question was open.
+            pair, doubt = decisions.check_detach(cells, force=force)
         result = decisions.detach(cells, pair, doubt)
         finish_pair(config, other if pair.standby == cells.names[1] else None, options, report)
     click.echo(result)
@@ -212,7 +214,7 @@ def _start(cells: "Cells", options: "Options", state: "ImportedState", *, fresh:
 
     config = cells.standby
     if config.cell.kind == "one-machine":
-        restore_cell(config, Terminal(Settings(config.path), yes=True), state, lambda _: True, fresh=True)
+        restore_cell(config, Terminal(Settings(config.path), yes=True), state, lambda _: True, fresh=fresh)
     else:
         share_account(cells.primary, config)
         deploy(config, options, cells.report, imported=state, discard_state=fresh)

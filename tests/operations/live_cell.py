@@ -217,6 +217,10 @@ def live_cell(**options: Any) -> Iterator[LiveCell]:
             cell.ok("cell", "down", "--purge", "--yes")
 
 
+class SessionLost(AssertionError):
+    """A request got `UNKNOWN_CLIENT`."""
+
+
 class SteadyClient:
     """Repeats a request with the same id and number, at another server if one is gone, until it is answered."""
 
@@ -239,6 +243,8 @@ class SteadyClient:
                     outcome, reply = await connection.request(self._client, self._number, payload)
                     if outcome is wanted:
                         return reply
+                    if outcome is Outcome.UNKNOWN_CLIENT:
+                        raise SessionLost(f"request {self._number}")
                     assert outcome is Outcome.UNAVAILABLE, f"request {self._number}: {outcome}"
             except (ConnectionLost, CellUnavailable, OSError, TimeoutError):
                 self.close()

@@ -13,7 +13,7 @@ import pytest
 from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.lab.cell import LocalCell, write_config
 from tests.operations import large_updates
-from tests.operations.live_cell import REPOSITORY, SERVICE, UNSUPERVISED, LiveCell
+from tests.operations.live_cell import REPOSITORY, SERVICE, UNSUPERVISED, LiveCell, SessionLost
 from tests.operations.test_point_in_time import append, digest_of, service_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -42,7 +42,10 @@ def following(a: LiveCell, b: LiveCell) -> Iterator[subprocess.Popen[bytes]]:
 def writing(cell: LiveCell) -> Iterator[None]:
     def write() -> None:
         while not stop.wait(0.05):
-            append(cell, "x")
+            try:
+                append(cell, "x")
+            except SessionLost:  # `create` restarts the proxy, which keeps its sessions only in memory.
+                assert cell.config.cell.mode != "spare"
 
     stop = threading.Event()
     with ThreadPoolExecutor(1) as pool:

@@ -72,7 +72,8 @@ def test_y11_a_restarted_standby_is_complete_once_it_has_been_compared(make_cell
     b.wait("the assurance", lambda: all(b.call(one, "follow_check", **question)["complete_at"] for one in b.servers))
     a.ok("cell", "down")
     shutil.rmtree(a.paths.state_dir)
-    assert "no acknowledged write is lost" in a.ok(*promote)
+    code, result, warnings = a.spare(*promote)
+    assert (code, "no acknowledged write is lost" in result, "cannot confirm" in warnings) == (0, True, True)
     assert b.send(encode_get(b"list"))[0].endswith(b"acknowledged")
 
 

@@ -5,13 +5,17 @@ import shutil
 from collections.abc import Iterator
 
 import pytest
+from click.testing import CliRunner
 
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
 from replica_manager.admin.byzantine.orders import give_request
+from replica_manager.cli import standby
+from replica_manager.cli.root import spare
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.follower_process import stop_follower
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.standby_pair import primary_record, standby_record
+from replica_manager.state.standby.procedures import NewCells
 from tests.operations.live_cell import LiveCell
 from tests.operations.test_point_in_time import append
 from tests.operations.test_standby_commands import MakeCell, following, refusal, two_cells
@@ -85,3 +89,23 @@ def test_y4_the_operator_waits_too_and_a_crash_of_the_primary_loses_nothing(make
     a.ok("cell", "up")  # usually with a gap
     assert "no acknowledged write is lost" in a.ok(*promote)
     assert b.send(encode_get(b"list"))[0].endswith(b"12" + large.encode())
+
+
+def test_create_keeps_a_state_that_the_other_cell_has_got_during_the_backup(make_cell, monkeypatch) -> None:
+    def attach_slowly(*arguments):
+        b.ok("cell", "up")
+        append(b, "only here")
+        return attach(*arguments)
+
+    (a, b), attach = two_cells(make_cell, "spare"), NewCells.attach
+    monkeypatch.setattr(NewCells, "attach", attach_slowly)
+    result = CliRunner().invoke(spare, ["standby", "create", str(b.directory), "-c", str(a.file)])
+    assert "already has a state" in result.stderr
+    assert "you can remove" not in a.ok("standby", "detach", "--yes")
+    assert b.send(encode_get(b"list"))[0].endswith(b"only here")
+
+
+def test_detach_looks_again_after_its_question(make_cell, monkeypatch) -> None:
+    a, _, _ = pair(make_cell, "spare")
+    monkeypatch.setattr(standby, "confirm_plan", lambda *_, **__: a.down() or True)
+    assert "last copy" in CliRunner().invoke(spare, ["standby", "detach", "-c", str(a.file)]).stderr

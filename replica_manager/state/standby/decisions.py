@@ -251,6 +251,11 @@ def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandb
     if primary.state == "serving":
         sites.rehearse(pair, needs_majority=True)  # The fault may be the standby's.
     sites.report(reason)
+    if not doubt and primary.state == "silent" and not pair.has_stopped:
+        sites.report(
+            f"warning: cell {pair.primary} cannot confirm that its replies have waited to the end; if {pair.standby} "
+            "was detached while unreachable, from another copy of these directories, it lacks the writes since then"
+        )
     if doubt and primary.state != "silent" and primary.lineage != "diverged":
         _salvage(sites, pair)
     return pair
@@ -379,7 +384,10 @@ def detach(sites: Sites, pair: Pair, doubt: str) -> str:
         sites.store(cell, choose(pair, "detaching"))
     if pair.waits:
         if not (is_shared and sites.assure(None)):
-            sites.report(f"warning: cell {pair.standby} was not told; never promote it from a copy of its directory")
+            sites.report(
+                f"warning: cell {pair.standby} was not told; stop it or repeat this command when it is back, "
+                "and never promote it from a copy of its directory"
+            )
         try:
             sites.set_waiting(False)
         except ControlError as error:
@@ -391,4 +399,6 @@ def detach(sites: Sites, pair: Pair, doubt: str) -> str:
     for cell in cells:
         sites.store(cell, replace(pair, phase="detached"))
     rest = f"cell {pair.standby} may have writes that it lacks" if doubt else f"you can remove cell {pair.standby}"
+    if pair.phase == "creating" and not doubt:
+        rest = f"cell {pair.standby} may still have a state of its own"
     return f"cell {pair.primary} has no standby; {rest}"
