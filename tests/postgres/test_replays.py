@@ -44,6 +44,16 @@ def test_a_late_replay_fails_only_if_it_would_write_something_else(sessions, wri
     assert sqlstate(saver, "ANALYZE notes") == "40001"
 
 
+@pytest.mark.parametrize("stored", [f"(1000001 + {FIRST})::real", long(f"format('(%s,1)', {FIRST})::tid")])
+def test_a_late_replay_compares_exact_values(sessions, stored):
+    saver, other = sessions(2)
+    run(saver, f"CREATE TABLE saved AS SELECT {stored}", "SET extra_float_digits = 0")
+    run(saver, "BEGIN", f"INSERT INTO saved SELECT {stored}")
+    assert value(saver, "SHOW extra_float_digits") == "0"
+    other.execute(BUMP(1))
+    assert sqlstate(saver, "ANALYZE notes") == "40001"
+
+
 def test_a_rebuild_that_writes_another_row_fails_only_its_transaction(replicas, sessions):
     saver, worker, other = sessions(3)
     run(saver, "BEGIN", "INSERT INTO notes SELECT id FROM t LIMIT 1")

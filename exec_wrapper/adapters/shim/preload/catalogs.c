@@ -10,7 +10,6 @@
 enum { TABLESPACE_LOCATION_OID = 3778, CURRENT_LOGFILE_OID = 3800, CURRENT_LOGFILE_1ARG_OID = 3801 };
 enum { PG_ATTRIBUTE_OID = 1249, CATALOGS_MAX = 128 };
 enum { BLOCK_BYTES = 8192, BUFFER_SHARE = 1, ITEM_NORMAL = 1, FIRST_NORMAL_XID = 3, XMAX_IS_MULTI = 0x1000 };
-enum { CONTEXT_USER = 6, SOURCE_SESSION = 13, UNTIL_NEST_LEVEL_ENDS = 2 };
 struct heap_item { unsigned start : 15, state : 2, size : 15; };
 struct heap_block { uint32_t position[2]; uint16_t checksum, flags, lower, others[5]; struct heap_item items[]; };
 struct row_header { uint32_t xmin, xmax, command; uint16_t place[3], counts, flags; uint8_t data_start; };

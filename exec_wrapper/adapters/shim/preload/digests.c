@@ -7,6 +7,7 @@
  */
 
 enum { TID_OID = 27, SUBXACT_EVENT_START = 0, TM_OK = 0, SMALL_BLOCK_BYTES = 8192 };
+enum { CONTEXT_USER = 6, SOURCE_SESSION = 13, UNTIL_NEST_LEVEL_ENDS = 2 };
 enum { LOCK_OF_QUERY = 1, SYSTEM_COLUMN_COUNT = 7 }; /* TUPLE_LOCK_FLAG_LOCK_UPDATE_IN_PROGRESS; the offset in a set of columns */
 struct subtransaction_start { uint64_t statement, digest; size_t lock_count; };
 struct hashed_row { uint64_t hash; bool is_own; /* The transaction has written this version. */ };
@@ -27,6 +28,15 @@ static void digest_notification(const char *channel, const char *payload) {
 /* A replay may give a new table another id, and the names of temporary schemas and of transient tables contain ids. */
 static uint64_t hash_name(const char *name, uint64_t seed) {
     return hash_value(name && strncmp(name, "pg_temp_", strlen("pg_temp_")) ? name : NULL, seed);
+}
+
+/* The session may round floats. Returns a level for AtEOXact_GUC, or 0. An error restores the setting too. */
+static int show_exact_floats(void) {
+    if (*SERVER(int *, "extra_float_digits") > 0) return 0;
+    int level = SERVER(int (*)(void), "NewGUCNestLevel")();
+    SERVER(int (*)(const char *, const char *, int, int, int, bool, int, bool), "set_config_option")(
+        "extra_float_digits", "1", CONTEXT_USER, SOURCE_SESSION, UNTIL_NEST_LEVEL_ENDS, true, 0, false);
+    return level;
 }
 
 /* The row is in `slot`, or else at `place`. REFRESH CONCURRENTLY stores such places, which differ between replicas. */
@@ -52,13 +62,15 @@ static struct hashed_row hash_row(struct relation *table, void *slot, const void
     hash = hash_name(SERVER(char *(*)(void *), "SPI_getrelname")(table), hash);
     void *key = prefers_key ? SERVER(void *(*)(void *), "RelationGetIdentityKeyBitmap")(table) : NULL;
     bool is_own = slot || SERVER(bool (*)(uint32_t), "TransactionIdIsCurrentTransactionId")(*(uint32_t *)row->header);
+    int level = show_exact_floats();
     for (int column = 1; column <= *(int *)table->columns; column++) {
         if (key && !SERVER(bool (*)(int, void *), "bms_is_member")(column + SYSTEM_COLUMN_COUNT, key)) continue;
         uint32_t type = SERVER(uint32_t (*)(void *, int), "SPI_gettypeid")(table->columns, column);
-        if (!type || type == TID_OID) continue;
+        if (!type || (type == TID_OID && SERVER(bool (*)(uint32_t), "isAnyTempNamespace")(schema))) continue;
         const char *value = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(row, table->columns, column);
         if (value) hash = hash_value(value, hash + column);
     }
+    if (level) SERVER(void (*)(bool, int), "AtEOXact_GUC")(true, level);
     if (buffer) SERVER(void (*)(int), "ReleaseBuffer")(buffer);
     *current = outer;
     SERVER(void (*)(void *), "MemoryContextReset")(memory);
