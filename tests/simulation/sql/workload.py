@@ -213,6 +213,7 @@ class Workload:
             if leaves and asking.cancel():
                 await asyncio.wait([asking])
                 session.receive(call, answer)
+                connection.close()
                 return answer
             if not asking.done():
                 self._record.log("   ", session.name, "cancels")
