@@ -165,7 +165,8 @@ class Route:
             state.tables = TableView(duty, others)
             if not own.renew_step(self._step.data):
                 state.tables = shown
-                if any(mode_of(one) > ACCESS_SHARE for one in set(others).difference(shown.others)):
+                unseen = set(others).difference(shown.others)
+                if any(self._demand.lock_mode or mode_of(one) > ACCESS_SHARE for one in unseen):
                     raise CONFLICT()
 
     async def _may_take_tables(self, reply: Reply) -> bool:

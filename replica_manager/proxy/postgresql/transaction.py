@@ -171,11 +171,12 @@ class Transaction:
         self.known.record(step, reply, has_written=writes)
         if self.known.cursors_at is None or not (self.known.has_cursors or step.needs_unnamed_portal):
             self._commits_at_cursor = reply.facts.get("commits", 0)
+        may_have_notified = "is_stateful" in reply.facts and reply.facts.get("has_read", False) and step.has_query
         self.known.note_unchecked(
             step,
             self._commit_count,
             has_portal=step.leaves_rows(reply) and (writes or self.pin is not None),
-            has_unchecked_writes=writes and not self.state.image.checks_writes,
+            has_unchecked_writes=(writes or may_have_notified) and not self.state.image.checks_writes,
         )
         self.note_progress()
 

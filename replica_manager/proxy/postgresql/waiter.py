@@ -158,6 +158,8 @@ class Waiter:
             while awaited and own.known.phase is not Phase.LOST:
                 if (waited_s := self._shared.now_s() - started_s) > limit_s:
                     return False
+                if self._limits.patience_s < waited_s < limit_s < math.inf and self._has_queued_reader(awaited):
+                    return False
                 if waited_s > self._limits.check_s and not is_probed:
                     is_probed = True
                     await self._probe_apart()
@@ -168,6 +170,11 @@ class Waiter:
                     own.renew_step(self._step.data)
         own.awaited_lock = ""
         return True
+
+    def _has_queued_reader(self, awaited: set[object]) -> bool:
+        """A reader that waits for the turn cannot end while this step keeps it."""
+        readers = self._shared.pins.readers_among(awaited)
+        return any(one.awaited_lock == "transactionid" and one in readers for one in self._shared.waits.transactions)
 
     async def await_unlock(self, lock: str) -> None:
         """Wait until a lock of the proxy is free. Without its name, wait until any advisory lock changes."""

@@ -145,6 +145,7 @@ class History:
             if "writes" in session.marks:
                 self._mark_open("passed")
                 self._mark_open("overtaken", "reads")
+                self._mark_open("overtaken", "cursor")  # A replay cannot check the rows that are still unread.
             session.marks.clear()
         return answer
 

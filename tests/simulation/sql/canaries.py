@@ -40,7 +40,7 @@ REMOVALS: dict[str, tuple[Removal, list[str], str]] = {
     "truncate-passes-reader": (_returning(TableLocks, "take", None), ["truncation"], "TRUNCATE has passed"),
     "exception-keeps-lock": (edit(Session._record, '"xact_locks" in facts', "False"), ["exceptions"], "nobody holds"),
     "limit-freezes-snapshot": (
-        edit(routing._way_to_read, "Way.BRIEF_PIN", "Way.PIN"),
+        edit(routing._way_to_read, "Way.BRIEF_PIN if", "Way.PIN if"),
         ["timeouts"],
         "misses the committed write",
     ),
