@@ -59,6 +59,7 @@ class History:
                 if episode in EPISODES:
                     self._interleave(statement_count)
                     getattr(self, f"_{episode}")()
+                    self._mark_open("overtaken", "cursor")  # Episodes commit too.
                 else:
                     self._play(episode, statement_count)
             for session in self._sessions:
@@ -138,6 +139,7 @@ class History:
         session.marks = had - {"passed"} | set(marks.split())
         if {"snapshot", "writes"} <= session.marks:
             self._mark_open("lost the turn", "writes")
+            self._mark_open("lost the turn", "cursor")
         protocol = self._choose(["simple", "simple", "extended"])
         permitted = ["40001"] if self._may_conflict(had, session.marks) else []
         answer = session.run(text, "simple" if ";" in text else protocol, permitted)
@@ -156,7 +158,7 @@ class History:
         if "snapshot" in before:
             return bool(after & {"writes", "met DDL"}) or ("locks" in after and not self._subject.concurrent_writers)
         if self._subject.concurrent_writers and "met DDL" not in before:
-            return {"writes", "lost the turn"} <= before
+            return "lost the turn" in before
         return bool(before & {"writes", "cursor"})
 
     def _mark_open(self, mark: str, *required: str) -> None:
