@@ -1,6 +1,6 @@
 """Makes a `ServiceAdapter` of one function over keys and values."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Callable, Dict, Generator, Iterator, List, Optional, Sequence, Tuple, Union
 
@@ -33,6 +33,8 @@ RESULT_TOO_LARGE = b"error: the result exceeds [limits] frame_bytes_max, and not
 
 _HEADROOM_BYTES = 64
 """An update must also fit into the frame that takes it to a passive replica."""
+_REFUSAL_FILE = "refused"
+"""Has the free bytes at the last refusal, while the store counts as full. It is not part of the state."""
 
 Handle = Callable[[bytes, RequestContext, Rows], bytes]
 
@@ -88,6 +90,9 @@ class RecordAdapter:
         self._cursor = self._table.head.cursor
         self._reported: Optional[StoreReport] = None
         self._refused_at_bytes: Optional[int] = None
+        with suppress(OSError, ValueError):
+            self._refused_at_bytes = int((self._directory / _REFUSAL_FILE).read_bytes())
+        self._saved_refusal = self._refused_at_bytes
         self.limit_results(FRAME_BYTES_MAX - EXECUTED_OVERHEAD_BYTES)
 
     def limit_results(self, bytes_max: int) -> None:
@@ -106,6 +111,7 @@ class RecordAdapter:
             self._refused_at_bytes = None
         if 2 * used_bytes < quota_bytes:  # It was the request that was too large.
             self._refused_at_bytes = None
+        self._save_refusal()
         is_refusing = self._refused_at_bytes is not None
         former, self._reported = self._reported, StoreReport(used_bytes, quota_bytes, is_refusing)
         return [] if self._reported == former else [self._reported.notice()]
@@ -232,6 +238,14 @@ class RecordAdapter:
         """Close the files."""
         self.drop_overlay()
         self._table.close()
+
+    def _save_refusal(self) -> None:
+        """Only a warning depends on the file, so a failure must not stop the replica. The next call tries again."""
+        if self._saved_refusal != self._refused_at_bytes:
+            with suppress(OSError):
+                text = "" if self._refused_at_bytes is None else str(self._refused_at_bytes)
+                (self._directory / _REFUSAL_FILE).write_bytes(text.encode())
+                self._saved_refusal = self._refused_at_bytes
 
     def _open_overlay(self) -> Overlay:
         if self._overlay is None:

@@ -12,12 +12,24 @@ from replica_manager.server.domains.store_watch import ALARMS_MAX
 from tests.replica_manager.server.domains.test_outbox_watch import ACTIVE, Watched
 
 
+def resize(request, _, rows):
+    rows.put(b"k", bytes(int(request) - 33))
+    return b""
+
+
+def test_a_restart_changes_no_report(tmp_path):
+    for sequence, (size, report) in enumerate(
+        [(900, "900 1000 0"), (1001, "900 1000 1"), (700, "700 1000 0"), (900, "900 1000 0")], 1
+    ):
+        for is_restarted in (False, True):
+            with closing(RecordAdapter(resize, tmp_path, service="one", quota_bytes=1000)) as adapter:
+                if not is_restarted:
+                    adapter.execute(b"%d" % size, RequestContext(sequence, 1, bytes(32)))
+                assert adapter.take_notices() == [Notice(STORE, report)]
+
+
 @pytest.mark.parametrize("method", ["execute", "try_request"])
 def test_a_store_warns_before_it_refuses_a_write_and_until_it_has_room(tmp_path, method):
-    def resize(request, _, rows):
-        rows.put(b"k", bytes(int(request) - 33))
-        return b""
-
     watched, filling, full = Watched(), ["store_filling"], ["store_full"]
     steps = [(1, 99, 99, []), (2, 5000, 99, []), (3, 799, 799, []), (4, 800, 800, filling), (5, 1001, 800, full)]
     with closing(RecordAdapter(resize, tmp_path, service="one", quota_bytes=1000, is_labelled=True)) as adapter:
