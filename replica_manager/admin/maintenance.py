@@ -5,6 +5,7 @@ import time
 from replica_manager.admin.cell_view import NOT_LIVE, CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.config.schema import Config
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.processes import Reporter
@@ -36,7 +37,7 @@ def leave_from_afar(config: Config, server: int, report: Reporter, limit_s: floa
 
 
 def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: float) -> None:
-    """Wait until `server` serves.
+    """Wait until `server` serves, or is part of a standby.
 
     Raises:
         ControlTimeout: it does not serve in time.
@@ -53,15 +54,29 @@ def wait_until_joined(config: Config, server: int, report: Reporter, limit_s: fl
 
 
 def is_confirmed_to_serve(view: CellView, server: int) -> bool:
-    """Return whether `server` serves.
+    """Return whether `server` serves, or is part of a standby.
 
     Raises:
-        RequestRefused: with `pbft` or `rebft`, it cannot without a new signing key.
+        RequestRefused: it cannot until the operator has run another command.
     """
     if view.answers.get(server, {}).get("needs_key"):
         message = f"server {server} is running, but has no key that it may vote with"
         raise RequestRefused("not_ready", message, "run `spare cell reconfigure`, which gives it one")
-    return view.state_of(server) in SERVES
+    if not view.verdict:
+        _require_role(view, server)
+    return view.state_of(server) in (*SERVES, STANDBY)
+
+
+def _require_role(view: CellView, server: int) -> None:
+    state, start = view.state_of(server), f"server {server} is running, but"
+    if state == STANDBY and view.state in SERVES:
+        hint = "repeat `spare standby promote` in the former primary's directory"
+        raise RequestRefused("not_ready", f"{start} has missed the promotion", hint)
+    if state == "learning" and view.is_standby:
+        hint = "detach the standby, and create it again"
+        raise RequestRefused("not_ready", f"{start} has no state, and a standby cannot send it one", hint)
+    if (view.answers.get(server, {}).get("standby") or {}).get("is_retired"):
+        raise RequestRefused("not_ready", f"{start} a promotion has stopped this cell", "see `spare status`")
 
 
 def _has_left(view: CellView, server: int) -> bool:

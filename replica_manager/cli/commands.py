@@ -176,6 +176,8 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, op
 
     Starts the server if necessary, on another host over SSH, and waits until it serves.
     """
+    from replica_manager.state.started_role import A_STANDBY, started_role
+
     config = settings.load()
     require_server(config, server_id)
     limit_s = timeout_s or config.timeouts.boot_ms / 1000 + JOIN_MARGIN_S
@@ -188,7 +190,9 @@ def join_command(settings: Settings, server_id: int, timeout_s: float | None, op
         join(config, server_id, network_of(config), progress(), limit_s)
     else:
         _join_on_host(config, server_id, options, limit_s)
-    _print_result(output, f"server {server_id} serves", {"server": server_id, "state": "serving"})
+    is_standby = started_role(config).text == A_STANDBY
+    words, state = ("is part of the standby", "standby") if is_standby else ("serves", "serving")
+    _print_result(output, f"server {server_id} {words}", {"server": server_id, "state": state})
     return ExitCode.OK
 
 

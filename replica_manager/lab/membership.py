@@ -19,6 +19,7 @@ from replica_manager.lab.network.cell_network import CellNetwork, network_of
 from replica_manager.lab.readiness import progress_of, require_alive
 from replica_manager.lab.state_disks import attach_state_disks
 from replica_manager.lab.up import issue_keys
+from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ControlUnavailable, ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.system.processes import end_all, wait_for
@@ -83,12 +84,13 @@ def _ask_to_leave(config: Config, server: int) -> None:
 
 
 def join(config: Config, server: int, network: CellNetwork, report: Reporter, limit_s: float) -> None:
-    """Start `server` unless it is running, and wait until it serves.
+    """Start `server` unless it is running, and wait until it serves or is part of a standby.
 
     Raises:
         ProcessError: the server cannot be started, or exits.
         ControlTimeout: it does not serve in time.
         ControlUnavailable: the cell is not running.
+        RequestRefused: as for `is_confirmed_to_serve`.
     """
     with at_work(config, report):
         record = _started(config, server, network, report)
@@ -122,9 +124,10 @@ def _await_service(config: Config, record: ProcessRecord, report: Reporter, limi
         if progress != shown:
             report(f"{record.name}: {progress}")
             shown = progress
-        if view.verdict:
-            return is_confirmed_to_serve(view, record.member)
-        return progress == "serving" or (progress == "degraded" and record.member in _live_servers(view))
+        if not is_confirmed_to_serve(view, record.member):
+            return False
+        is_live = progress == "degraded" and record.member in _live_servers(view)
+        return bool(view.verdict) or progress in ("serving", STANDBY) or is_live
 
     if not wait_for(serves, limit_s, POLL_S):
         raise ControlTimeout(f"{record.name} is not serving after {limit_s:g} s: {shown}", "see spare events")
