@@ -120,6 +120,7 @@ def _survey(request: Request, hosts: dict[str, HostFacts], catalog: Path) -> Sur
 def _first_plan(survey: Survey, local: Config, catalog: Path) -> tuple[HostKeys, Supplies, Plan]:
     """Plan without changing anything."""
     check(survey)
+    _check_role(survey, local)
     keys = HostKeys(survey, local)
     keys.require_same_authority()
     keys.require_no_former_host()
@@ -138,6 +139,14 @@ def _plan(survey: Survey, local: Config, catalog: Path) -> Any:
         plan = _prepare_workstation(survey, keys, catalog, plan)
     retired_key = keys.key_to_retire() if survey.request.action == "retire" else ""
     return {**msgspec.to_builtins(plan), "steps": plan.steps or steps, "package": package, "retired_key": retired_key}
+
+
+def _check_role(survey: Survey, local: Config) -> None:
+    """Refuse to start a standby whose servers have the files of a cell that serves."""
+    servers = [survey.of(one) for one in survey.members if one.is_server and survey.of(one).has_state]
+    is_restart = survey.request.action in ("deploy", "start") and not needs_bootstrap(survey)
+    if servers and is_restart and not (survey.model.liars_max or survey.request.state_file):
+        require_may_start(local, fresh=False, notes=[one.standby_notes for one in servers])
 
 
 def _check_presence(survey: Survey, local: Config) -> None:

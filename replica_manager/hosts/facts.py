@@ -72,6 +72,8 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """Set while `spare service upgrade` keeps the server from answering clients."""
     replaced_key: str = ""
     """The id of a key with which the member refuses to run here; see `records.replacement`."""
+    standby_notes: str = ""
+    """The text of `CellPaths.standby_notes`."""
 
 
 class HostFacts(msgspec.Struct, frozen=True):

@@ -165,6 +165,7 @@ def _member_layout(config: Config, request: Request, member: MemberId) -> dict[s
         "storage": section.storage if isinstance(section, ServerSection) else [],
         "socket": str(paths.runtime(kind, member.number) / "control.sock"),
         "pause_mark": str(paths.pause_mark(member.number)) if member.is_server else "",
+        "standby_notes": str(paths.standby_notes(member.number)) if member.is_server else "",
         "replaced_mark": str(paths.state(kind, member.number) / replacement.MARK),
         "can_leave": member.is_server and not fault_model(config.cell).has_membership,
         "address": parse_address(section.private_address).host,

@@ -284,6 +284,9 @@ def _check_departure(survey: Survey, member: MemberId) -> None:
 
 
 def _check_others(survey: Survey, member: MemberId) -> None:
+    if not survey.serving and any(survey.of(one).standby_notes for one in survey.members):
+        message = f"cell {survey.config.cell.name} is a standby, which cannot replace a member in the default mode"
+        raise DeployError(message, "detach it, change the host in its cell file, and create it again")
     if not set(survey.serving) - {member}:
         message = f"no other server is serving, so {title(member)} may hold the only copy of acknowledged writes"
         raise DeployError(message, "bring its host back if you can; otherwise see docs/operate/runbook.md")

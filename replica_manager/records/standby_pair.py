@@ -6,7 +6,7 @@ Each of the two cell files has a copy beside it: `cell.standby.json` for the pri
 
 import contextlib
 import fcntl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
@@ -251,8 +251,8 @@ def trusted_pairing(config: Config) -> "Pairing | None":
     return (handovers[-1].state.membership if handovers else first).pairing
 
 
-def require_may_start(config: Config, *, fresh: bool) -> None:
-    """See `Records.require_may_start`."""
+def require_may_start(config: Config, *, fresh: bool, notes: Sequence[str] = ()) -> None:
+    """See `Records.require_may_start`. On hosts, `notes` are the `standby_notes` of each server that has a state."""
     own, followed = records = records_of(config)
     pairing = trusted_pairing(config) if any(one and one.primary_id for one in (own, followed)) else None
     paths, waits, is_standby = CellPaths.of(config), None, None
@@ -260,15 +260,20 @@ def require_may_start(config: Config, *, fresh: bool) -> None:
         waits = pairing.awaits is not None if pairing else None
         if followed and pairing:
             is_standby = pairing.source is not None and pairing.source.start.chain.hex() == followed.history
-        elif followed and not followed.primary_id:
-            files = (cut_record(config), *(paths.standby_notes(one.id) for one in config.server))
-            is_standby = any(one.exists() and followed.history.encode() in one.read_bytes() for one in files)
+        elif followed:
+            notes = [_text_of(paths.standby_notes(one.id)) for one in config.server]
+    if notes and followed and not followed.primary_id:
+        is_standby = any(followed.history in one for one in (_text_of(cut_record(config)), *notes))
     records.require_may_start(fresh=fresh, waits=waits, is_standby=is_standby)
 
 
 def require_unpaired(config: Config) -> None:
     """See `Records.require_unpaired`."""
     records_of(config).require_unpaired()
+
+
+def _text_of(file: Path) -> str:
+    return file.read_text("utf-8", "replace") if file.exists() else ""
 
 
 def _read(file: Path) -> Pair | None:

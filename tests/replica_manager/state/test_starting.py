@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.loader import load
-from replica_manager.hosts.controller import _check_presence
-from replica_manager.records.standby_pair import Pair
+from replica_manager.hosts.controller import _check_presence, _check_role, _first_plan
+from replica_manager.hosts.errors import DeployError
+from replica_manager.records.standby_pair import Pair, StandbyError, write_pair
 from replica_manager.state.starting import Disks, Start, StartFacts, StartRefused, decide_start, require_durable
 from tests.replica_manager.hosts.fake_hosts import TEXT, FakeHosts
 from tests.replica_manager.hosts.test_planner import deployed
@@ -52,3 +53,19 @@ def test_blank_hosts_are_bootstrapped_only_until_a_state_was_seen(tmp_path: Path
     _check_presence(blank.survey(state_file="f", state_digest="ab"), config)
     with pytest.raises(StartRefused, match="has had a state"):
         _check_presence(blank.survey(), config)
+
+
+def test_hosts_start_a_standby_only_with_the_files_of_that_standby(tmp_path: Path) -> None:
+    (tmp_path / "spare.toml").write_text(TEXT)
+    config, hosts = load(tmp_path / "spare.toml"), deployed()
+    hosts.deploy(action="stop")
+    write_pair(Pair(PAIR.history, "a", "shop", "", "following"), None, config)
+    for history, request in product(("", "2" * 64), ({}, {"action": "start", "member": "server-0"})):
+        hosts.change_member("a", "server-0", standby_notes=history)
+        with pytest.raises(StandbyError, match="but its files are not"):
+            _first_plan(hosts.survey(**request), config, tmp_path)
+    _check_role(hosts.survey(action="stop"), config)
+    hosts.change_member("a", "server-0", standby_notes=PAIR.history)
+    _check_role(hosts.survey(), config)
+    with pytest.raises(DeployError, match="standby, which cannot replace"):
+        hosts.plan(action="replace", member="server-1")

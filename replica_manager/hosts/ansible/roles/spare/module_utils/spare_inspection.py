@@ -63,6 +63,7 @@ def inspect_member(member: Any, release: Path) -> dict[str, Any]:
         "cell_text": read(Path(f"{member['run_prefix']}.toml")) if pid else "",
         "status": ask_status(member["socket"]),
         "pause_id": read(Path(member["pause_mark"])) if member["pause_mark"] else "",
+        "standby_notes": read(Path(member["standby_notes"])) if member["standby_notes"] else "",
         "replaced_key": read(Path(member["replaced_mark"])).strip(),
         "foreign_unit": next(filter(os.path.isfile, overrides), ""),
     }
