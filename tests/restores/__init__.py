@@ -10,6 +10,7 @@ O3  A refused command changes nothing.
 O4  A planned switch leaves one cell serving.
 O5  A cell that has had a state never starts empty without being told to.
 O6  A stopped cell starts and a standby catches up, unless a cell has crashed or has lost members or files.
+O7  A command ends, unless it says what it waits for and the record agrees.
 
 Some real seeds begin with the steps in `repository`, which need restic:
 

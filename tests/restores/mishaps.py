@@ -36,6 +36,18 @@ MISHAPS = {
     "killed_switches": ("spare", "; ".join((_PAIR, *_THERE_AND_BACK))),
     "killed_waiting_switches": ("rebft", "; ".join((_WAITING, *_THERE_AND_BACK))),
     "killed_replacements": ("spare", "; ".join(_REPLACEMENTS)),
+    "moved_data": (
+        "spare",
+        (
+            "a: cell up; a: write; a: state export FILE --overwrite --no-load; a: write; a: service upgrade; "
+            "a: service upgrade @12; a: cell up; a: write; a: cell down; a: service import --files FILE; "
+            "a: service import --files FILE --fresh; a: write"
+        ),
+    ),
+    "last_copy_overwritten": (
+        "spare",
+        f"{_PAIR}; a: stop_follower; a: copy_files; a: cell up; a: write; a: put_back; a: cell up; {_PROMOTE}",
+    ),
     "primary_put_back": (
         "pbft",
         (

@@ -24,5 +24,9 @@ def die_before(point: int) -> None:
 
 
 if __name__ == "__main__":
+    if sys.argv[2] == "service":
+        from tests.restores.mover import install
+
+        install()
     die_before(int(sys.argv.pop(1)))
     main()

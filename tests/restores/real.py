@@ -76,6 +76,8 @@ class RealWorld:
     def _start(self, step: Step, output) -> subprocess.Popen:
         site = self.sites[step.cell]
         places = {"OTHER": self.sites[OTHER[step.cell]].directory, "FILE": self._directory / "exported.state"}
+        if step.has("--files"):
+            places["FILE"] = self._directory
         words = [places.get(one, one) for one in step.text.split()] + ["--yes"] * (step.command not in ASK_NOTHING)
         return subprocess.Popen(
             [sys.executable, "-m", "tests.restores.mortal", str(step.kill_point), *words],

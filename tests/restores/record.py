@@ -48,8 +48,6 @@ class CellRecord:
     """Set while it certainly must not serve."""
     serves: bool = False
     """Whether it has acknowledged a write since the last step that may have stopped it."""
-    is_avoided: bool = False
-    """Whether a command has warned that it serves although it should not. Clients stay away until it stops."""
     waits: bool = False
     may_wait: bool = False
     may_be_promoted: bool = False
@@ -59,7 +57,13 @@ class CellRecord:
     """What its promotion has lost."""
     is_harmed: bool = False
     """Whether it has crashed, or lost members or files, since it got its state."""
+    has_lost_files: bool = False
     is_put_back: bool = False
+    """Whether its files were put back since the pair was created."""
+    overwritten: Names = NOTHING
+    """The writes that were due until files were put back, and of which neither cell had any trace afterwards."""
+    renumbered: Names = NOTHING
+    """The writes that have become due since it was put back. Earlier ones may have the same sequence numbers."""
     copy: "CellRecord | None" = None
     """This record when its files were copied."""
     is_discarded: bool = False

@@ -1,4 +1,4 @@
-"""Takes steps in either back end, keeps the record, and checks rules O1 to O6."""
+"""Takes steps in either back end, keeps the record, and checks rules O1 to O7."""
 
 import dataclasses
 import itertools
@@ -8,13 +8,22 @@ from collections.abc import Callable, Iterable
 
 from tests.restores.record import NOTHING, CellRecord, Names
 from tests.restores.steps import EVENTS, OTHER, Step, advised_steps
-from tests.restores.world import KILLED, Reply, Result, World
+from tests.restores.world import KILLED, STUCK, Reply, Result, World
 
 LOSS_FLAGS = ("--fresh", "--purge", "--accept-loss", "--force", "--without")
 NAMES_A_LOSS = re.compile(r"\b(los[est]|replace|delete|discard|give up|empty|last copy)")
 HAS_BEGUN = re.compile(r"is recorded, but|is promoted, but|taking a backup of cell|server \d: process \d")
 """With these words, a failure is no refusal: it says that a part of the work is done."""
-HARMLESS = ("backup", "state export", "disks prune", "cell apply", "standby detach")
+HARMLESS = (
+    "backup",
+    "state export",
+    "disks prune",
+    "cell apply",
+    "standby detach",
+    "service upgrade",
+    "server replace",
+    "witness replace",
+)
 """A cell that serves goes on serving after these commands."""
 
 
@@ -37,8 +46,6 @@ class Checker:
 
     def take(self, step: Step) -> None:
         self.taken.append(step)
-        for name, one in self.cells.items():
-            one.is_avoided = one.is_avoided and one.role == "standby" and bool(self._world.members(name))
         if step.text == "write":
             self._write(step.cell)
         elif step.text == "status":
@@ -54,8 +61,6 @@ class Checker:
     # -- clients -----------------------------------------------------------------------------------------------
 
     def _write(self, cell: str, *, is_expected: bool = False) -> Reply | None:
-        if self.cells[cell].is_avoided and not is_expected:
-            return None
         name = f"x{next(self._numbers)}"
         reply = self._world.write(cell, name, is_expected=is_expected)
         self._log(f"{cell}: write {name}: " + (f"sequence {reply.sequence} of {reply.cell}" if reply else "no reply"))
@@ -65,6 +70,7 @@ class Checker:
             self._acknowledged |= {name}
             own = self.cells[reply.cell]
             own.states, own.may_have_more, own.serves = {reply.state & self._acknowledged}, False, True
+            own.renumbered |= own.owed - own.due if own.is_put_back else NOTHING
             own.due, own.is_discarded = own.due | own.owed, False
             own.sequences[name] = reply.sequence
             if own.waits:
@@ -98,6 +104,7 @@ class Checker:
         self._world.suffer(step)
         self._forget_who_serves()
         own.is_harmed |= step.text not in ("copy_files", "stop_follower", "roll_back", "outdate_records")
+        own.has_lost_files |= step.text in ("lose_disks", "lose_server")
         if step.text == "copy_files":
             own.copy = dataclasses.replace(own)
         elif step.text == "put_back":
@@ -108,7 +115,8 @@ class Checker:
             # Without any command, the operator may have overwritten every copy and every trace of some writes.
             for name, one in self.cells.items():
                 if one.is_put_back and (not one.waits or self.cells[OTHER[name]].is_put_back):
-                    one.due &= self._world.on_disks("a") | self._world.on_disks("b")
+                    gone = one.due - self._world.on_disks("a") - self._world.on_disks("b")
+                    one.due, one.overwritten = one.due - gone, one.overwritten | gone
         elif step.text == "roll_back":
             for one in self.cells.values():
                 one.backups = [set().union(*one.backups)] if one.backups else []
@@ -132,9 +140,12 @@ class Checker:
         if is_promotion:
             other.may_be_promoted = True
             other.is_loss_accepted |= is_told
-        result = world.run(step, lambda: is_promotion and step.cell in serving and self._write(step.cell))
+        result = world.run(
+            step, lambda: step.has("promote", "upgrade") and step.cell in serving and self._write(step.cell)
+        )
         self._log("".join(f"    {line}\n" for line in result.output.splitlines()) + f"    exit code {result.code}")
         assert not re.search("Traceback|internal error", result.output), "O3: the command has crashed"
+        assert result.code != STUCK or self._may_wait(step.cell, result.output), "O7: the command hangs"
         is_refused = result.code > 0 and not result.is_done and not HAS_BEGUN.search(result.output)
         self.counts[f"{step.command}: {'done' if result.is_done else 'refused' if is_refused else 'interrupted'}"] += 1
         assert result.is_done or not must_start, f"O6: cell {step.cell} does not start"
@@ -154,13 +165,21 @@ class Checker:
             self._check_promotion(step.cell, result.output, could_be_asked=step.cell in serving)
         elif is_promotion and result.code != KILLED and step.cell in serving:
             assert world.eventually(lambda: any(map(self._write, OTHER))), "O4: the switch leaves no cell serving"
-        if "but does not follow; send no clients to it" in result.output:
-            self.cells[step.cell].is_avoided = True
-        else:
-            self._check_sentences(result.output)
+        self._check_sentences(result.output)
+
+    def _may_wait(self, cell: str, output: str) -> bool:
+        """Return whether a command's last words about a server name an obstacle that the record confirms."""
+        last = "\n".join(dict(re.findall(r"(server \d): (.*)", output)).values())
+        awaited = set(re.findall(r"waiting for (server \d)", last))
+        if awaited - self._world.members(cell):
+            return self.cells[cell].is_harmed
+        return self.cells[cell].has_lost_files and "learning" in last.splitlines() and not self._write(cell)
 
     def _must_start(self, step: Step) -> bool:
         own, other = self.cells[step.cell], self.cells[OTHER[step.cell]]
+        if step.command == "server join":
+            is_sound = not (own.is_harmed or step.kill_point) and self._world.is_whole(step.cell)
+            return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
@@ -223,7 +242,9 @@ class Checker:
         own, other = self.cells[step.cell], self.cells[OTHER[step.cell]]
         if other.role != "standby":
             own.due, other.role, other.waits = own.owed, "standby" if is_done else "", False
-            own.sequences = {} if is_done and is_new else own.sequences
+            if is_done and is_new:
+                own.sequences, own.overwritten, own.renumbered = {}, NOTHING, NOTHING
+                own.is_put_back = other.is_put_back = False
             other.lost = NOTHING
             _replace(other, own.states, is_done=is_done, may_have_more=True)
         if is_done:
@@ -245,10 +266,13 @@ class Checker:
         assert re.search("(no acknowledged|any later) write (is|was) lost", output), "O2: the loss is not stated"
         if "no acknowledged write" in output:
             assert not lost, f"O2: no write is said to be lost, but {sorted(lost)} are"
+            is_limited = re.search("by that, no ack|is lost by the promotion", output)
+            assert is_limited or not own.overwritten, f"O2: {sorted(own.overwritten)} were lost before the promotion"
         # A primary that was put back uses sequence numbers twice, and nobody else knows that.
         cut = re.search(r"up to sequence (\d+); any later write is lost$", output, re.MULTILINE)
-        if cut and (could_be_asked or not own.is_put_back):
-            early = sorted(one for one in lost if own.sequences.get(one, 0) <= int(cut[1]))
+        if cut:
+            known = lost if could_be_asked else lost - own.renumbered
+            early = sorted(one for one in known if own.sequences.get(one, 0) <= int(cut[1]))
             assert not early, f"O2: only writes after {cut[1]} are said to be lost, but {early} are too"
         if not re.search("may serve when they return|still serves", output):
             own.role = "former_primary"
@@ -282,7 +306,7 @@ class Checker:
             return f"O2: cell {cell} serves, but its state is {state}"
         if own.serves and not other.may_be_promoted and not own.waits <= bool(pair.get("waits")) <= own.may_wait:
             return "O2: the key `waits` is wrong"
-        is_excused = own.serves or own.may_wait or own.is_avoided
+        is_excused = own.serves or own.may_wait
         is_sound = all(world.is_whole(name) and not one.is_harmed for name, one in self.cells.items())
         if is_sound and other.role == "standby" and not other.may_be_promoted and world.is_followed(cell):
             if (pair.get("state"), pair.get("behind")) != ("following", 0):

@@ -15,6 +15,8 @@ COMMANDS = {
     "restore": (3, "", "--fresh", "FILE", "FILE --fresh", "FILE --fresh"),
     "state import": (1, "FILE", "FILE --fresh"),
     "state export": (1, "FILE --overwrite --no-load"),
+    "service import": (1, "--files FILE", "--files FILE --fresh"),
+    "service upgrade": (1.5, ""),
     "backup": (2, "--no-load", "--no-load", "--updates"),
     "standby create": (5, "OTHER", "OTHER --fresh", "OTHER --fresh", "OTHER --wait", "OTHER --fresh --wait"),
     "standby follow": (3, "OTHER"),
@@ -22,14 +24,16 @@ COMMANDS = {
     "standby detach": (3, "", "", "--force"),
     "server leave": (0.5, "1"),
     "server join": (1, "1 --timeout 30"),
+    "server replace": (2, "0 --host new", "1 --host new"),
+    "witness replace": (1, "0 --host new"),
     "disks prune": (0.5, ""),
     "recover": (0.3, "--timeout 30", "--resilient --timeout 30"),
     "deploy": (10, "", "", "", "--fresh", "--stop", "--stop"),
     "undeploy": (2, "", "--purge"),
 }
 """The weight of each command, and its forms. OTHER is the other cell's directory, and FILE the last exported state."""
-ONLY_ON_HOSTS = ("deploy", "undeploy")
-ONLY_ON_ONE_MACHINE = ("cell up", "cell down", "cell apply", "state import")
+ONLY_ON_HOSTS = ("deploy", "undeploy", "server replace", "witness replace")
+ONLY_ON_ONE_MACHINE = ("cell up", "cell down", "cell apply", "state import", "service import", "service upgrade")
 EVENTS = {
     "crash": 1.5,
     "lose_disks": 3,

@@ -29,13 +29,12 @@ NOT_DRAWN = {
         "checkpoint, retire, activate, resolve, drill, image reject, image roll, cell reconfigure"
     ),
     "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise, cell keep",
-    "it moves one member of a serving cell between real hosts; see tests/hosts": "server replace, witness replace",
-    "it needs a database's image, and replaces the state as `restore FILE` does": "service import, service upgrade",
 }
 PROMPTS = {"--yes", "--dry-run", "--ask-sudo-password"}
 FLAGS_NOT_DRAWN = {
     "the steps of the repository run it": "backup --schedule, backup --verify",
     "it changes no cell": "backup --if-due, backup --list, backup --init, backup --halted, backup --accept-loss",
+    "it is for hosts; see tests/replica_manager/hosts/test_service_upgrade.py": "service upgrade --cancel",
     "it deletes only the paths that the operator names": "disks prune --force",
 }
 

@@ -215,6 +215,8 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
         loss += f", as is any that {pair.primary} has taken in another history"
     if is_past:  # The cell may have got another state since.
         return f"cell {pair.standby} was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
+    if pair.is_lossless:  # Files that were put back may have overwritten writes earlier, without leaving a trace.
+        loss += " by the promotion"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
 
 

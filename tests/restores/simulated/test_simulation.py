@@ -1,9 +1,11 @@
 """Fixed seeds of the simulation, and planted faults that drawn steps must find."""
 
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
+from replica_manager.hosts import safety
 from replica_manager.records.standby_pair import Records
 from replica_manager.state import starting
 from replica_manager.state.standby import decisions
@@ -12,7 +14,9 @@ from tests.restores.mishaps import MISHAPS
 from tests.restores.simulated.cells import Cell
 from tests.restores.simulated.run import simulate
 from tests.restores.simulated.sites import SimulatedSites
+from tests.restores.simulated.world import SimulatedWorld
 from tests.restores.steps import COMMANDS
+from tests.restores.world import STUCK, Result
 from tests.tiers import long
 
 _look_at_standby, _decide_start = SimulatedSites.look_at_standby, starting.decide_start
@@ -47,6 +51,7 @@ CANARIES = {
     "a promotion has no doubts": (decisions, "_doubt_about_standby", lambda *_: "", "O1: a promotion"),
     "a detachment has no doubts": (decisions, "_doubt_about_primary", lambda *_: "", "O2: .* removable"),
     "a hint hides the loss": (starting, "decide_start", advise_without_warning, "O[15]"),
+    "any member may be replaced": (safety, "_check_replacement", lambda *_: None, "O[13]"),
     "any cell may start": (Records, "require_may_start", lambda *_, **__: None, "O2"),
 }
 
@@ -73,3 +78,23 @@ def test_a_planted_fault_is_found(name: str, monkeypatch) -> None:
     monkeypatch.setattr(*fault)
     with pytest.raises(AssertionError, match=f"^({rule})"):
         list(map(simulate, range(2000)))
+
+
+@pytest.mark.parametrize(
+    ("event", "output", "may_wait"),
+    [
+        ("stop_server", "server 0: returning; waiting for server 1", True),
+        ("stop_server", "server 0: returning; waiting for server 1\nserver 0: degraded", False),
+        ("stop_server", "", False),
+        ("write", "server 0: returning; waiting for server 1", False),
+        ("lose_disks", "server 1: learning", True),
+        ("lose_server", "server 1: learning", False),
+    ],
+)
+def test_a_command_may_wait_only_for_a_true_reason(event: str, output: str, may_wait: bool, monkeypatch) -> None:
+    def hang(world, step, meanwhile, run=SimulatedWorld.run):
+        return Result(STUCK, output) if step.has("join") else run(world, step, meanwhile)
+
+    monkeypatch.setattr(SimulatedWorld, "run", hang)
+    with nullcontext() if may_wait else pytest.raises(AssertionError, match=r"^O7"):
+        simulate(0, "spare", ["a: cell up", f"a: {event}", "a: server join 1"])

@@ -4,6 +4,7 @@ import itertools
 import random
 from collections.abc import Callable
 
+from agreement.identifiers import MemberId
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.protocol.standby_health import state_of
 from replica_manager.records.standby_pair import Records
@@ -12,6 +13,7 @@ from replica_manager.state.standby import decisions
 from replica_manager.state.starting import Disks, Start, StartFacts
 from tests.restores.record import Names
 from tests.restores.simulated.cells import LAG_ALARM_S, Cell, Files
+from tests.restores.simulated.replacement import replace_member
 from tests.restores.simulated.sites import SimulatedSites
 from tests.restores.steps import OTHER, Step
 from tests.restores.world import KILLED, Reply, Result
@@ -74,8 +76,18 @@ class SimulatedWorld:
                 self._stop(cell, purge=step.has("--purge"))
             case ["deploy"] if step.has("--stop"):
                 self._stop(cell, purge=False)
-            case ["cell", "up"] | ["deploy"] | ["state", "import"] | ["restore"]:
+            case ["cell", "up"] | ["deploy"] | [_, "import"] | ["restore"]:
                 self._start_as_told(step, cell)
+            case ["service", "upgrade"]:
+                self._records(cell).require_unpaired()
+                if not cell.takes_writes or cell.absent_count:
+                    raise ControlError("a server does not answer")
+                self.before_effect()
+                cell.stop()
+                self.start(cell, cell.files.writes, fresh=True)
+            case [kind, "replace"]:
+                self.before_effect()
+                replace_member(cell, getattr(MemberId, kind)(int(step.has("1"))))
             case ["server", "join"] if cell.runs:
                 cell.absent_count = max(0, cell.absent_count - 1)
             case _ if not (cell.agrees and cell.has_managers):
@@ -118,7 +130,7 @@ class SimulatedWorld:
 
     def _start_as_told(self, step: Step, cell: Cell) -> None:
         state, is_restore = None, step.command == "restore"
-        if is_restore:
+        if is_restore or step.has("service"):
             self._records(cell).require_unpaired()
         if is_restore or step.has("FILE"):
             state = self._exported if step.has("FILE") else self._backups.get(cell.name)
@@ -139,7 +151,7 @@ class SimulatedWorld:
 
     def start(self, cell: Cell, state: Writes | None, *, fresh: bool, source: str = "") -> None:
         files, records, known = cell.files, self._records(cell), {}
-        if files.kind is Disks.STATE and not self.on_hosts:
+        if files.kind is Disks.STATE and not (self.on_hosts and cell.is_byzantine):
             began_as = (files.source, cell.cut_record[0])
             known = {"waits": files.waits, "is_standby": records.followed and records.followed.history in began_as}
         records.require_may_start(fresh=fresh or state is not None, **known)
@@ -151,8 +163,6 @@ class SimulatedWorld:
             raise ControlError("not modelled: hosts whose files have another membership than the workstation")
         self.before_effect()
         cell.has_state, cell.runs, cell.absent_count = True, True, 0
-        if cell.takes_writes and records.followed and records.followed.phase == "following":
-            self.say("warning: it is recorded as a standby, but does not follow; send no clients to it")
 
     def _begin(self, cell: Cell, state: Writes | None, source: str) -> None:
         self.before_effect()
