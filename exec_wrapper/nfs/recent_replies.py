@@ -12,15 +12,11 @@ from exec_wrapper.nfs import layout
 from exec_wrapper.nfs.errors import TooOld
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import HANDLE_BYTES_MAX
-from exec_wrapper.protocol.nfs.payloads import Call
+from exec_wrapper.protocol.nfs.payloads import KEPT_US, REPLIES_MAX, REPLIES_MIN, Call
 from exec_wrapper.protocol.nfs.rpc import Credentials, RpcCall
 from exec_wrapper.protocol.nfs.xdr import Reader, opaque
 from exec_wrapper.records import Rows
 
-REPLIES_MIN, REPLIES_MAX = 1024, 16384
-"""For each bucket. Between the two, a reply is kept for `KEPT_US`."""
-KEPT_US = 150_000_000
-"""Linux repeats a call after 60 s, and a proxy may have to restart first."""
 DROPS_MAX = 4
 """For each change, so that a bucket shrinks after a burst while its updates stay small."""
 DIGEST_BYTES = 16

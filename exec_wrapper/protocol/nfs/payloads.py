@@ -21,6 +21,10 @@ REFUSED = b""
 SIGNATURE_BYTES = 64
 SIGNATURE_LIFETIME_US = 60_000_000
 """Measured in the cell's time. A call must be ordered within it, even by an overloaded cell."""
+REPLIES_MIN, REPLIES_MAX = 1024, 16384
+"""The stored replies of each bucket. Between the two, a reply is kept for `KEPT_US`."""
+KEPT_US = 150_000_000
+"""Linux repeats a call after 60 s, and a proxy may have to restart first."""
 SIGNATURES_MAX = 2
 """During a rotation, the front signs with the current and the former key."""
 LOCAL_PREFIX = b"\1\0\0\0"

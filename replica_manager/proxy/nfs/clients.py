@@ -27,6 +27,8 @@ MOUNT_US = 60_000_000
 """A client that mounts on a separate connection sends its first call within this time."""
 MOUNT_IDS, RESUME_IDS, RUN_IDS = 8, 4096, 65536
 """How far a client's id moves from its mount to its first call, across a broken connection, and in a whole run."""
+CLOCK_IDS = 300
+"""An id this close to the time in seconds is taken to come from a clock."""
 _LOOPBACK = (b"\x7f\0\0\1", bytes(15) + b"\1")
 
 
@@ -71,6 +73,10 @@ class Change:
     """None if the change must be refused, because nobody can tell whether it has run."""
     arrived_us: int
     reply: bytes | None = None
+    attributes: bytes | None = None
+    """The answer to its `time_question`, if the cell may have the reply of an earlier run."""
+    unknown_since: tuple[int, int] | None = None
+    """The time, and the count of changes in its bucket, before the first attempt whose outcome is unknown."""
 
 
 @dataclass(slots=True, eq=False)
@@ -94,7 +100,17 @@ class _Client:
     """Whether another client of its machine with the same ids has had a connection since this one started."""
     doubtful_xid: int | None = None
     """Up to this id, its calls may repeat those of any of several clients."""
+    has_fixed_ids: bool = False
+    """Whether its first id is too small, or too close to the time, to be random."""
+    reuses_ids: bool = False
+    has_gap: bool = False
+    """Whether its ids have jumped, or its start is unknown, so that another run may have begun unnoticed."""
     changes: dict[CallKey, Change] = field(default_factory=dict)
+
+    @property
+    def may_be_rerun(self) -> bool:
+        """Whether a stored reply may be that of an earlier run, although it is newer than `since_us`."""
+        return self.has_gap and (self.has_fixed_ids or self.reuses_ids) and not self.is_little_endian
 
     def lead(self, xid: int) -> int:
         """Return how far `xid` is ahead of this client's last id."""
@@ -182,6 +198,7 @@ class Clients:
         connection.reuses_ids |= last is not None and last.xid == key.xid and last[2:] != key[2:]
         if not client.since_us and 0 < abs(_ahead_little_endian(call.xid, client.last_xid)) < CHANGES_MAX:
             client.is_little_endian = True
+        _note_reuse(connection, client, call.xid, now_us, is_opening=last is None)
         if is_ahead := client.lead(call.xid) > 0:
             client.last_xid = call.xid
         if last is not None and last != key:
@@ -221,7 +238,7 @@ class Clients:
         others = [one.changes[key] for one in self._clients if key in one.changes]
         is_distinct = is_new or client.since_us or client.has_twin
         if not is_distinct and (same := [one for one in others if one.sender == sender]):
-            return same[-1]
+            return Change(sender, None, now_us) if client.may_be_rerun else same[-1]
         for other in others:
             if other.reply is None and not is_doubtful:  # The cell's reply will be that of the new change.
                 other.since_us = None
@@ -310,6 +327,21 @@ class Clients:
         if runs != self._memory.runs:
             self._memory.runs = runs
             self._save()
+
+
+def _note_reuse(connection: Connection, client: _Client, xid: int, now_us: int, *, is_opening: bool) -> None:
+    """Refuse the client's earlier changes from now on if an equal id no longer proves a repetition."""
+    is_time = abs(_ahead(client.first_xid, now_us // 10**6)) <= CLOCK_IDS
+    client.has_fixed_ids |= is_time or client.first_xid < RUN_IDS
+    client.reuses_ids |= connection.reuses_ids
+    has_gone_back = client.lead(xid) < -client.open_count
+    has_only_one_id = connection.is_first and client.mount is not None and client.mount.xid == xid
+    is_time_now = client.has_fixed_ids and abs(_ahead(xid, now_us // 10**6)) <= CLOCK_IDS
+    client.has_gap |= has_gone_back or not client.since_us or (is_opening and client.distance(xid) > 0)
+    if (has_gone_back and client.may_be_rerun) or client.reuses_ids or has_only_one_id or is_time_now:
+        for change in client.changes.values():
+            if change.reply is not None:
+                change.since_us = None
 
 
 def _is_certain(candidates: list[_Client]) -> bool:

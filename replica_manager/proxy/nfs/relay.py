@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable
 
+from exec_wrapper.protocol.buckets import BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import (
     CHANGING_PROCEDURES,
     MOUNT_PROGRAM,
@@ -17,14 +18,24 @@ from exec_wrapper.protocol.nfs.constants import (
     MountProcedure,
     Procedure,
 )
-from exec_wrapper.protocol.nfs.payloads import REFUSED, Call, decode_too_old, encode_payload
+from exec_wrapper.protocol.nfs.payloads import (
+    KEPT_US,
+    REFUSED,
+    REPLIES_MAX,
+    REPLIES_MIN,
+    SIGNATURE_LIFETIME_US,
+    Call,
+    decode_too_old,
+    encode_payload,
+)
 from exec_wrapper.protocol.nfs.rpc import REPLY, AcceptStatus, CallRefused, decode_call, encode_reply
 from images.services.front_key import signing_keys
 from replica_manager.client.labels import NotLabelled, request_labelled
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.client_pool import ClientPool
-from replica_manager.proxy.nfs.clients import Arrival, CallKey, Clients, Connection, Memory
+from replica_manager.proxy.nfs.change_times import precedes, time_question
+from replica_manager.proxy.nfs.clients import Arrival, CallKey, Change, Clients, Connection, Memory
 from replica_manager.proxy.nfs.listings import list_directory
 from replica_manager.proxy.nfs.mounts import mount
 from replica_manager.proxy.nfs.prediction import UNPREDICTED, predict
@@ -33,8 +44,6 @@ PAUSE_S_MIN, PAUSE_S_MAX = 0.01, 1.0
 """The pause between two attempts doubles from the first to the second."""
 REFUSAL_PAUSE_S = 0.5
 """Precedes the refusal of a change, so that the calls that were sent with it arrive while it is under way."""
-REMEMBERED_US = 150_000_000
-"""After this time, the service may forget a reply."""
 _LEAD_US = 1_000_000
 """How far a front whose clock is behind moves its stamps past the service's floor."""
 _HEADER = struct.Struct(">I8xI4xI")
@@ -49,10 +58,17 @@ _UNKNOWN_CLIENT = (
     "run twice, and if it always uses the same ids, it should mount again"
 )
 _LATE = "{} took over 150 s; if other NFS proxies made many changes meanwhile, it may have run twice"
-_DOUBTFUL = (
-    "an NFS client gets an error for {}, which may have been executed: its connection broke, and another client of "
-    "its machine, or an earlier run, has used the same ids; let each client start with a random id"
+_REPEATED = "an NFS client has repeated {}, and gets the first reply"
+_DOUBTFUL = "an NFS client gets an error for {}, which may have been executed: {}"
+_SAME_IDS = (
+    "another call, client or run on its machine may have used the same id; mount again, and let each client count "
+    "its ids from a random number"
 )
+_FORGOTTEN = "its outcome was lost, and the cell has made too many changes since then to remember it; check the file"
+
+
+class _Doubtful(Exception):
+    """Nobody can tell whether a change has run. The text says why."""
 
 
 class Relay:
@@ -73,6 +89,7 @@ class Relay:
         self.ends_listings = ends_listings
         self._signers = [key.sign for key in signing_keys(front_key)]
         self._clock_offset_us = self._last_us = 0
+        self._change_counts = [0] * BUCKET_COUNT
         self.clients = clients or Clients(b"", Memory(), lambda: None)
         self._locks: weakref.WeakValueDictionary[CallKey, asyncio.Lock] = weakref.WeakValueDictionary()
 
@@ -82,36 +99,53 @@ class Relay:
             if not is_wanted():
                 return None
             change = self.clients.begin_change(arrival, self.now_us())
-            if change.since_us is None:
+            try:
+                if change.since_us is None:
+                    raise _Doubtful(_SAME_IDS)
+                if arrival.is_unknown:
+                    self._log("nfs-unknown", _UNKNOWN_CLIENT.format(_name_of(arrival.key)))
+                if change.reply is None:
+                    change.reply = await self._run(arrival, change, record, is_wanted)
+                else:
+                    self._log("nfs-repeated", _REPEATED.format(_name_of(arrival.key)))
+            except _Doubtful as reason:
+                change.since_us = None
                 await asyncio.sleep(REFUSAL_PAUSE_S)
-                self._log("nfs-doubtful", _DOUBTFUL.format(_name_of(arrival.key)))
+                self._log("nfs-doubtful", _DOUBTFUL.format(_name_of(arrival.key), reason))
                 return encode_reply(arrival.key.xid, status=AcceptStatus.SYSTEM_ERR)
-            if arrival.is_unknown:
-                self._log("nfs-unknown", _UNKNOWN_CLIENT.format(_name_of(arrival.key)))
-            if change.reply is None:
-                change.reply = await self.call(arrival.key.address, record, is_wanted, change.since_us)
-                if change.reply is not None and self.now_us() > change.arrived_us + REMEMBERED_US:
-                    self._log("nfs-late", _LATE.format(_name_of(arrival.key)))
-            else:
-                self._log(
-                    "nfs-repeated", f"an NFS client has repeated {_name_of(arrival.key)}, and gets the first reply"
-                )
             return change.reply
 
+    async def _run(
+        self, arrival: Arrival, change: Change, record: bytes, is_wanted: Callable[[], bool]
+    ) -> bytes | None:
+        client, key = arrival.client, arrival.key
+        is_unchecked = change.attributes is None and change.unknown_since is None and not arrival.is_new
+        if client.may_be_rerun and is_unchecked and (question := time_question(record)):
+            change.attributes = await self.call(key.address, question, is_wanted)
+        if (reply := await self.call(key.address, record, is_wanted, change)) is None:
+            return None
+        if client.may_be_rerun and change.attributes and precedes(key.procedure, reply, change.attributes):
+            raise _Doubtful(_SAME_IDS)
+        if self.now_us() > change.arrived_us + KEPT_US:
+            self._log("nfs-late", _LATE.format(_name_of(key)))
+        return reply
+
     async def call(
-        self, address: bytes, record: bytes, is_wanted: Callable[[], bool], since_us: int = 0
+        self, address: bytes, record: bytes, is_wanted: Callable[[], bool], change: Change | None = None
     ) -> bytes | None:
         """Return the reply to a call from `RecordReader`. Return None if it is no longer wanted, or cannot be known."""
+        since_us = (change.since_us or 0) if change else 0
         xid, program, procedure = _HEADER.unpack_from(record)
         is_read = program != NFS_PROGRAM or procedure not in CHANGING_PROCEDURES
-        payload, pause_s, may_have_changed = self._sign(address, record, since_us, is_read=is_read), PAUSE_S_MIN, False
+        sent, payload = self._sign(address, record, since_us, is_read=is_read)
+        pause_s, may_have_changed = PAUSE_S_MIN, False
         while is_wanted():
-            outcome, reply = await self._submit(payload, record)
+            outcome, reply = await (self._attempt(change, sent, payload) if change else self._submit(payload, record))
             may_have_changed |= outcome in _UNKNOWN and not is_read
             if (floor_us := decode_too_old(reply)) is not None:
                 if (behind_us := floor_us - time.time_ns() // 1000 - self._clock_offset_us) >= 0:
                     self._clock_offset_us += behind_us + _LEAD_US
-                payload = self._sign(address, record, since_us, is_read=is_read)
+                sent, payload = self._sign(address, record, since_us, is_read=is_read)
             elif reply[:8] == struct.pack(">II", xid, REPLY):
                 return reply
             elif reply or outcome in _NEVER_EXECUTED:  # Any other reply is an error text of the record store.
@@ -127,6 +161,22 @@ class Relay:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
         return None
 
+    async def _attempt(self, change: Change, sent: Call, payload: bytes) -> tuple[Outcome, bytes]:
+        """Submit a change. Raises `_Doubtful` if it may have run, and the service may have dropped its reply."""
+        bucket = int.from_bytes(decode_call(sent.record).arguments.rest()[4:5]) % BUCKET_COUNT  # Of the first handle.
+        now_us, count = self.now_us(), self._change_counts[bucket]
+        first_us, first_count = change.unknown_since or (now_us, count)
+        if count - first_count >= (REPLIES_MIN if now_us - first_us >= KEPT_US else REPLIES_MAX):
+            raise _Doubtful(_FORGOTTEN)
+        outcome, reply = await self._submit(payload, sent.record)
+        if outcome in _UNKNOWN:
+            change.unknown_since = first_us, first_count
+        elif (floor_us := decode_too_old(reply)) is None:
+            self._change_counts[bucket] += bool(reply)
+        elif change.unknown_since and floor_us <= sent.stamp_us + SIGNATURE_LIFETIME_US:  # It has not just expired.
+            raise _Doubtful(_FORGOTTEN)
+        return outcome, reply
+
     async def _submit(self, payload: bytes, record: bytes) -> tuple[Outcome, bytes]:
         buckets, touches_all = predict(record) if self._is_selective else UNPREDICTED
         try:
@@ -134,9 +184,10 @@ class Relay:
         except NotLabelled:
             return Outcome.ANSWERED, REFUSED
 
-    def _sign(self, address: bytes, record: bytes, since_us: int, *, is_read: bool) -> bytes:
+    def _sign(self, address: bytes, record: bytes, since_us: int, *, is_read: bool) -> tuple[Call, bytes]:
         stamp_us = max(self.now_us(), since_us)  # The clock may have been set back.
-        return encode_payload(Call(address, record, stamp_us, since_us), is_read=is_read, signers=self._signers)
+        sent = Call(address, record, stamp_us, since_us)
+        return sent, encode_payload(sent, is_read=is_read, signers=self._signers)
 
     def now_us(self) -> int:
         """Return the time of the stamps. It grows with each call, even if the clock is set back."""

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import random
+import time
 from collections import Counter
 
 import pytest
@@ -14,7 +15,7 @@ from exec_wrapper.protocol.nfs.rpc import AcceptStatus, encode_reply
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.nfs.clients import Clients
 from replica_manager.proxy.nfs.memory import MemoryFile
-from tests.exec_wrapper.nfs.calls import ADDRESS, changes, results_of
+from tests.exec_wrapper.nfs.calls import ADDRESS, changes, results_of, wide
 from tests.replica_manager.proxy.nfs.sites import REMOTE, Program, Proxy
 from tests.tiers import long
 
@@ -159,7 +160,7 @@ def test_one_of_several_simultaneous_clients_gets_the_lock_although_outcomes_are
 @pytest.mark.parametrize("ids", [itertools.count, linux_ids])
 def test_changes_that_a_proxy_of_release_0_4_0_has_passed_on_are_not_executed_again(nfs, address, ids):
     async def scenario():
-        program = Program(proxy := Proxy(nfs), address, xids=ids(1))
+        program = Program(proxy := Proxy(nfs), address, xids=ids(7_654_321))
         records = [program.record(Procedure.MKDIR, TOP, name, changes()) for name in (b"a", b"b")]
         replies = [nfs.send(record, address) for record in records]
         for _ in range(2):
@@ -262,10 +263,84 @@ def test_a_change_that_outlasts_the_cells_memory_is_logged(nfs, monkeypatch):
     async def scenario():
         program = await started("one connection", random.Random(1), Proxy(nfs))
         await program.call(*LOCK)
-        monkeypatch.setattr("replica_manager.proxy.nfs.relay.REMEMBERED_US", 0)
+        monkeypatch.setattr("replica_manager.proxy.nfs.relay.KEPT_US", 0)
         await program.call(*UNLOCK)
         assert [line.split()[0] for line in program.proxy.lines if "may have run twice" in line] == ["RMDIR"]
 
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "name", ["SETATTR", "WRITE", "CREATE", "MKDIR", "SYMLINK", "MKNOD", "REMOVE", "RMDIR", "RENAME", "LINK"]
+)
+@pytest.mark.parametrize("has_fixed_ids", [False, True])
+def test_another_front_gives_a_stored_reply_only_to_a_client_with_random_ids(nfs, name, has_fixed_ids):
+    async def scenario():
+        program = Program(Proxy(nfs), REMOTE, xids=None if has_fixed_ids else linux_ids(7_654_321))
+        file = (await program.call(Procedure.CREATE, TOP, b"file", 0, changes(0o644)))[1][0]
+        await program.call(*LOCK)
+        arguments = {
+            "SETATTR": (file, changes(0o600), 0),
+            "WRITE": (file, wide(0), 1, 0, b"x"),
+            "CREATE": (TOP, b"new", 1, changes()),
+            "MKDIR": (TOP, b"new", changes()),
+            "SYMLINK": (TOP, b"new", changes(), b"target"),
+            "MKNOD": (TOP, b"new", 7, changes()),
+            "REMOVE": (TOP, b"file"),
+            "RMDIR": (TOP, b"lock"),
+            "RENAME": (TOP, b"file", TOP, b"new"),
+            "LINK": (file, TOP, b"new"),
+        }[name]
+        program.proxy.outcome = itertools.cycle([Outcome.UNDECIDED, Outcome.ANSWERED]).__next__
+        reply = await program.send(record := program.record(Procedure[name], *arguments))
+        assert results_of(Procedure[name], reply)[0] == Status.OK
+        assert (await Program(Proxy(nfs), REMOTE).send(record))[4:] == (REFUSAL if has_fixed_ids else reply[4:])
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("count", [1, 70])
+def test_a_second_run_that_does_not_mount_gets_no_reply_of_the_first(nfs, count):
+    async def scenario():
+        program = await started("one connection", random.Random(1), Proxy(nfs))
+        records = [program.record(*call) for call in (LOCK, UNLOCK) * count]
+        for is_second in (False, True):
+            assert {(await program.send(record))[4:] == REFUSAL for record in records} == {is_second}
+            program.disconnect()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("evidence", ["mount", "time", "earlier connection"])
+def test_a_client_that_does_not_count_its_ids_is_not_granted_a_lock_twice(nfs, evidence):
+    async def scenario():
+        program = Program(Proxy(nfs), xids=itertools.repeat(int(time.time()) if evidence == "time" else 10**9))
+        if evidence == "mount":
+            await program.mount()
+        assert (await program.call(*LOCK))[0] == Status.OK
+        if evidence == "earlier connection":
+            await program.call(Procedure.FSINFO, TOP)
+            program.disconnect()
+        assert (await program.send(program.record(*LOCK)))[4:] == REFUSAL
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("further_count", [1, 2])
+def test_a_late_change_with_a_lost_outcome_fails_only_if_the_cell_has_forgotten_it(nfs, monkeypatch, further_count):
+    async def scenario():
+        proxy, rng = Proxy(nfs), random.Random(1)
+        program, other = await started("linux", rng, proxy), await started("linux", rng, proxy)
+        proxy.outcome = lambda: program.disconnect() or Outcome.UNDECIDED
+        assert await program.send(record := program.record(*LOCK)) is None
+        proxy.outcome = lambda: Outcome.ANSWERED
+        for _ in range(further_count):
+            await other.call(*UNLOCK)
+        assert ((await program.send(record))[4:] == REFUSAL, nfs.rows(b"n")) == (further_count == 2, {})
+
+    for module in ("exec_wrapper.nfs.recent_replies", "replica_manager.proxy.nfs.relay"):
+        monkeypatch.setattr(f"{module}.REPLIES_MIN", 2)
+        monkeypatch.setattr(f"{module}.KEPT_US", 0)
     asyncio.run(scenario())
 
 

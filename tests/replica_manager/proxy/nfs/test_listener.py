@@ -150,6 +150,19 @@ async def test_a_change_fails_only_if_no_attempt_can_have_had_an_effect(front: F
     assert await reply_on(reader) == FAILURE
 
 
+@pytest.mark.parametrize("has_expired", [False, True])
+@with_front
+async def test_a_change_with_a_lost_outcome_is_not_signed_again_above_the_floor(
+    front: Front, has_expired: bool
+) -> None:
+    reader = await front.send(call())
+    stamp_us = decoded(await front.decide(Outcome.UNDECIDED)).stamp_us
+    await front.decide(encode_too_old(stamp_us + has_expired * 10**9))
+    if has_expired:
+        await front.decide()
+    assert await reply_on(reader) == (REPLY if has_expired else FAILURE)
+
+
 @with_front
 async def test_a_wrong_key_fails_a_read_and_is_logged(front: Front) -> None:
     reader = await front.send(call(1, Procedure.NULL))
