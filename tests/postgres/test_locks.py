@@ -206,3 +206,11 @@ def test_a_write_that_is_cut_after_its_bind_waits_for_a_commit_without_a_conflic
         assert not ask(other, "COMMIT")
         waiting.result()
     assert value(other, "TABLE u") == 102
+
+
+def test_the_holder_of_a_table_lock_does_not_overwrite_an_update_through_another_proxy(pair, db):
+    holder, _ = pair()
+    assert not ask(holder, "BEGIN", "LOCK u", "TABLE u", "UPDATE u SET n = 2", "COMMIT")
+    assert not ask(holder, "BEGIN", "LOCK u", "TABLE u")
+    db.execute("UPDATE u SET n = n + 10")
+    assert (ask(holder, "UPDATE u SET n = 3", "COMMIT"), value(db, "TABLE u")) == ("40001", 12)

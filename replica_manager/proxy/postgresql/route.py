@@ -316,7 +316,9 @@ class Route:
 
     async def _stop_reading(self) -> None:
         own, known, demand = self._own, self._known, self._demand
-        if self._reads_latest and own.transcript.essential is not None and not own.transcript.writes:
+        # Only a command or another proxy can have written since the lock, and a replay of the queries shows that.
+        drops_queries = self._reads_latest and not (known.has_table_locks and own.has_turn)
+        if drops_queries and own.transcript.essential is not None and not own.transcript.writes:
             self._drop_queries()
         elif own.transcript.has_begun and not own.transcript.writes:
             known.require(Need.TURN)
