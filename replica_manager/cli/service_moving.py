@@ -294,12 +294,16 @@ def upgrade(
 
     Without --run, the management command `migrate` runs if the description has one.
     """
+    from replica_manager.admin.cell_view import look_at_servers
+    from replica_manager.admin.standby_view import standby_view
     from replica_manager.lab.replace_state import upgrade_cell
     from replica_manager.records.standby_pair import require_unpaired
+    from replica_manager.state.standby.decisions import require_no_role
 
     config = context.obj.load()
     if not cancel:
         require_unpaired(config)
+        require_no_role(config.cell.name, is_paired=standby_view(look_at_servers(config)) is not None)
     if config.cell.kind != "one-machine":
         if cancel:
             return _cancel_on_hosts(config, yes=yes, dry_run=dry_run)

@@ -48,6 +48,7 @@ MISHAPS = {
         "spare",
         f"{_PAIR}; a: stop_follower; a: copy_files; a: cell up; a: write; a: put_back; a: cell up; {_PROMOTE}",
     ),
+    "records_lost": ("pbft", f"{_WAITING}; a: lose_records; a: write; a: service upgrade; {_PROMOTE}"),
     "primary_put_back": (
         "pbft",
         (

@@ -118,6 +118,10 @@ class RealWorld:
                 self._stop_follower(step.cell)
             case "outdate_records":
                 self._outdate_records(site)
+            case "lose_records":
+                self._former_records = {}
+                for role in ("standby", "primary"):
+                    (site.directory / f"spare.{role}.json").unlink(missing_ok=True)
             case "roll_back":
                 self._vault.files = dict(self._before_backup or self._vault.files)
             case _:

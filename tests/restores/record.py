@@ -58,12 +58,16 @@ class CellRecord:
     is_harmed: bool = False
     """Whether it has crashed, or lost members or files, since it got its state."""
     has_lost_files: bool = False
+    is_unrecorded: bool = False
+    """Whether its directory has lost its records since the pair was created. Only its disks know its role then."""
+    has_left_pair: bool = False
+    """Whether it has lost both its records and the state that had its role. It is a separate cell then."""
     is_put_back: bool = False
     """Whether its files were put back since the pair was created."""
     overwritten: Names = NOTHING
     """The writes that were due until files were put back, and of which neither cell had any trace afterwards."""
     renumbered: Names = NOTHING
-    """The writes that have become due since it was put back. Earlier ones may have the same sequence numbers."""
+    """The writes that have become due since it was put back or left the pair. They may reuse sequence numbers."""
     copy: "CellRecord | None" = None
     """This record when its files were copied."""
     is_discarded: bool = False

@@ -70,7 +70,7 @@ class Checker:
             self._acknowledged |= {name}
             own = self.cells[reply.cell]
             own.states, own.may_have_more, own.serves = {reply.state & self._acknowledged}, False, True
-            own.renumbered |= own.owed - own.due if own.is_put_back else NOTHING
+            own.renumbered |= own.owed - own.due if own.is_put_back or own.has_left_pair else NOTHING
             own.due, own.is_discarded = own.due | own.owed, False
             own.sequences[name] = reply.sequence
             if own.waits:
@@ -120,6 +120,9 @@ class Checker:
         elif step.text == "roll_back":
             for one in self.cells.values():
                 one.backups = [set().union(*one.backups)] if one.backups else []
+        own.is_unrecorded |= step.text == "lose_records"
+        if own.is_unrecorded and (own.is_put_back or own.is_discarded):
+            own.role, own.waits, own.has_left_pair = "", False, True
         if own.is_discarded and not self._world.on_disks(step.cell):
             own.states = own.states | {NOTHING}
 
@@ -181,6 +184,8 @@ class Checker:
             is_sound = not (own.is_harmed or step.kill_point) and self._world.is_whole(step.cell)
             return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
+        if other.is_unrecorded and Step(step.cell, "outdate_records") in self.taken:
+            return False  # No current record is left.
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
     def _note_advice(self, step: Step, result: Result, *, is_told: bool) -> None:
@@ -240,11 +245,12 @@ class Checker:
 
     def _note_creation(self, step: Step, *, is_done: bool, is_new: bool) -> None:
         own, other = self.cells[step.cell], self.cells[OTHER[step.cell]]
-        if other.role != "standby":
+        if other.role != "standby" or (is_new and other.is_unrecorded):
             own.due, other.role, other.waits = own.owed, "standby" if is_done else "", False
             if is_done and is_new:
                 own.sequences, own.overwritten, own.renumbered = {}, NOTHING, NOTHING
-                own.is_put_back = other.is_put_back = False
+                for one in (own, other):
+                    one.is_put_back = one.is_unrecorded = one.has_left_pair = False
             other.lost = NOTHING
             _replace(other, own.states, is_done=is_done, may_have_more=True)
         if is_done:
@@ -322,3 +328,5 @@ def _replace(cell: CellRecord, states: set[Names], *, is_done: bool, may_have_mo
     cell.is_discarded |= NOTHING in states
     if cell.role == "standby" and cell.may_be_promoted:
         cell.role = ""
+    if cell.is_unrecorded:
+        cell.role, cell.waits, cell.has_left_pair = "", False, True

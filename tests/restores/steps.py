@@ -45,10 +45,11 @@ EVENTS = {
     "stop_follower": 2,
     "roll_back": 1,
     "outdate_records": 1,
+    "lose_records": 1,
 }
 """`copy_files` and `put_back` stop the cell first. `roll_back` undoes the last `spare backup` in the repository.
 `outdate_records` undoes the last change that a command has made to the pair's records, in one of the two directories.
-It never leaves a directory without any record, because nothing there would show that the cell is part of a pair."""
+`lose_records` deletes both records in one directory."""
 KILL_POINTS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 15, 20, 30, 45)
 
 

@@ -36,6 +36,13 @@ def recorded(sites: Sites) -> Pair:
     return pair
 
 
+def require_no_role(name: str, *, is_paired: bool) -> None:
+    """Refuse an upgrade of a cell whose servers are in a pair that its records do not show."""
+    if is_paired:
+        message = f"according to its servers, cell {name} is part of a pair, which could not follow it to another state"
+        raise StandbyError(message, f"{OUTDATED}, or run `spare standby detach` first")
+
+
 def _records(sites: Sites) -> tuple[Records, Records]:
     """Return the records of both cells, each brought up to date with the other's copies."""
     primary, standby = sites.names
@@ -213,8 +220,15 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
     if pair.may_differ and not pair.is_lossless:
         loss += f", as is any that {pair.primary} has taken in another history"
+    past = f"was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
     if is_past:  # The cell may have got another state since.
-        return f"cell {pair.standby} was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
+        return f"cell {pair.standby} {past}"
+    if standby.role == "promoted" and not pair.primary_id:  # Only the workstation's files show that promotion.
+        sites.report(
+            f"note: if files of cell {pair.standby} were put back since its promotion began, it may lack writes that "
+            f"only {pair.primary} has"
+        )
+        return f"cell {pair.standby} serves; it {past}"
     if pair.is_lossless:  # Files that were put back may have overwritten writes earlier, without leaving a trace.
         loss += " by the promotion"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
@@ -249,6 +263,8 @@ def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandb
         keep = "repair the primary and repeat the command"
         if primary.lineage == "diverged" and not pair.is_chosen:
             keep = f"keep the state of {pair.primary} with `spare standby detach`"
+        if pair.primary_id and recorded(sites).phase == "promoting":  # The attempt to switch may have recorded it.
+            reason = f"the promotion is recorded, but {reason}"
         raise StandbyError(f"{reason}; {doubt}", f"{keep}, or add --accept-loss to lose those writes")
     if primary.state == "serving":
         sites.rehearse(pair, needs_majority=True)  # The fault may be the standby's.

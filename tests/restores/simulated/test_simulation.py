@@ -62,6 +62,19 @@ def test_a_mishap_breaks_no_rule(name: str) -> None:
     simulate(0, mode, steps.split("; "))
 
 
+@pytest.mark.parametrize(
+    ("mode", "steps"),
+    [
+        ("pbft", "a: stop_majority; a: standby promote OTHER --accept-loss @{}"),
+        ("spare", "a: standby promote OTHER @{}; b: put_back; b: cell up"),
+    ],
+)
+def test_a_resumed_promotion_says_only_what_it_knows(mode: str, steps: str) -> None:
+    first = "b: cell up; b: copy_files; a: cell up; a: write; a: standby create OTHER --fresh"
+    for point in range(1, 14):
+        simulate(0, mode, f"{first}; {steps.format(point)}; a: standby promote OTHER".split("; "))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(300), long(range(300, 10_000))], ids=["few", "many"])
 def test_no_sequence_breaks_a_rule(seeds: range) -> None:

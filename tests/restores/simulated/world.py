@@ -80,6 +80,7 @@ class SimulatedWorld:
                 self._start_as_told(step, cell)
             case ["service", "upgrade"]:
                 self._records(cell).require_unpaired()
+                decisions.require_no_role(cell.name, is_paired=cell.runs and bool(cell.is_standby or cell.status()))
                 if not cell.takes_writes or cell.absent_count:
                     raise ControlError("a server does not answer")
                 self.before_effect()
@@ -200,6 +201,8 @@ class SimulatedWorld:
                 cell.follower = None
             case "outdate_records":
                 cell.records, self._former_records = self._former_records.get(cell.name, cell.records), {}
+            case "lose_records":
+                cell.records, self._former_records = Records(), {}
             case "roll_back":
                 self._backups = self._former_backups
             case _:
