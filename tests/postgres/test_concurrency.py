@@ -367,3 +367,16 @@ def test_a_round_that_only_one_replica_has_canceled_is_ordered_and_takes_effect_
     assert (request.action, was_ordered) == (ROUND, True)
     session.execute("COMMIT")
     assert value(session, ALL) == expected
+
+
+def test_a_migration_runs_beside_the_advisory_lock_of_its_other_connection(replicas, sessions):
+    (holder, migration), lock = sessions(2, 0.5), "SELECT pg_try_advisory_xact_lock(1)"
+    run(holder, "BEGIN", lock, ALL)
+    run(migration, "BEGIN", "ALTER TABLE notes ADD added int", BUMP(1), "COMMIT")
+    replicas.do(replicas.rotate)
+    assert value(holder, ALL) == [1, 0, 0]
+    assert not value(migration, lock)
+    assert value(holder, BUMP(1)) == 2
+    assert not value(migration, lock)
+    run(holder, "COMMIT")
+    assert value(migration, lock)

@@ -135,6 +135,9 @@ def _way_to_read(demand: Demand, known: Known, situation: Situation) -> Way:
         return Way.PIN  # The parts of a pipeline are one query.
     if demand.takes_locks and (known.has_table_locks or demand.lock_mode) and not known.has_cursors:
         return Way.BRIEF_PIN  # As a writer, it would have to take its table locks in the replicas.
+    can_stay_reader = situation.image.reports_tables and known.phase is Phase.UNPLACED and not demand.may_end
+    if demand.takes_locks and situation.is_turn_free and can_stay_reader and not known.has_cursors:
+        return Way.BRIEF_PIN  # As a writer, it would delay a migration, and then conflict with it.
     if demand.takes_locks or (known.phase is Phase.ON_PIN and (known.has_locks or known.has_cursors)):
         return Way.STOP_READING
     return Way.BRIEF_PIN if needs_place or not situation.skips_queries else Way.LATEST
