@@ -84,6 +84,9 @@ def _require_present(pair: Pair, standby: SeenStandby) -> None:
     if pair.is_promoted:
         way_out = f"save the state of {pair.primary} with `spare backup DIR`, and restore the newest backup there"
     first = f"start cell {pair.standby} and repeat the command" if standby.role == "silent" else OUTDATED
+    if pair.phase == "creating":
+        message = f"according to its record, cell {pair.standby} is not a standby yet; {standby.problem}"
+        raise StandbyError(message, f"if its creation did finish, {first}; otherwise repeat `spare standby create`")
     raise standby.error(standby.problem, f"{first}; if {pair.standby} has lost its state, {way_out}")
 
 
