@@ -86,6 +86,17 @@ def test_a_backend_that_ignores_signals_is_killed(replicas, db, monkeypatch):
         other.execute("TRUNCATE t")
 
 
+def test_a_function_that_catches_cancellations_stops_without_a_rebuild(sessions, monkeypatch):
+    [slow], undo, undone = sessions(1), Writers._undo, []
+    run(slow, "BEGIN", BUMP(1), "SAVEPOINT a", "SET LOCAL statement_timeout = 500")
+    monkeypatch.setattr(Writers, "_undo", lambda *given: undone.append(reply := undo(*given)) or reply)
+    endless = "LOOP BEGIN {} EXCEPTION WHEN query_canceled THEN END; END LOOP;".format
+    assert sqlstate(slow, f"DO 'BEGIN {endless(endless(endless('LOOP END LOOP;')))} END'") == "57014"
+    assert len(undone) >= 2
+    run(slow, "ROLLBACK TO a", "COMMIT")
+    assert value(slow, ALL) == [1, 0, 0]
+
+
 def test_pg_terminate_backend_warns_and_waits_on_after_its_timeout(sessions, monkeypatch):
     caller, target = sessions(2)
     warnings, process_id = [], target.info.backend_pid

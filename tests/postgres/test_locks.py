@@ -98,6 +98,18 @@ def test_a_wait_for_a_partition_does_not_depend_on_cached_plans(pair, replicas, 
 
 
 @long
+def test_a_wait_for_a_parent_does_not_depend_on_a_cached_partition_constraint(pair, replicas):
+    holder, other = pair(0.05)
+    assert not ask(other, "SET lock_timeout = 300", "INSERT INTO part VALUES (1)")
+    assert not ask(holder, "BEGIN", "LOCK ONLY whole")
+    for _ in range(2):
+        assert ask(other, "INSERT INTO part VALUES (1)") == "55P03"
+        replicas.do(replicas.rotate)
+    assert not ask(holder, "COMMIT")
+    assert value(other, "SELECT count(*) FROM whole") == 1
+
+
+@long
 def test_the_modes_conflict_as_in_postgresql(pair, request):
     def conflicts(holder, other):
         for held in MODES:

@@ -5,7 +5,7 @@ import pytest
 
 from exec_wrapper.protocol.sql import requests
 from tests.postgres.conftest import rows, sqlstate, value
-from tests.postgres.test_concurrency import ALL, BUMP, await_lock_wait
+from tests.postgres.test_concurrency import ALL, BUMP, await_lock_wait, move_first_row
 from tests.postgres.test_concurrency import sessions as sessions
 from tests.postgres.test_concurrency import threads as threads
 from tests.postgres.test_revisions import command
@@ -52,6 +52,64 @@ def test_a_late_replay_compares_exact_values(sessions, stored):
     assert value(saver, "SHOW extra_float_digits") == "0"
     other.execute(BUMP(1))
     assert sqlstate(saver, "ANALYZE notes") == "40001"
+
+
+SET = "PERFORM set_config('my.n', {}::text, {})".format
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        SET(FIRST, True),
+        long(f"{SET(FIRST, False)}; {SET(5, True)}"),
+        long(f"{SET(FIRST, True)}; BEGIN {SET(5, True)}; PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN END"),
+        long(f"{SET('id', True)} FROM t WHERE id < 3 ORDER BY n, id"),
+        long(f"EXECUTE 'SET my.n = ' || {FIRST}"),
+        long(f"EXECUTE 'LISTEN c' || {FIRST}"),
+        long(f"DEALLOCATE ALL; EXECUTE 'PREPARE p AS SELECT ' || {FIRST}"),
+    ],
+)
+@pytest.mark.parametrize("concurrent_writers", [long(False), True])
+def test_a_late_replay_fails_only_if_it_would_leave_another_session(sessions, body, concurrent_writers):
+    saver, other = sessions(2, idle_s=0.1, concurrent_writers=concurrent_writers)
+    run(saver, "BEGIN", block := f"DO $$ BEGIN {body}; END $$")
+    other.execute("INSERT INTO t VALUES (9, 9)")
+    run(saver, "ANALYZE notes", "ROLLBACK", "BEGIN", block)
+    other.execute(BUMP(1))
+    assert sqlstate(saver, "ANALYZE notes") == "40001"
+
+
+@pytest.mark.long
+def test_a_reader_never_continues_with_another_setting(sessions):
+    reader, other = sessions(2, idle_s=0.1)
+    other.execute(f"CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$ BEGIN {SET(FIRST, True)}; END $$")
+    run(reader, "BEGIN", "SELECT f()")
+    other.execute(BUMP(1))
+    assert sqlstate(reader, "ANALYZE notes") == "40001"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "write",
+    [
+        "INSERT INTO places SELECT ctid FROM t WHERE n = 0",
+        "INSERT INTO places SELECT format('(%s,1)', first())::tid",
+        "ALTER TABLE notes ADD copied int DEFAULT first()",
+        "DO $$ BEGIN EXECUTE 'CREATE VIEW v AS SELECT ' || first(); END $$",
+        "DO $$ BEGIN IF first() = 1 THEN TRUNCATE notes; END IF; END $$",
+    ],
+)
+def test_effects_without_a_digest_are_replayed_only_on_the_same_state(replicas, sessions, write):
+    saver, other = sessions(2, idle_s=0.1)
+    run(saver, "CREATE TEMP TABLE places (place tid)")
+    run(saver, f"CREATE FUNCTION first() RETURNS int STABLE RETURN {FIRST}", "BEGIN", write)
+    other.execute(BUMP(1))
+    assert sqlstate(saver, "ANALYZE notes") == "40001"
+    run(saver, "ROLLBACK", "BEGIN", write, "SELECT nextval('s')", "DELETE FROM places")
+    replicas.do(replicas.rotate)
+    saver.execute("INSERT INTO notes SELECT repeat(n::text, 1000) FROM generate_series(1, 2000) n")
+    rebuild_all(replicas)
+    saver.execute("COMMIT")
 
 
 def test_a_rebuild_that_writes_another_row_fails_only_its_transaction(replicas, sessions):
@@ -208,3 +266,17 @@ def test_a_rollback_of_any_subtransaction_releases_its_advisory_locks(sessions, 
         EXCEPTION WHEN OTHERS THEN PERFORM {lock(4)}; END'""")
     assert sqlstate(holder, f"SAVEPOINT b; SELECT {lock(5)}; SELECT 1 / 0") == "22012"
     assert value(other, "SELECT array_agg(n) FROM generate_series(1, 5) n WHERE pg_try_advisory_lock(n)") == [2, 3, 5]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("concurrent_writers", [False, True])
+def test_a_transaction_commits_although_replicas_differ_on_a_setting(replicas, sessions, concurrent_writers):
+    [writer] = sessions(1, concurrent_writers=concurrent_writers)
+    writer.execute(f"""CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN {SET("NEW.id", True)}; RETURN NEW; END $$;
+        CREATE TRIGGER note BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION note()""")
+    move_first_row(replicas)
+    run(writer, "BEGIN", "INSERT INTO notes VALUES (1)", "UPDATE t SET n = 1", "COMMIT")
+    assert value(writer, ALL) == [1, 1, 1]
+    assert replicas.differences
+    replicas.differences.clear()

@@ -79,6 +79,7 @@
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/digests.c"
+#include "preload/hidden_effects.c"
 #include "preload/ties.c"
 #include "preload/catalogs.c"
 #include "preload/container.c"

@@ -176,7 +176,8 @@ class Backend:
             raise error
         if self.interruption is None:
             self.interruption, self._interrupted_s = error, time.monotonic()
-        elif time.monotonic() > self._interrupted_s + self.limits.interrupt_s:
+        elif time.monotonic() > self._interrupted_s + self.limits.exit_s:
+            os.kill(self.process_id, signal.SIGKILL)  # It would ignore SIGTERM as well.
             raise error
         self.lane.sql.stop = requests.FAILED[0]
         os.kill(self.process_id, signal.SIGINT)

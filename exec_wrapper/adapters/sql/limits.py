@@ -66,7 +66,5 @@ class Limits:
     """A replica that lags may get a step while it executes the one before."""
     redo_wait_s: float = 1.0
     """How long a rebuild waits for the lock of a transaction that it has restored."""
-    interrupt_s: float = 5.0
-    """A step of a round that does not stop in this time loses its connection, and the replica rebuilds."""
     exit_s: float = 60.0
-    """How long a process of the server may take to end. It is then killed, which restarts the server."""
+    """How long a process of the server may take to stop. It is then killed, which restarts the server."""

@@ -53,7 +53,8 @@ class Result:
         self.reports = reports.Reports()
         self.revision, self.locks = 1, reports.TransactionLocks()
         """Those of the connection that runs the step."""
-        self._written = b""
+        self._written, self.commits = b"", 0
+        """The state's count of commits stands in for effects that have no digest."""
         self.open_cursors: Set[str] = set()
         self.done_count = 0
         self.ends: List[int] = []
@@ -190,7 +191,8 @@ class Result:
         if body.startswith(row_order.REPORT):
             self._order.add(body)
         elif body.startswith(reports.WRITTEN):
-            self._written = hashlib.sha256(self._written + body).digest()
+            effects = b"%d" % self.commits if body == reports.WRITTEN else body
+            self._written = hashlib.sha256(self._written + effects).digest()
         elif body.startswith(reports.OPEN_CURSOR):
             self.open_cursors.add(body[len(reports.OPEN_CURSOR) :].decode(errors="replace"))
         elif body.startswith(reports.SUBTRANSACTION):

@@ -129,6 +129,7 @@ class Transaction:
         fields.is_probe = is_probe and offset >= request.staged_bytes + start_of_last_step(request)
         may_lock = request.has_turn or is_probe or request.pin not in (requests.NO_PIN, requests.LATEST)
         result = Result(store.limits, store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
+        result.commits = self._commits or (store.commits() if self.writes else 0)
         fields.has_context = backend.revision >= 2 and request.action != requests.BATCH
         try:
             backend.run(step, result)

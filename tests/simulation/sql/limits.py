@@ -62,7 +62,6 @@ REPLICA = {
     "cancel_grace_s": [0.5],
     "writing_wait_s": [0.001, 0.1],
     "redo_wait_s": [0.01, 0.2],
-    "interrupt_s": [2],  # Replicas differ on a step that stops close to this limit.
     "exit_s": [20],
 }
 """Those that refuse a statement when they are crossed, such as `session_bytes_max`, stay above the workload's needs."""

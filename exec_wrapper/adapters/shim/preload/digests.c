@@ -9,20 +9,28 @@
 enum { TID_OID = 27, SUBXACT_EVENT_START = 0, TM_OK = 0, SMALL_BLOCK_BYTES = 8192 };
 enum { CONTEXT_USER = 6, SOURCE_SESSION = 13, UNTIL_NEST_LEVEL_ENDS = 2 };
 enum { LOCK_OF_QUERY = 1, SYSTEM_COLUMN_COUNT = 7 }; /* TUPLE_LOCK_FLAG_LOCK_UPDATE_IN_PROGRESS; the offset in a set of columns */
-struct subtransaction_start { uint64_t statement, digest; size_t lock_count; };
+struct subtransaction_start { uint64_t statement, digest; size_t lock_count; bool needs_same_state; };
 struct hashed_row { uint64_t hash; bool is_own; /* The transaction has written this version. */ };
 struct row_lock { uint64_t hash; uint16_t place[4]; };
 
 static struct table_methods plain_heap;
 static uint64_t statement_digest, statement_number;
 static struct { struct row_lock *all; size_t count, capacity; } statement_locks;
+static bool needs_same_state;
+static void add_assignments(void), digest_hidden_effects(void);
+
+/* For an effect that has no digest. The adapter uses the count of commits instead, which only the turn keeps constant. */
+static void require_same_state(void) {
+    if (must_be_repeatable()) stop_step(NEEDS_TURN);
+    needs_same_state = true;
+}
 
 static uint64_t hash_value(const char *text, uint64_t seed) {
     return SERVER(uint64_t (*)(const char *, int, uint64_t), "hash_bytes_extended")(text ?: "", text ? strlen(text) + 1 : 0, seed);
 }
 
-static void digest_notification(const char *channel, const char *payload) {
-    statement_digest += hash_value(payload, hash_value(channel, 1));
+static void digest_notification(char kind, const char *channel, const char *payload) {
+    statement_digest += hash_value(payload, hash_value(channel, kind));
 }
 
 /* A replay may give a new table another id, and the names of temporary schemas and of transient tables contain ids. */
@@ -39,7 +47,7 @@ static int show_exact_floats(void) {
     return level;
 }
 
-/* The row is in `slot`, or else at `place`. REFRESH CONCURRENTLY stores such places, which differ between replicas. */
+/* The row is in `slot`, or else at `place`. A temporary table may store such places, which differ between replicas. */
 static struct hashed_row hash_row(struct relation *table, void *slot, const void *place, bool prefers_key) {
     static void *memory;
     if (table->oid < FIRST_AGREED_OID) return (struct hashed_row){0, true};
@@ -66,7 +74,9 @@ static struct hashed_row hash_row(struct relation *table, void *slot, const void
     for (int column = 1; column <= *(int *)table->columns; column++) {
         if (key && !SERVER(bool (*)(int, void *), "bms_is_member")(column + SYSTEM_COLUMN_COUNT, key)) continue;
         uint32_t type = SERVER(uint32_t (*)(void *, int), "SPI_gettypeid")(table->columns, column);
-        if (!type || (type == TID_OID && SERVER(bool (*)(uint32_t), "isAnyTempNamespace")(schema))) continue;
+        bool is_place = type == TID_OID && SERVER(bool (*)(uint32_t), "isAnyTempNamespace")(schema);
+        if (is_place) require_same_state();
+        if (!type || is_place) continue;
         const char *value = SERVER(char *(*)(void *, void *, int), "SPI_getvalue")(row, table->columns, column);
         if (value) hash = hash_value(value, hash + column);
     }
@@ -145,19 +155,20 @@ static void undo_digest(int event) {
     int level = SERVER(int (*)(void), "GetCurrentTransactionNestLevel")();
     if (level >= capacity && !(starts = realloc(starts, (capacity = 2 * level) * sizeof *starts))) abort();
     if (event == SUBXACT_EVENT_START)
-        starts[level] = (struct subtransaction_start){statement_number, statement_digest, statement_locks.count};
+        starts[level] = (struct subtransaction_start){statement_number, statement_digest, statement_locks.count, needs_same_state};
     if (event != SUBXACT_EVENT_ABORT) return;
     struct subtransaction_start start = starts[level].statement == statement_number ? starts[level] : (struct subtransaction_start){0};
-    statement_digest = start.digest, statement_locks.count = start.lock_count;
+    statement_digest = start.digest, statement_locks.count = start.lock_count, needs_same_state = start.needs_same_state;
 }
 
 /* Called before the server sends a message. The report precedes CommandComplete or PortalSuspended. */
 static void report_digest(char kind) {
     char report[32];
     if (page->revision < 2 || !strchr("CsEZ", kind)) return;
-    add_row_locks();
+    add_row_locks(), add_assignments();
+    if (needs_same_state && strchr("Cs", kind)) put_message('N', "!W", strlen("!W"));
     if (statement_digest && strchr("Cs", kind)) put_message('N', report, sprintf(report, "!W%016lx", statement_digest));
-    statement_digest = 0, statement_number++;
+    statement_digest = 0, needs_same_state = false, statement_number++;
 }
 
 static void digest_writes(void) {
@@ -171,4 +182,5 @@ static void digest_writes(void) {
     replace_constant(&heap->tuple_update, digest_update);
     replace_constant(&heap->tuple_lock, digest_lock);
     SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(undo_digest, NULL);
+    digest_hidden_effects();
 }

@@ -15,7 +15,7 @@ struct argument { long value; bool is_null; };
 struct pending { struct pending *earlier, *later; uint32_t subtransaction, size; size_t total_size; char report[]; };
 
 static long (*utility_without_channels)(EIGHT_WORDS);
-static void digest_notification(const char *channel, const char *payload);
+static void digest_notification(char kind, const char *channel, const char *payload);
 static struct pending no_pending, *last_pending = &no_pending;
 
 #define RAISE(level, code, ...) do { \
@@ -54,7 +54,7 @@ static void warn_of_lost_notification(void) {
 
 static void add_pending(char kind, const char *channel, const char *payload) {
     if (!self.lane_page) return kind == 'A' ? warn_of_lost_notification() : (void)0;
-    if (kind == 'A') digest_notification(channel, payload);
+    digest_notification(kind, channel, payload);
     char row[48] = "", report[sizeof row + CHANNEL_BYTES + PAYLOAD_BYTES + 2];
     describe_changed_row(row);
     uint32_t size = sprintf(report, "!%c%s%c%s%c%s", kind, row, 0, channel, 0, payload);

@@ -4,7 +4,7 @@
  */
 
 /* These are statuses of requests.py. */
-enum stop { BLOCKED = 'k', NEEDS_ALL = 'e', NEEDS_TURN = 't', LOCKED = 'l', POSTPONED = 'a', NEEDS_PIN = 'p' };
+enum stop { BLOCKED = 'k', NEEDS_ALL = 'e', NEEDS_TURN = 't', LOCKED = 'l', POSTPONED = 'a', NEEDS_PIN = 'p', FAILED = 'f' };
 enum { READ_COMMITTED = 1, ROW_EXCLUSIVE_LOCK = 3 };
 enum { WAIT_FOR_RELATION = 0x03000000, WAIT_FOR_PAGE = 0x03000003, WAIT_CLASS = 0xff000000, LOCK_WAIT_ERROR = 2 };
 enum { WAIT_FOR_BUFFER_PIN = 0x04000000 };
@@ -46,6 +46,11 @@ static bool cancel_wait(void) {
     *SERVER(volatile int *, "QueryCancelPending") = *SERVER(volatile int *, "InterruptPending") = true;
     SERVER(void (*)(void *), "SetLatch")(*SERVER(void **, "MyLatch"));
     return true;
+}
+
+/* A function that catches the adapter's interruption gets it again in its handler. */
+static void repeat_interruption(int event) {
+    if (event == SUBXACT_EVENT_ABORT && page->stop == FAILED && *SERVER(void **, "ActivePortal")) cancel_wait();
 }
 
 /* An index-only scan pins its page for as long as its cursor is idle. A vacuum would wait for that without a timeout.
@@ -256,4 +261,5 @@ static void share_database(void) {
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(check_commit, NULL);
     SERVER(void (*)(void *, void *), "RegisterXactCallback")(release_all_advisory_locks, NULL);
     SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(release_advisory_locks, NULL);
+    SERVER(void (*)(void *, void *), "RegisterSubXactCallback")(repeat_interruption, NULL);
 }

@@ -71,10 +71,12 @@ static bool has_table_lock(const struct table_lock *wanted, uint32_t table, int 
     return SERVER(bool (*)(void *, int, bool), "LockHeldByMe")(&tag, mode, false);
 }
 
-/* A reader of a partitioned table counts as one of all its partitions. */
+/* A reader of a partitioned table counts as one of all its partitions. A user of a partition locks the parent only
+ * if its connection has not cached the partition constraint, so a writer always counts as a reader of the parent. */
 static bool meets_table_lock(const struct table_lock *wanted, const struct table_lock *other, int mode) {
     if ((wanted && wanted->mode != mode) || !SERVER(bool (*)(int, int), "DoLockModesConflict")(mode, other->mode)) return false;
-    if (other->mode > ACCESS_SHARE_LOCK || kind_of_table(other->table) != 'p') return has_table_lock(wanted, other->table, mode);
+    bool covers_partitions = other->mode == ACCESS_SHARE_LOCK || (!wanted && other->mode == ACCESS_EXCLUSIVE_LOCK);
+    if (!covers_partitions || kind_of_table(other->table) != 'p') return has_table_lock(wanted, other->table, mode);
     struct server_list *family = with_children(other->table, true);
     bool is_found = false;
     EACH_CELL(cell, family) is_found |= has_table_lock(wanted, cell->oid, mode);
