@@ -22,6 +22,9 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.events.wording import counted
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
 
+_RUNTIME_DIRECTORIES = ("s[0-9]*", "w[0-9]*", "p0", "processes")
+_RUNTIME_FILES = ("cell.json*", "keeper.*", "follower.json*")
+
 
 def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[ProcessIdentity]:
     """Return the running virtual machines of the cell or of one server, without connecting to the hypervisor.
@@ -125,7 +128,7 @@ def end_leftovers(paths: CellPaths, network: CellNetwork, report: Callable[[str]
 
 def has_leftovers(paths: CellPaths, network: CellNetwork) -> bool:
     """Return whether a killed cell left anything behind."""
-    has_files = paths.runtime_dir.exists() and any(paths.runtime_dir.iterdir())
+    has_files = any(any(paths.runtime_dir.glob(pattern)) for pattern in (*_RUNTIME_DIRECTORIES, *_RUNTIME_FILES))
     is_mounted = bool(find_state_disks(paths))
     has_domains = bool(find_machines(paths) or find_containers(paths))
     return has_files or is_mounted or network.exists() or has_domains or bool(find_marked(paths))
@@ -158,10 +161,10 @@ def _remove_runtime(paths: CellPaths) -> None:
     if not directory.exists():
         return
     try:
-        for pattern in ("s[0-9]*", "w[0-9]*", "p0", "processes"):
+        for pattern in _RUNTIME_DIRECTORIES:
             for path in directory.glob(pattern):
                 shutil.rmtree(path)
-        for pattern in ("cell.json*", "keeper.*"):
+        for pattern in _RUNTIME_FILES:
             for path in directory.glob(pattern):
                 path.unlink()
         # Keep the directory and its marker if it still contains files that the cell did not create.

@@ -32,7 +32,7 @@ class StandbyStatus(Struct, frozen=True):
     behind: Position = 0
     """How many sequence numbers this server is ahead of that. Reports come once a second."""
     lag_s: Seconds = 0.0
-    """For how long the standby has lacked something that this server has; 0 if it lacks nothing."""
+    """For how long the standby has lacked something that this server has. It is sampled, so it trails `behind`."""
     report_age_s: Seconds = 0.0
     """The time since the follower's last report, or else since this server began to keep updates for it."""
     follower: Text = ""

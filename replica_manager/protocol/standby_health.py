@@ -25,6 +25,8 @@ def describe(standby: StandbyStatus, state: str) -> str:
     name, lag = f"standby {standby.name}", f"is {_span(standby.lag_s)} behind" if standby.lag_s else "is up to date"
     if not standby.lag_s and not standby.is_checked:
         lag = "has not been compared with this cell since its start"
+    elif not standby.lag_s and standby.behind > 0:
+        lag = f"is {standby.behind} request{'s' * (standby.behind > 1)} behind"
     elif not standby.lag_s and standby.problem:
         lag = "was up to date when it was last reached"
     match state:

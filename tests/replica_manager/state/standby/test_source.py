@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.protocol.following import Assurance, Progress, Question, Standing
-from replica_manager.protocol.standby_health import state_of
+from replica_manager.protocol.following import Assurance, Progress, Question, StandbyStatus, Standing
+from replica_manager.protocol.standby_health import describe, state_of
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.segment import Kind, Record
 from replica_manager.records.standby_pair import Pair, write_pair
@@ -269,3 +269,10 @@ def test_a_server_with_a_new_disk_learns_of_the_promotion_from_the_record(direct
             assert server.pause.is_retired == (phase == "promoted")
 
     asyncio.run(run(Server(directory)))
+
+
+@pytest.mark.parametrize("problem", ["", "unreachable"])
+def test_a_standby_is_behind_before_its_lag_is_measured(problem):
+    standby = StandbyStatus("b", HISTORY, behind=1, problem=problem)
+    assert describe(standby, state_of(standby, 60)).startswith("standby b is 1 request behind")
+    assert "up to date" in describe(replace(standby, behind=0), "following")
