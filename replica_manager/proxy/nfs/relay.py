@@ -57,7 +57,7 @@ _UNKNOWN_CLIENT = (
     "an NFS client from an earlier or another proxy continues with {}; a change that it first sent over 150 s ago may "
     "run twice, and if it always uses the same ids, it should mount again"
 )
-_LATE = "{} took over 150 s; if other NFS proxies made many changes meanwhile, it may have run twice"
+_LATE = "{} took over 60 s; if other NFS proxies made many changes meanwhile, it may have run twice"
 _REPEATED = "an NFS client has repeated {}, and gets the first reply"
 _DOUBTFUL = "an NFS client gets an error for {}, which may have been executed: {}"
 _SAME_IDS = (
@@ -126,7 +126,7 @@ class Relay:
             return None
         if client.may_be_rerun and change.attributes and precedes(key.procedure, reply, change.attributes):
             raise _Doubtful(_SAME_IDS)
-        if self.now_us() > change.arrived_us + KEPT_US:
+        if self.now_us() > change.arrived_us + SIGNATURE_LIFETIME_US:
             self._log("nfs-late", _LATE.format(_name_of(key)))
         return reply
 

@@ -259,11 +259,11 @@ def test_the_proxy_knows_a_late_repetition_that_the_cell_has_forgotten(nfs, monk
     asyncio.run(scenario())
 
 
-def test_a_change_that_outlasts_the_cells_memory_is_logged(nfs, monkeypatch):
+def test_a_change_that_outlasts_its_signature_is_logged(nfs, monkeypatch):
     async def scenario():
         program = await started("one connection", random.Random(1), Proxy(nfs))
         await program.call(*LOCK)
-        monkeypatch.setattr("replica_manager.proxy.nfs.relay.KEPT_US", 0)
+        monkeypatch.setattr("replica_manager.proxy.nfs.relay.SIGNATURE_LIFETIME_US", 0)
         await program.call(*UNLOCK)
         assert [line.split()[0] for line in program.proxy.lines if "may have run twice" in line] == ["RMDIR"]
 
