@@ -280,3 +280,35 @@ def test_a_transaction_commits_although_replicas_differ_on_a_setting(replicas, s
     assert value(writer, ALL) == [1, 1, 1]
     assert replicas.differences
     replicas.differences.clear()
+
+
+def copy_in(connection, count):
+    with connection.cursor().copy("COPY saved (id) FROM STDIN") as copy:
+        copy.write("".join(f"{number}\n" for number in range(count)))
+
+
+def copy_out(connection, count):
+    query = f"INSERT INTO saved SELECT generate_series(0, {count - 1}) RETURNING id"
+    with connection.cursor().copy(f"COPY ({query}) TO STDOUT (FORMAT binary)") as copy:
+        list(copy)
+
+
+def pipeline(connection, count):
+    connection.cursor().executemany("INSERT INTO saved VALUES (%b)", [(number,) for number in range(count)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("write", "count"), [(copy_in, 3), (copy_in, 20_000), (copy_out, 3), (pipeline, 20)])
+def test_copies_and_pipelines_keep_their_rows_in_a_replay_or_fail(replicas, sessions, write, count):
+    saver, other = sessions(2, idle_s=0.1)
+    saver.execute(f"CREATE FUNCTION first() RETURNS int STABLE RETURN {FIRST}")
+    run(saver, "CREATE TABLE saved (id int PRIMARY KEY, n int DEFAULT first())", "BEGIN")
+    write(saver, count)
+    other.execute(BUMP(1))
+    assert sqlstate(saver, "ANALYZE notes") == "40001"
+    run(saver, "ROLLBACK", "BEGIN")
+    write(saver, count)
+    other.execute(BUMP(2))
+    replicas.do(replicas.rotate)
+    run(saver, "ANALYZE notes", "COMMIT")
+    assert rows(other, "TABLE saved ORDER BY id") == [(number, 1) for number in range(count)]

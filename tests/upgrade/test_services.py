@@ -33,7 +33,12 @@ def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, vers
         assert rows_of(db) == facts["rows"]
         assert value(db, "INSERT INTO notes (title) VALUES ('new') RETURNING id") == 51
         assert sqlstate(db, "INSERT INTO notes (title) VALUES (' NOTE 7')") == "23505"
+        assert sqlstate(db, "SELECT pg_postmaster_start_time()") == "0A000"
+        rows = rows_of(db)
+        assert "has revision 2" in cell.ok("service", "run", "finish-upgrade")
+        assert rows_of(db) == rows
     with sql_session(cell, "tenant") as db:
+        assert value(db, "SELECT pg_postmaster_start_time() < now()")
         assert value(db, "SELECT count(*) FROM notes") == 23
     cell.wait_whole()
     first, *others = state_digests(cell)

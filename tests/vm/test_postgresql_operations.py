@@ -1,10 +1,12 @@
 """An operator's commands on a cell that serves PostgreSQL."""
 
+import json
 import shlex
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from benchmarks.byzantine.standby import awaited_standby
@@ -12,7 +14,10 @@ from benchmarks.sql.cell import SERVICE, cell_document, running_front
 from images.catalog import Catalog
 from replica_manager.lab.cell import LocalCell, config_text, spare_command, write_config
 from replica_manager.services.site import open_site
+from tests.postgres.conftest import sqlstate, value
 from tests.tiers import release
+from tests.upgrade.recordings import RECORDED
+from tests.upgrade.stored_services import PASSWORD, rows_of
 from tests.vm.vm_cell import cell_name
 
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs("psql")]
@@ -46,6 +51,30 @@ def test_the_data_survives_an_upgrade_a_restore_and_an_import(directory: Path, c
         spare("service", "import", "--yes", "dump")
         with running_front(cell, site) as front:  # A dump has no roles, so the password is the initial one.
             assert front.sql("INSERT INTO t DEFAULT VALUES; TABLE t") == "1|7\n2|7\n3|7"
+
+
+@pytest.mark.needs("xz")
+def test_an_upgrade_raises_the_revision_of_a_database_of_release_0_4_0(directory: Path, catalog: Catalog) -> None:
+    site, place = open_site(SERVICE, catalog), directory / "sql-revision"
+    document = cell_document(cell_name(), "spare", "lxc", site.build(catalog).image_id, catalog.directory)
+    cell = LocalCell(write_config(place / "spare.toml", config_text(document)))
+    archive = RECORDED / "version-5/postgresql.tar.xz"
+    subprocess.run(["tar", "-xf", archive, "backup.state", "facts.json"], cwd=place, check=True)
+    rows, newer_query = json.loads((place / "facts.json").read_text())["rows"], "SELECT pg_postmaster_start_time()"
+
+    def connect(front) -> psycopg.Connection:
+        return psycopg.connect(f"postgres://app:{PASSWORD}@{front.address.text}/app", autocommit=True)
+
+    try:
+        subprocess.run(spare_command("restore", "--yes", "backup.state"), cwd=place, check=True)
+        with running_front(cell, site) as front, connect(front) as db:
+            assert sqlstate(db, newer_query) == "0A000"
+        subprocess.run(spare_command("service", "upgrade", "--yes"), cwd=place, check=True)
+        with running_front(cell, site) as front, connect(front) as db:
+            assert value(db, newer_query)
+            assert rows_of(db) == rows
+    finally:
+        cell.down(purge=True)
 
 
 @pytest.mark.release

@@ -311,3 +311,13 @@ def test_a_dump_can_be_limited_to_some_paths(tmp_path: Path, paths: str, found: 
     options, tree = [f"--path={path}" for path in paths.split()], tmp_path / "dump/files"
     assert run(tmp_path, "dump", tree.parent, "--from", tmp_path / "state", *options).exit_code == code
     assert sorted(str(one.relative_to(tree)) for one in tree.rglob("*")) == found.split()
+
+
+def test_a_limited_dump_keeps_contents_links_and_attributes(tmp_path: Path) -> None:
+    tree = make_tree(tmp_path / "tree", 1)
+    MOVER.import_tree(tree, Target(tmp_path / "state", "cell", 10_000))
+    paths = sorted(os.path.relpath(one, tree) for one, _, files in os.walk(tree) if files and one != str(tree))
+    assert paths
+    for number, path in enumerate(paths[:3]):
+        (dumped,) = NfsMover(1, lambda _: None, paths=[path]).dump(tmp_path / "state", tmp_path / f"dump{number}")
+        assert archive_of(dumped / path) == archive_of(tree / path)
