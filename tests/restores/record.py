@@ -58,8 +58,9 @@ class CellRecord:
     is_harmed: bool = False
     """Whether it has crashed, or lost members or files, since it got its state."""
     has_lost_files: bool = False
+    is_outdated: bool = False
     is_unrecorded: bool = False
-    """Whether its directory has lost its records since the pair was created. Only its disks know its role then."""
+    """Whether its records are lost, or are outdated while the other cell's are lost. Only its disks know its role."""
     has_left_pair: bool = False
     """Whether it has lost both its records and the state that had its role. It is a separate cell then."""
     is_put_back: bool = False

@@ -121,8 +121,11 @@ class Checker:
             for one in self.cells.values():
                 one.backups = [set().union(*one.backups)] if one.backups else []
         own.is_unrecorded |= step.text == "lose_records"
-        if own.is_unrecorded and (own.is_put_back or own.is_discarded):
-            own.role, own.waits, own.has_left_pair = "", False, True
+        own.is_outdated |= step.text == "outdate_records"
+        for name, one in self.cells.items():
+            one.is_unrecorded |= one.is_outdated and self.cells[OTHER[name]].is_unrecorded
+            if one.is_unrecorded and (one.is_put_back or one.is_discarded):
+                one.role, one.waits, one.has_left_pair = "", False, True
         if own.is_discarded and not self._world.on_disks(step.cell):
             own.states = own.states | {NOTHING}
 
@@ -184,8 +187,7 @@ class Checker:
             is_sound = not (own.is_harmed or step.kill_point) and self._world.is_whole(step.cell)
             return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
-        if other.is_unrecorded and Step(step.cell, "outdate_records") in self.taken:
-            return False  # No current record is left.
+        is_plain &= not own.is_unrecorded
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
     def _note_advice(self, step: Step, result: Result, *, is_told: bool) -> None:
@@ -227,6 +229,9 @@ class Checker:
         elif step.command == "standby detach":
             own.waits, own.may_wait = False, own.may_wait and not is_done
             other.role = "" if other.role == "standby" else other.role
+            other.is_outdated |= own.is_unrecorded  # The command cannot find the other directory.
+            if own.is_unrecorded and is_told and "if it was promoted elsewhere, both will serve" in result.output:
+                own.role = ""
         elif step.command == "state export":
             _replace(self._exported, own.states, is_done=is_done, may_have_more=own.may_have_more)
         elif step.command == "backup":
@@ -250,7 +255,7 @@ class Checker:
             if is_done and is_new:
                 own.sequences, own.overwritten, own.renumbered = {}, NOTHING, NOTHING
                 for one in (own, other):
-                    one.is_put_back = one.is_unrecorded = one.has_left_pair = False
+                    one.is_put_back = one.is_outdated = one.is_unrecorded = one.has_left_pair = False
             other.lost = NOTHING
             _replace(other, own.states, is_done=is_done, may_have_more=True)
         if is_done:

@@ -1,5 +1,6 @@
 """The commands and events of the simulated back end."""
 
+import copy
 import itertools
 import random
 from collections.abc import Callable
@@ -110,6 +111,9 @@ class SimulatedWorld:
         elif verb == "promote":
             self.say(decisions.promote(sites, accepts_loss=step.has("--accept-loss")))
         elif verb == "detach":
+            if not cell.records.own:  # The command finds the other directory only through this record.
+                sites = copy.copy(sites)
+                sites.names = cell.name, ""
             self.say(decisions.detach(sites, *decisions.check_detach(sites, force=step.has("--force"))))
         elif (pair := decisions.recorded(sites)).phase not in ("detaching", "detached"):
             cell.follower = pair
