@@ -154,7 +154,7 @@ def _check_presence(survey: Survey, local: Config) -> None:
     request = survey.request
     if needs_bootstrap(survey):
         fresh, imports = request.discard_state, bool(request.state_file)
-        start = checked_start(local, disks_before_bootstrap(survey), fresh=fresh, imports=imports)
+        start = checked_start(local, disks_before_bootstrap(survey), fresh=fresh, imports=imports, report=_report_line)
         if start is Start.EMPTY and not (fresh or request.dry_run) and recorded_presence(local) is None:
             # If this deployment fails, the keys that it creates must not pass for those of an earlier release.
             record_presence(local, _report_line, has_state=False)

@@ -158,7 +158,7 @@ def start_locked(
     elif (is_healthy := _maintain_running(config, operator, restart)) is not None:
         return is_healthy
     if not is_provisional(config):
-        check_start(config, fresh=fresh, imports=imported is not None)
+        check_start(config, fresh=fresh, imports=imported is not None, report=operator.note)
     old_state = [*plan_fresh(config), *hidden_state(config)] if fresh else []
     if imported is not None:
         imported = imported._replace(standby=standby)

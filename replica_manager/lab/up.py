@@ -72,7 +72,7 @@ def _has_content(path: Path) -> bool:
         return True  # It is the image of a disk, or its server will report the error.
 
 
-def check_start(config: Config, *, fresh: bool, imports: bool) -> Start:
+def check_start(config: Config, *, fresh: bool, imports: bool, report: Reporter | None = None) -> Start:
     """Return from what the cell would start. Call this before stopping or deleting anything for that start.
 
     Raises:
@@ -81,7 +81,7 @@ def check_start(config: Config, *, fresh: bool, imports: bool) -> Start:
     require_usable_directory(config)
     require_durable_pair(config)
     configured_gateway(config)  # a missing secret should be reported before the domains boot
-    return checked_start(config, find_disks(config), fresh=fresh, imports=imports)
+    return checked_start(config, find_disks(config), fresh=fresh, imports=imports, report=report)
 
 
 def is_running(config: Config) -> bool:
@@ -135,7 +135,7 @@ def bring_up(
     if imported is not None and has_served(paths):
         raise ProcessError(f"the cell {config.cell.name} already has a state", "only a new cell can import a state")
     if not is_checked:
-        check_start(config, fresh=False, imports=imported is not None)
+        check_start(config, fresh=False, imports=imported is not None, report=report)
     clear_leftovers(config, network, report)
     try:
         records = _start(config, network, paths, report, command_of, restart, imported)

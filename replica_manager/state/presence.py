@@ -81,15 +81,15 @@ def forget_promotion(config: Config) -> None:
     remove_mark(cut_record(config))
 
 
-def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool) -> Start:
+def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool, report: Reporter | None = None) -> Start:
     """Apply `decide_start` to a cell file. Raises `StartRefused`, and `StandbyError` for a damaged record of a pair."""
-    evidence = evidence_of_state(config) if disks is Disks.NOTHING and not (fresh or imports) else ""
+    evidence = evidence_of_state(config, report) if disks is Disks.NOTHING and not (fresh or imports) else ""
     pairs = records_of(config)
     facts = StartFacts(config.cell.name, disks, evidence, *pairs, is_on_hosts=config.cell.kind == "hosts")
     return decide_start(facts, fresh=fresh, imports=imports)
 
 
-def evidence_of_state(config: Config) -> str:
+def evidence_of_state(config: Config, report: Reporter | None) -> str:
     """See `StartFacts.evidence`."""
     if (has_state := recorded_presence(config)) is not None:
         file = mark if os.path.exists(mark := _user_mark(config)) else record_file(config)
@@ -99,11 +99,11 @@ def evidence_of_state(config: Config) -> str:
     # Only a deployment writes this file. `spare keys init` may come before the first one.
     if config.cell.kind == "hosts" and os.path.exists((keys := config.path.parent / "keys") / ".gitignore"):
         return f"an earlier deployment has created {keys}"
-    return f"{place} has backups of it" if (place := _place_of_backups(config)) else ""
+    return f"{place} has backups of it" if (place := _place_of_backups(config, report)) else ""
 
 
-def _place_of_backups(config: Config) -> str:
-    """Errors are ignored, because a new cell may start before its repository exists."""
+def _place_of_backups(config: Config, report: Reporter | None) -> str:
+    """An error does not stop the start, because a new cell may start before its repository exists."""
     from replica_manager.state.backups.directory import list_backups
     from replica_manager.state.backups.repository import Repository
     from replica_manager.state.backups.restic import Restic, keys_directory
@@ -112,9 +112,12 @@ def _place_of_backups(config: Config) -> str:
     with contextlib.suppress(ControlError, OSError):
         if rules.directory and list_backups(Path(rules.directory), name):
             return rules.directory
-    with contextlib.suppress(ControlError, OSError):
+    try:
         if rules.repository and Repository(Restic(rules.repository, keys_directory(config)), name).catalog().bases:
             return "its repository"
+    except (ControlError, OSError) as error:
+        if report:
+            report(f"warning: cell {name} is treated as new, but its repository was not checked for backups: {error}")
     return ""
 
 

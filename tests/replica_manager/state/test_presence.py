@@ -3,6 +3,7 @@
 import errno
 
 import pytest
+from msgspec.structs import replace
 
 from replica_manager.state import presence
 from replica_manager.state.starting import Disks, Start, StartRefused
@@ -26,3 +27,10 @@ def test_d5_a_read_only_directory_does_not_let_a_cell_start_empty(tmp_path_facto
         presence.checked_start(config, Disks.NOTHING, fresh=False, imports=False)
     presence.record_presence(config, pytest.fail, has_state=False)
     assert presence.checked_start(config, Disks.NOTHING, fresh=False, imports=False) is Start.EMPTY
+
+
+def test_an_empty_start_warns_if_the_repository_cannot_be_read(tmp_path_factory):
+    config, lines = Cell(tmp_path_factory.mktemp("c")).config, []
+    config = replace(config, backup=replace(config.backup, repository=str(config.path.parent / "unmounted")))
+    assert presence.checked_start(config, Disks.NOTHING, fresh=False, imports=False, report=lines.append) is Start.EMPTY
+    assert "not checked for backups" in lines[0]
