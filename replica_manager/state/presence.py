@@ -4,7 +4,6 @@ The record is set before the members start, so it exists before any write is ack
 the state clears it. A cell without a record is new, unless an earlier release has left other traces of it.
 """
 
-import contextlib
 import hashlib
 import os
 from pathlib import Path
@@ -109,15 +108,20 @@ def _place_of_backups(config: Config, report: Reporter | None) -> str:
     from replica_manager.state.backups.restic import Restic, keys_directory
 
     rules, name = config.backup, config.cell.name
-    with contextlib.suppress(ControlError, OSError):
-        if rules.directory and list_backups(Path(rules.directory), name):
-            return rules.directory
-    try:
-        if rules.repository and Repository(Restic(rules.repository, keys_directory(config)), name).catalog().bases:
-            return "its repository"
-    except (ControlError, OSError) as error:
-        if report:
-            report(f"warning: cell {name} is treated as new, but its repository was not checked for backups: {error}")
+
+    def in_repository() -> object:
+        return rules.repository and Repository(Restic(rules.repository, keys_directory(config)), name).catalog().bases
+
+    def in_directory() -> object:
+        return rules.directory and list_backups(Path(rules.directory), name)
+
+    for place, has_backups in ((str(rules.directory), in_directory), ("its repository", in_repository)):
+        try:
+            if has_backups():
+                return place
+        except (ControlError, OSError) as error:
+            if report:
+                report(f"warning: cell {name} looks new, but {place} was not checked for backups: {error}")
     return ""
 
 

@@ -29,8 +29,9 @@ def test_d5_a_read_only_directory_does_not_let_a_cell_start_empty(tmp_path_facto
     assert presence.checked_start(config, Disks.NOTHING, fresh=False, imports=False) is Start.EMPTY
 
 
-def test_an_empty_start_warns_if_the_repository_cannot_be_read(tmp_path_factory):
+@pytest.mark.parametrize("place", ["repository", "directory"])
+def test_an_empty_start_warns_if_the_backups_cannot_be_read(tmp_path_factory, place):
     config, lines = Cell(tmp_path_factory.mktemp("c")).config, []
-    config = replace(config, backup=replace(config.backup, repository=str(config.path.parent / "unmounted")))
+    config = replace(config, backup=replace(config.backup, **{place: str(config.path)}))
     assert presence.checked_start(config, Disks.NOTHING, fresh=False, imports=False, report=lines.append) is Start.EMPTY
     assert "not checked for backups" in lines[0]
