@@ -226,3 +226,50 @@ def test_the_holder_of_a_table_lock_does_not_overwrite_an_update_through_another
     assert not ask(holder, "BEGIN", "LOCK u", "TABLE u")
     db.execute("UPDATE u SET n = n + 10")
     assert (ask(holder, "UPDATE u SET n = 3", "COMMIT"), value(db, "TABLE u")) == ("40001", 12)
+
+
+@pytest.mark.parametrize("then", ["UPDATE t SET id = 0", "TABLE t"])
+def test_a_holder_that_has_stepped_aside_fails_only_after_a_write_through_another_proxy(pair, db, then, request):
+    holder, other = pair()
+    for lock in ("LOCK t IN SHARE MODE", "LOCK t"):
+        for is_passed in (False, True):
+            before = value(db, "TABLE t")
+            assert not ask(holder, "BEGIN", lock, "TABLE v")
+            assert not ask(other, "UPDATE u SET n = n + 1")
+            if is_passed:
+                db.execute("UPDATE t SET id = id + 10")
+            if then == "TABLE t" and "turns" in request.node.name:  # It still has its snapshot.
+                assert (value(holder, then), ask(holder, "COMMIT")) == (before, "")
+            else:
+                assert ask(holder, then, "COMMIT") == "40001" * is_passed
+        assert value(db, "TABLE t") >= 10
+
+
+@pytest.mark.parametrize("mode", ["UPDATE", "SHARE"])
+def test_the_holder_of_a_row_lock_does_not_overwrite_an_update_through_another_proxy(pair, db, mode):
+    holder, _ = pair()
+    assert not ask(holder, "BEGIN", f"SELECT n FROM u FOR {mode}")
+    db.execute("UPDATE u SET n = n + 10")
+    assert (ask(holder, "UPDATE u SET n = 2", "COMMIT"), value(db, "TABLE u")) == ("40001", 11)
+
+
+@long
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["BEGIN; LOCK whole; TABLE whole"],
+        ["BEGIN", "LOCK whole", "TABLE part"],
+        ["BEGIN", "LOCK part", "TABLE whole"],
+        ["BEGIN", "TABLE part", "LOCK part", "SAVEPOINT s", "TABLE part", "ROLLBACK TO s"],
+        ["BEGIN", "LOCK part", "TABLE part", "INSERT INTO t SELECT max(id) + 1 FROM t"],
+        ["BEGIN", "LOCK part", *["TABLE part -- " + "x" * 9000] * 12],
+    ],
+)
+def test_a_query_of_a_locked_table_stays_checked(pair, db, steps):
+    holder, other = pair()
+    for is_passed in (False, True):
+        assert not ask(holder, *steps)
+        assert "INSERT" in steps[-1] or not ask(other, "ALTER TABLE u ALTER n SET DEFAULT 1")
+        if is_passed:
+            db.execute("INSERT INTO part VALUES (1)")
+        assert ask(holder, "INSERT INTO part VALUES (1)", "COMMIT") == "40001" * is_passed

@@ -18,7 +18,9 @@ MODES = (
 )
 """PostgreSQL numbers them from 1."""
 ACCESS_SHARE, ROW_SHARE, SHARE, ACCESS_EXCLUSIVE = 1, 2, 5, 8
-_CONFLICTS = ("8", "78", "5678", "45678", "34678", "345678", "2345678", "12345678")
+ABOVE_LOCKED_PARTITION = 0
+"""A mode without conflicts. The transaction has locked a partition of this table against writers."""
+_CONFLICTS = ("", "8", "78", "5678", "45678", "34678", "345678", "2345678", "12345678")
 
 CHECK, REPORT, HOLD = "c", "r", "h"
 """The duties of a step. Each includes those before it: end with `LOCKED` at a conflict; as a read, report its locks in
@@ -44,6 +46,11 @@ def is_table_lock(lock: str) -> bool:
     return lock[-1:].isdigit()
 
 
+def table_of(lock: str) -> str:
+    """Return its OID."""
+    return lock[:-2]
+
+
 def mode_of(lock: str) -> int:
     """Return its number."""
     return int(lock[-1])
@@ -51,4 +58,4 @@ def mode_of(lock: str) -> int:
 
 def conflicting(lock: str) -> Tuple[str, ...]:
     """Return the locks that another transaction cannot have at the same time."""
-    return tuple(lock[:-1] + mode for mode in _CONFLICTS[mode_of(lock) - 1])
+    return tuple(lock[:-1] + mode for mode in _CONFLICTS[mode_of(lock)])

@@ -61,7 +61,7 @@ class Known:
     has_table_locks: bool = False
     """The proxy holds a lock of LOCK TABLE for it (C11)."""
     has_checked_query: bool = False
-    """It has read in the step of such a lock, which every replay must check."""
+    """It has read in the step of such a lock, or from a table locked against writers. Every replay checks that."""
     has_outdated_reads: bool = False
     """It has continued although its results have changed, so a write would not be serializable."""
     has_cursors: bool = False
@@ -212,6 +212,10 @@ class Known:
     def note_outdated_reads(self) -> None:
         """It has dropped queries after a conflict."""
         self.has_outdated_reads = True
+
+    def note_checked_query(self) -> None:
+        """It has read a table that only a command or another proxy can change (C11)."""
+        self.has_checked_query = True
 
     def note_kept_query(self) -> None:
         """Every replay now has a query that takes a snapshot."""

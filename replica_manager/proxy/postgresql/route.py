@@ -54,12 +54,12 @@ class Route:
         return self._is_committing or bool(entry and entry.may_commit and entry.is_decided)
 
     def interrupt(self, error: SqlError) -> bool:
-        """Have the replicas cancel the step. Return False if a round has it, and the caller must await the outcome."""
+        """Have the replicas cancel the step. Return False if the caller must await a round, or the turn after it."""
         entry, cell = self._waiter.entry, self._shared.cell
         attempt = entry.sent.attempt if entry and entry.sent else self._own.transcript.attempt
         cell.in_background(cell.ask(Request(requests.CANCEL, attempt=attempt)))
         self._wait.interruption = error
-        return not (entry and entry.is_decided)
+        return not (entry and entry.is_decided) and self._known.phase is not Phase.LEAVING_ROUNDS
 
     def forbid_retry(self, error: SqlError) -> None:
         """Fail the step if the request that may commit it turns out to be blocked or refused."""

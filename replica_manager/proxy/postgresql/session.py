@@ -310,6 +310,14 @@ class Session:
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
         else:
             is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)
+            is_holder = known.has_table_locks and not known.is_strict
+            if (
+                is_holder
+                and facts.get("has_read")
+                and self._tables.guards_any(self._process_id, facts.get("tables", ()))
+            ):
+                is_essential = True
+                known.note_checked_query()
             transcript.end_step(reply.digest, is_essential=is_essential, beginning=beginning)
             if beginning and self.transaction.is_concurrent and self.transaction.pin is None:
                 self.transaction.drop_queries()

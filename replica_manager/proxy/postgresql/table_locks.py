@@ -4,7 +4,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from exec_wrapper.protocol.sql.tables import ACCESS_SHARE, conflicting, is_table_lock, mode_of
+from exec_wrapper.protocol.sql.tables import (
+    ABOVE_LOCKED_PARTITION,
+    ACCESS_SHARE,
+    SHARE,
+    conflicting,
+    is_table_lock,
+    mode_of,
+    table_of,
+)
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks
 
 
@@ -55,6 +63,12 @@ class TableLocks(AdvisoryLocks):
         """Return those of the locks that a transaction does not have."""
         held = self._held.get((process_id, True), ())
         return [one for one in locks if one not in held]
+
+    def guards_any(self, process_id: int, locks: Iterable[str]) -> bool:
+        """Return whether a transaction has locked the table of one of these locks against writers."""
+        held = self._held.get((process_id, True), ())
+        guarded = {table_of(one) for one in held if mode_of(one) >= SHARE or mode_of(one) == ABOVE_LOCKED_PARTITION}
+        return not guarded.isdisjoint(map(table_of, locks))
 
     def of_others(self, process_id: int, mode_min: int) -> tuple[str, ...]:
         """Return the locks of other transactions from a mode upwards."""

@@ -38,7 +38,7 @@ async def ask(session: Session, *texts: str) -> bytes | wire.SqlError | None:
 @contextmanager
 def two_sessions():
     shared = Database(cell := ModelCell(random.Random(1), Replicas()), b"key", 2, concurrent_writers=True)._shared
-    with closing(Session(shared, 1, {}, 1)) as first, closing(Session(shared, 2, {}, 1)) as second:
+    with closing(Session(shared, 1, {}, 1, 2)) as first, closing(Session(shared, 2, {}, 1, 2)) as second:
         yield cell, first, second
 
 
@@ -124,5 +124,34 @@ def test_a_statement_that_runs_again_is_no_longer_shown_as_waiting():
             await asyncio.sleep(1)
             assert (waiting.done(), waiter.transaction.awaited_lock) == (False, "")
             await waiting
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("mode", ["SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE"])
+@pytest.mark.parametrize("then", [SECOND, QUERY])
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_the_holder_of_a_table_lock_fails_only_if_another_proxy_changes_what_it_has_read(mode, then, is_passed):
+    async def scenario():
+        with two_sessions() as (cell, holder, other):
+            lock = Statement("lock_table", 4, "a", mode=mode).text
+            await ask(holder, "BEGIN", lock, QUERY, Statement("read", 5, "b", "b0").text)
+            assert not await ask(other, Statement("append", 6, "b", "b0").text)
+            if is_passed:
+                with closing(Session(Database(cell, b"key", 2)._shared, 1, {}, 1, 2)) as foreign:
+                    assert not await ask(foreign, FIRST)
+            assert getattr(await ask(holder, then), "code", "") == "40001" * is_passed
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("ticks", range(8))
+def test_a_cancellation_on_the_way_from_the_rounds_to_the_turn_costs_no_lock(ticks):
+    async def scenario():
+        with two_sessions() as (_, session, _):
+            await ask(session, "BEGIN", Statement("lock_row", 4, "a", "a0", mode="UPDATE").text)
+            asyncio.get_running_loop().call_later(ticks * TICK_S, session.cancel)
+            error = await ask(session, Statement("truncate", 5).text)
+            assert not error or error.code == "57014"
 
     simulate(scenario())

@@ -156,6 +156,15 @@ static bool can_proxy_hold(const struct server_list *names) {
     return true;
 }
 
+/* A query reports only the partitioned table that it names, so the proxy must know those above a locked partition. */
+static void report_ancestors(uint32_t table, int mode) {
+    enum { ABOVE_LOCKED_PARTITION = 0, LOWEST_MODE_AGAINST_WRITERS = 5 };
+    while (mode >= LOWEST_MODE_AGAINST_WRITERS && SERVER(bool (*)(uint32_t), "get_rel_relispartition")(table)) {
+        table = SERVER(uint32_t (*)(uint32_t, bool), "get_partition_parent")(table, true);
+        take_table_lock(table, ABOVE_LOCKED_PARTITION, false, true);
+    }
+}
+
 /* If the proxy holds the lock, the server takes only that of a query. */
 static void lock_as_reader(EIGHT_WORDS) {
     const struct lock_statement *lock = utility_of(a)->statement;
@@ -172,6 +181,7 @@ static void lock_as_reader(EIGHT_WORDS) {
         const struct table_name *name = cell->pointer;
         struct server_list *family = with_children(table_named(name), name->includes_children);
         EACH_CELL(member, family) take_table_lock(member->oid, lock->mode, lock->is_nowait, true);
+        report_ancestors(table_named(name), lock->mode);
     }
 }
 
