@@ -9,8 +9,9 @@ from tests.postgres.test_waiting import run
 
 pytestmark = pytest.mark.db
 STRICT = "BEGIN ISOLATION LEVEL REPEATABLE READ"
-SEQUENCE = "CREATE SEQUENCE s; SELECT setval('s', 5); CREATE VIEW latest AS SELECT last_value FROM s"
-DRAW = "SELECT nextval('s')"
+SEQUENCE = "CREATE SEQUENCE tickets; SELECT setval('tickets', 5); CREATE VIEW latest AS SELECT last_value FROM tickets"
+"""A short name would sometimes occur in a step's random seed, so that the step would count as naming the sequence."""
+DRAW = "SELECT nextval('tickets')"
 
 
 def test_a_rebuild_does_not_wait_for_the_lock_of_an_idle_reader_on_an_index(replicas, pair, db):
@@ -78,13 +79,14 @@ def test_a_replay_continues_although_a_sequence_has_moved(replicas, pair, beginn
 
 def test_a_replay_never_changes_a_setting_that_came_from_a_sequence(pair):
     reader, writer = pair
-    run(reader, SEQUENCE, STRICT + " READ ONLY", "SELECT set_config('my.n', last_value::text, true) FROM s")
+    run(reader, SEQUENCE, STRICT + " READ ONLY", "SELECT set_config('my.n', last_value::text, true) FROM tickets")
     writer.execute(DRAW)
+    assert value(reader, "SELECT current_setting('my.n') AS tickets FROM latest") == "5"  # This needs no replay.
     assert sqlstate(reader, "SELECT current_setting('my.n') FROM latest") == "40001"
 
 
 def test_a_query_that_only_mentions_a_sequence_is_checked_when_its_pin_is_lost(pair, db):
     reader, _ = pair
-    run(reader, SEQUENCE, "CREATE TABLE t AS SELECT 1 AS n", STRICT + " READ ONLY", "SELECT n AS s FROM t")
+    run(reader, SEQUENCE, "CREATE TABLE t AS SELECT 1 AS n", STRICT + " READ ONLY", "SELECT n AS tickets FROM t")
     db.execute("UPDATE t SET n = 2")  # at another proxy
     assert sqlstate(reader, "TABLE t") == "40001"
