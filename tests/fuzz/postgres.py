@@ -2,6 +2,7 @@
 
 from exec_wrapper.adapters.sql.row_order import sort_columns
 from exec_wrapper.protocol.sql.requests import Reply
+from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import message, read_messages
 from replica_manager.proxy.postgresql.listener import parse_startup
 from replica_manager.proxy.postgresql.local_replies import HeldCursors
@@ -33,7 +34,8 @@ def parse_startup_packet(data: bytes) -> None:
 def parse_messages(data: bytes) -> None:
     """A step is well framed, ends at most one transaction, and has nothing that only a transcript may have."""
     unread, steps, cursors = bytearray(data), Steps(), HeldCursors()
-    cursors.by_name[b"c"] = b"", iter([b""] * 3)
+    (output := Spool()).write(message(b"T", b"\0\0") + message(b"D", b"\0\0") * 3)
+    cursors.add([("c", 0)], output)
     sort_columns(data[5:].partition(b"\0")[0], 0, b"\0\1a" + bytes(19), frozenset())
     while received := take_message(unread):
         for step in steps.feed(*received):
