@@ -137,7 +137,7 @@ class History:
         if "passed" in had and not subject.concurrent_writers and subject.idle_s > _READER_TURN_S:
             time.sleep(1.2 * subject.idle_s)  # Only then does a reader see the latest state, as in PostgreSQL.
         session.marks = had - {"passed"} | set(marks.split())
-        if {"snapshot", "writes"} <= session.marks:
+        if "snapshot" in session.marks and ("writes" in session.marks or "locks" in marks.split()):
             self._mark_open("lost the turn", "writes")
             self._mark_open("lost the turn", "cursor")
         protocol = self._choose(["simple", "simple", "extended"])
