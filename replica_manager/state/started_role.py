@@ -25,14 +25,12 @@ def is_retired(status: Mapping[str, Any]) -> bool:
 
 
 def started_role(config: Config) -> StartedRole:
-    """Ask the servers of a cell that is or was in a pair. Any other cell serves."""
+    """Ask the servers, because the records of a pair may be lost. A silent cell that has none counts as serving."""
     own, followed = records_of(config)
-    if not (own or followed):
-        return StartedRole(SERVING)
     view = look_at_servers(config)
     needed = view.verdict.needed if view.verdict else 1
     if len(view.answers) < needed:
-        return StartedRole("running, but does not answer this machine")
+        return StartedRole("running, but does not answer this machine" if own or followed else SERVING)
     if view.is_standby:
         return StartedRole(A_STANDBY)
     if sum(map(is_retired, view.answers.values())) >= needed:

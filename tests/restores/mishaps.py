@@ -48,6 +48,10 @@ MISHAPS = {
         "spare",
         f"{_PAIR}; a: stop_follower; a: copy_files; a: cell up; a: write; a: put_back; a: cell up; {_PROMOTE}",
     ),
+    "standby_records_lost": (
+        "pbft",
+        "a: cell up; a: write; a: standby create OTHER; b: cell down; b: lose_records; b: cell up",
+    ),
     "records_lost": ("pbft", f"{_WAITING}; a: lose_records; a: write; a: service upgrade; {_PROMOTE}"),
     "primary_put_back": (
         "pbft",
