@@ -48,6 +48,7 @@ def create(
     This cell keeps serving. After an interruption, run the command again, with --fresh if the other cell has a state by
     then. For an existing standby, it only copies the updates and applies --wait.
     """
+    from replica_manager.hosts.pair_records import deploy_records
     from replica_manager.hosts.standby import check_pair
     from replica_manager.records.standby_pair import locked
     from replica_manager.state.standby import decisions
@@ -74,6 +75,8 @@ def create(
         with cells.creating() if is_new else nullcontext():
             result = decisions.create(cells, pair, waits=waits)
         pair = decisions.recorded(cells)
+        for config in (cells.standby, cells.primary):
+            deploy_records(config, options, cells.report)
     click.echo(result)
     if not cells.primary.cell.kind == cells.standby.cell.kind == "hosts":
         click.echo(f"keep `spare standby follow {place}` running" + "; replies wait for it" * pair.waits)

@@ -22,10 +22,11 @@ from replica_manager.hosts.followers import followers_of
 from replica_manager.hosts.front.gateways import Gateways
 from replica_manager.hosts.host_keys import erase_server_keys
 from replica_manager.hosts.layout import host_config, require_deployable
+from replica_manager.hosts.pair_records import deploy_records
 from replica_manager.hosts.playbook import Options, Report, run_role
 from replica_manager.hosts.workstation import catalog_directory
 from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.standby_pair import as_standby, primary_record, require_may_start
+from replica_manager.records.standby_pair import as_standby, primary_record, require_may_start, warn_of_lost_records
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.system.durable_files import remove_mark
 
@@ -61,6 +62,7 @@ def deploy(
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
     state |= {"standby": imported.standby} if imported else {}
     require_may_start(config, fresh=discard_state or imported is not None)
+    warn_of_lost_records(config, report)
     if (pair := as_standby(config)) and pair.phase == "creating" and imported is None:
         hint = f"run `spare standby create` again in the directory of {pair.primary}, or `spare standby detach`"
         raise DeployError(f"the creation of the standby {pair.standby} has not finished", hint)
@@ -68,6 +70,8 @@ def deploy(
     request = request_of(config, options, dry_run=dry_run)
     followers = followers_of(config, request, options, report)
     flags = {"discard_state": discard_state, "dry_run": dry_run, "prepares_upgrade": prepares_upgrade}
+    if not (dry_run or discard_state or imported):  # A bootstrap deletes the hosts' records.
+        deploy_records(config, options, report)
     has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
     has_membership = fault_model(config.cell).has_membership
     if has_membership and dry_run:
@@ -157,6 +161,7 @@ def replace_member(
     if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
     if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
+        deploy_records(load(config.path), options, report)
         for follower in followers_of(load(config.path), request_of(config, options), options, report):
             follower.converge()
         Gateways(load(config.path), request_of(config, options), options, report).deploy()

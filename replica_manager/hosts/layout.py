@@ -28,6 +28,7 @@ from replica_manager.hosts.settings import is_fencing
 from replica_manager.hosts.sharing import host_files
 from replica_manager.protocol.addresses import parse_address
 from replica_manager.records import replacement
+from replica_manager.records.standby_pair import role_file
 
 DRIVER_PACKAGES = {
     "libvirt": ("qemu-system-x86", "qemu-utils", "libvirt-daemon-system"),
@@ -119,6 +120,7 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "members": {member_name(member): _member_layout(config, request, member) for member in members},
         "cell": names.cell,
         "cell_file": str(names.cell_file),
+        "role_file": str(role_file(names.cell, names.cell_file)),
         "claims_file": str(names.claims_file),
         "host_files": host_files(config, host),
         "log_unit": names.unit("logs"),

@@ -109,6 +109,14 @@ def run_archiver_tasks(
     return _play("archiver.yml", targets, values, request, options, report).has_lines
 
 
+def run_record_tasks(
+    hosts: list[Host], file: Path, text: str, request: Request, options: Options, report: Report
+) -> None:
+    """Write the records of a pair to `file` on each host that can be reached; raises as `run_role`."""
+    targets = {f"server-{number}": (host.name, host) for number, host in enumerate(hosts)}
+    _play("records.yml", targets, {"role_file": str(file), "records": text}, request, options, report)
+
+
 def _play(
     playbook: str, hosts: _Hosts, values: Mapping[str, Any], request: Request, options: Options, report: Report
 ) -> "_Progress":

@@ -25,6 +25,7 @@ from replica_manager.hosts.layout import host_config, referenced_files, require_
 from replica_manager.hosts.names import CELL_UNITS, HostNames
 from replica_manager.hosts.playbook import Options, Report, run_removal
 from replica_manager.hosts.sharing import SYSTEMD, claims_of
+from replica_manager.records.standby_pair import role_file
 from replica_manager.state.backups.restic import KEY_FILES, keys_directory
 from replica_manager.state.presence import record_presence
 
@@ -135,6 +136,7 @@ def _layout(config: Config, host: str) -> dict[str, Any]:
         "slice": [names.slice],
     }
     paths += [f"{names.run_prefix(member)}.toml" for member in members]
+    paths.append(str(role_file(names.cell, names.cell_file)))
     own = CellPaths.of(config)
     runtimes = [own.runtime("server", one.number) for one in members if one.is_server]
     details = {

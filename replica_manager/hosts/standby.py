@@ -7,6 +7,7 @@ from replica_manager.hosts.deployment import check_deployment, request_of
 from replica_manager.hosts.errors import DeployError
 from replica_manager.hosts.followers import Follower, follower_host, revoke
 from replica_manager.hosts.front.gateways import Gateways
+from replica_manager.hosts.pair_records import deploy_records
 from replica_manager.hosts.playbook import Options, Report
 from replica_manager.hosts.sharing import claims_of, require_no_conflict
 from replica_manager.records.standby_pair import as_primary, as_standby
@@ -40,8 +41,13 @@ def deploy_pair(primary: Config, standby: Config, options: Options, report: Repo
 
 
 def finish_pair(primary: Config, standby: Config | None, options: Options, report: Report) -> None:
-    """Remove the follower after a promotion or a detachment. The cell that goes on serving does not depend on this."""
-    if (pair := as_primary(primary)) is None or primary.cell.kind != "hosts":
+    """After a promotion or a detachment, tell the hosts and remove the follower. Clients do not depend on this."""
+    if (pair := as_primary(primary)) is None:
+        return
+    if standby and pair.is_promoted:
+        deploy_records(standby, options, report)
+    deploy_records(primary, options, report)
+    if primary.cell.kind != "hosts":
         return
     if standby is None:
         revoke(primary, pair.standby, report)
@@ -51,11 +57,6 @@ def finish_pair(primary: Config, standby: Config | None, options: Options, repor
         Follower(primary, standby, request_of(standby, options), options, report).converge()
     except DeployError as error:
         report(f"warning: {error}\nthe follower is still installed; run the command again")
-    if pair.phase == "promoted":
-        report(
-            f"warning: a server of cell {pair.primary} whose disk is replaced or put back could serve again; "
-            "stop that cell soon, or make it a standby"
-        )
     if pair.phase == "promoted" and standby.front.is_enabled:
         then = "; `spare certificate status` there shows its certificates" * bool(standby.front.acme_directory)
         report(f"send the site's clients to the front of cell {standby.cell.name}{then}")

@@ -10,6 +10,7 @@ from replica_manager.config.paths import FORMER_PREFIX, OWNER_MARK, SERVED_MARK,
 from replica_manager.config.schema import Config
 from replica_manager.lab.cleanup import end_leftovers, find_containers, find_machines, find_mounts
 from replica_manager.lab.directories import require_own
+from replica_manager.lab.follower_process import stop_with_cell
 from replica_manager.lab.network.cell_network import CellNetwork
 from replica_manager.lab.state_disks import find_state_disks
 from replica_manager.lab.supervisor.process import stop_supervisor
@@ -17,7 +18,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.domains.disks import foreign_owner, mark_of
-from replica_manager.state.presence import record_presence, recorded_presence
+from replica_manager.state.presence import record_presence, recorded_presence, remove_needless_record
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
 TIMEOUT_S = 30.0
@@ -94,6 +95,7 @@ def take_down(
     for identity in (one for one, record in records.items() if record.kind == "server"):
         send(identity, signal.SIGINT)  # after SIGTERM alone, a server may leave the cell and so lose its domains
     end_all(identities, patience_s, on_kill)
+    stop_with_cell(paths, report)
     end_leftovers(paths, network, report)
     network.down(report)
     wait_until_ended(identities, patience_s=5.0)
@@ -104,6 +106,8 @@ def take_down(
         # remaining state. Without its certificate, it does not reuse a half-deleted certificate authority.
         discard([paths.state_dir / SERVED_MARK, paths.keys / "authority.crt"])
     discard(plan.removed)
+    if plan.is_purge:
+        remove_needless_record(config)
 
 
 def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, purge: bool = False) -> None:

@@ -14,6 +14,7 @@ from replica_manager.config.paths import CellPaths, is_provisional
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import require_own, require_unmoved
 from replica_manager.lab.down import discard, plan_down, plan_fresh, take_down
+from replica_manager.lab.follower_process import note_missing_follower
 from replica_manager.lab.former_state import has_state, hidden_state, kept_until_replaced, settle
 from replica_manager.lab.import_state import read_import
 from replica_manager.lab.lock import at_work
@@ -26,6 +27,7 @@ from replica_manager.lab.up import (
     bring_up,
     check_start,
     clear_leftovers,
+    has_had_state,
     has_running_member,
     has_served,
     is_running,
@@ -36,7 +38,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.file import set_aside
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import require_may_start
+from replica_manager.records.standby_pair import require_may_start, warn_of_lost_records
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.services.description_check import load_description
@@ -142,11 +144,13 @@ def start_locked(
     *,
     fresh: bool,
     standby: str = "",
+    is_restore: bool = False,
 ) -> bool:
     """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
     require_may_start(config, fresh=fresh or import_file is not None)
+    warn_of_lost_records(config, operator.note)
     if not operator.dry_run:
         settle(config, operator.progress())  # first, because the members of a killed restore keep running
     imported = _checked_import(config, operator, import_file, digest, fresh=fresh)
@@ -161,7 +165,7 @@ def start_locked(
         check_start(config, fresh=fresh, imports=imported is not None, report=operator.note)
     old_state = [*plan_fresh(config), *hidden_state(config)] if fresh else []
     if imported is not None:
-        imported = imported._replace(standby=standby)
+        imported = imported._replace(standby=standby, is_first=not (is_restore or has_had_state(config)))
         require_outside(imported.path, old_state, operator)
     if operator.dry_run:
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
@@ -175,7 +179,7 @@ def start_locked(
         if imported is not None and has_served(CellPaths.of(config)):
             with kept_until_replaced(config, operator.progress()):
                 return _start(config, operator, restart, imported)
-        record_presence(config, operator.progress(), has_state=imported is not None)
+        record_presence(config, operator.progress(), has_state=imported is not None and not imported.is_first)
         discard(old_state)
         for event_file in sorted(CellPaths.of(config).supervisor_event_file.parent.glob("*events*.jsonl")):
             set_aside(event_file)
@@ -222,6 +226,7 @@ def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Pa
 def _start(config: Config, operator: Operator, restart: Restart, imported: ImportedState | None) -> bool:
     report = operator.progress()
     state = bring_up(config, network_of(config), report, restart=restart, imported=imported, is_checked=True)
+    note_missing_follower(config, report)
     role = StartedRole(A_STANDBY) if state == STANDBY else started_role(config)
     if role.text == A_STANDBY:
         report(f"cell {config.cell.name} is a standby, and serves no clients")

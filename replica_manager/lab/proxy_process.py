@@ -25,7 +25,7 @@ from replica_manager.lab.network.cell_network import CellNetwork, network_of
 from replica_manager.lab.readiness import POLL_S, require_alive
 from replica_manager.protocol.control_errors import ControlTimeout
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
-from replica_manager.records.standby_pair import StandbyError, as_primary
+from replica_manager.records.standby_pair import StandbyError, records_of
 from replica_manager.system.host_load import LoadTimer
 from replica_manager.system.processes import end_all
 
@@ -69,7 +69,7 @@ def proxy_command(config: Config) -> Sequence[str]:
 def _standby_option(config: Config) -> Sequence[str]:
     """A standby whose files are lost must not keep the proxy down. If the cell waits for it, the proxy says so."""
     try:
-        pair = as_primary(config) if fault_model(config.cell).has_proxy else None
+        pair = records_of(config).own if fault_model(config.cell).has_proxy else None
         if pair is None or pair.phase == "detached":
             return ()
         from replica_manager.client.paired_client import Access, read_pair

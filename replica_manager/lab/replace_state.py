@@ -60,7 +60,9 @@ def restore_cell(
                 return True
             operator = operator.confirmed()
             _stop(config, operator)
-        return start_locked(checked, operator, Restart(), state.path, state.digest, fresh=fresh, standby=state.standby)
+        return start_locked(
+            checked, operator, Restart(), state.path, state.digest, fresh=fresh, standby=state.standby, is_restore=True
+        )
 
 
 def upgrade_cell(config: Config, operator: Operator, migration: Migration, before_stop: Callable[[], None]) -> bool:

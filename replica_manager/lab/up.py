@@ -37,6 +37,7 @@ from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.state.presence import (
     checked_start,
+    evidence_of_state,
     forget_promotion,
     record_presence,
     recorded_presence,
@@ -63,6 +64,12 @@ def find_disks(config: Config) -> Disks:
         return Disks.UNFINISHED_RESTORE if mark.read_bytes() else Disks.UNFINISHED_BOOTSTRAP
     is_discarded = recorded_presence(config) is False  # The deletion may have been interrupted.
     return Disks.REMAINS if has_remains(config) and not is_discarded else Disks.NOTHING
+
+
+def has_had_state(config: Config) -> bool:
+    """Return whether anything shows that the cell has had a state which the operator has not discarded."""
+    disks = find_disks(config)
+    return bool(evidence_of_state(config, None)) if disks is Disks.NOTHING else disks is not Disks.UNFINISHED_BOOTSTRAP
 
 
 def _has_content(path: Path) -> bool:
@@ -224,7 +231,7 @@ def _start(
         discard(plan_fresh(config))
     claim(config)
     if is_new:
-        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"" if imported is None else b"restore")
+        replace_file(paths.state_dir / BOOTSTRAP_MARK, b"" if imported is None or imported.is_first else b"restore")
     if is_new and imported is None:
         forget_promotion(config)
     record_presence(config, report, has_state=True)

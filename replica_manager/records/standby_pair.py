@@ -2,11 +2,14 @@
 
 Each of the two cell files has a copy beside it: `cell.standby.json` for the primary's `cell.toml`, and
 `cell.primary.json` for the standby's. A follower needs only the latter.
+
+Further copies outlast these directories and the cells' disks (rule Y12): one in the user's home, and on hosts, one
+beside each server's cell file.
 """
 
 import contextlib
 import fcntl
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
@@ -19,6 +22,7 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.archiving import Digest, Position
 from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.chain import Link
+from replica_manager.system.directories import user_record
 from replica_manager.system.durable_files import replace_file
 
 if TYPE_CHECKING:
@@ -113,6 +117,23 @@ class Records(NamedTuple):
                 followed = None  # The cell has served since.
         return Records(own, followed)
 
+    @property
+    def following(self) -> "Records":
+        """Only the pairs whose standby follows."""
+        return Records(*(one if one and one.phase == "following" else None for one in self))
+
+    def loss_warning(self, name: str, kept: Pair | None) -> str:
+        """Return a warning if the copy in the user's home gives the cell a role that these records lack."""
+        if kept is None or not (kept.phase == "following" or (kept.is_promoted and kept.primary == name)):
+            return ""
+        if any(one and _progress(one) >= _progress(kept) for one in self):
+            return ""
+        role = f"primary of {kept.standby}" if kept.primary == name else f"standby of {kept.primary}"
+        return (
+            f"warning: the records of cell {name} are lost or outdated: it was the {'former ' * kept.is_promoted}{role}"
+            "; with a new or an earlier state, it is a separate cell that serves clients and waits for no standby"
+        )
+
     def require_may_start(self, *, fresh: bool, waits: bool | None = None, is_standby: bool | None = None) -> None:
         """Raise `StandbyError` if a start would give the cell a role that it no longer has, or break up its pair.
 
@@ -150,15 +171,15 @@ class Records(NamedTuple):
             raise StandbyError(f"cell {followed.standby} is the standby of {followed.primary}", hint)
 
 
+def _progress(pair: Pair) -> tuple[str, int, bool, bool]:
+    is_further = pair.has_stopped if pair.is_chosen else pair.is_lossless
+    return pair.history, get_args(Phase).index(pair.phase), pair.waits, is_further
+
+
 def _newer(one: Pair | None, other: Pair | None) -> Pair | None:
     if one is None or other is None:
         return one or other
-
-    def progress(pair: Pair) -> tuple[str, int, bool, bool]:
-        is_further = pair.has_stopped if pair.is_chosen else pair.is_lossless
-        return pair.history, get_args(Phase).index(pair.phase), pair.waits, is_further
-
-    found = max(one, other, key=progress)
+    found = max(one, other, key=_progress)
     if one.history == other.history and one.is_chosen and other.is_chosen and one.is_promoted != other.is_promoted:
         return msgspec.structs.replace(found, is_lossless=False)
     return found
@@ -226,17 +247,64 @@ def write_pair(pair: Pair, primary: Config | None, standby: Config | None) -> Pa
         None, (standby_record(primary) if primary else None, primary_record(standby) if standby else None)
     ):
         replace_file(file, msgspec.json.format(msgspec.json.encode(pair)) + b"\n")
+    for config in filter(None, (primary, standby)):
+        _keep(config, pair)
     return pair
+
+
+def _kept_file(config: Config) -> Path:
+    return user_record(config.cell.name, config.path.resolve(), ".pair.json")
+
+
+def _kept(config: Config) -> Pair | None:
+    """Return the user's copy. It can refuse nothing by itself, because a new cell may have the same name and path."""
+    with contextlib.suppress(StandbyError):
+        return _read(_kept_file(config))
+    return None
+
+
+def _keep(config: Config, pair: Pair) -> None:
+    if pair.phase != "creating" and (kept := _kept(config)) != pair and _newer(pair, kept) != kept:
+        with contextlib.suppress(OSError):  # A user need not have a home.
+            _kept_file(config).parent.mkdir(parents=True, exist_ok=True)
+            replace_file(_kept_file(config), msgspec.json.encode(pair))
+
+
+def warn_of_lost_records(config: Config, report: Callable[[str], object]) -> None:
+    """Before a start, compare the cell's records with the user's copy, and bring that up to date."""
+    records, kept = records_of(config), _kept(config)
+    if kept and (warning := records.loss_warning(config.cell.name, kept)):
+        own = standby_record(config) if kept.primary == config.cell.name else primary_record(config)
+        report(f"{warning}. If you intend that, delete {_kept_file(config)}; otherwise copy that file to {own}")
+    for pair in filter(None, records):
+        _keep(config, pair)
+
+
+def role_file(cell: str, cell_file: Path) -> Path:
+    """Return where a server's host has the records of its cell."""
+    return cell_file.with_name(f"{cell}.role.json")
+
+
+def deployed_records(config: Config) -> Records:
+    """Return the records on a server's host. Raises `StandbyError` if they are damaged."""
+    file = role_file(config.cell.name, config.path)
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Records)
+    except (FileNotFoundError, NotADirectoryError):
+        return Records()
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise StandbyError(f"{file} cannot be read: {error}", "run `spare deploy`, which writes it again") from error
 
 
 def records_of(config: Config) -> Records:
     """Return a cell's records, brought up to date with the other cells' copies if those can be read."""
     name, found = config.cell.name, Records(as_primary(config), as_standby(config))
-    for pair in filter(None, found):
+    is_lost = not any(found)  # The operator deletes the records of a former primary to make it a separate cell.
+    for pair in filter(None, (_kept(config),) if is_lost else found):
         with contextlib.suppress(ConfigError, StandbyError, OSError):
             other = other_cell(config, pair)
             found = found.updated(name, Records(as_primary(other), as_standby(other)))
-    return found.updated(name, Records())
+    return found.following if is_lost else found.updated(name, Records())
 
 
 def trusted_pairing(config: Config) -> "Pairing | None":

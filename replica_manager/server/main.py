@@ -19,6 +19,7 @@ from replica_manager.server.lifecycle import StartOptions
 from replica_manager.server.listeners import ProcessSockets, require_client_ports
 from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.reloading import Reloader
+from replica_manager.server.storage.deployed_role import require_promoted
 from replica_manager.system.clock import OffsetClock, SystemClock
 from replica_manager.system.service_manager import ServiceManager
 from replica_manager.system.signals import handle_member_signals
@@ -68,6 +69,7 @@ async def run_server(
         if (code := await standby.run(systemd, is_born=is_born, imported=imported)) is not None:
             return code
         config, member_state, imported = standby.reloader.config, MemberState.RETURNING, None
+    require_promoted(config, server_id)
     # The handlers look up the current assembly when they run, so a signal that arrives between two runs stops the next.
     # They also keep SIGINT from raising KeyboardInterrupt in a protocol's `get_buffer`, which uvloop reports as
     # "unhandled error (or an empty buffer) in get_buffer()".

@@ -4,7 +4,7 @@ The record is set before the members start, so it exists before any write is ack
 the state clears it. A cell without a record is new, unless an earlier release has left other traces of it.
 """
 
-import hashlib
+import contextlib
 import os
 from pathlib import Path
 
@@ -13,8 +13,9 @@ import msgspec
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ProcessError
 from replica_manager.records.processes import Reporter
-from replica_manager.records.standby_pair import cut_record, records_of
+from replica_manager.records.standby_pair import cut_record, primary_record, records_of, standby_record
 from replica_manager.state.starting import Disks, Start, StartFacts, decide_start, require_durable
+from replica_manager.system.directories import user_record
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 
@@ -30,8 +31,7 @@ def record_file(config: Config) -> Path:
 
 def _user_mark(config: Config) -> Path:
     """Return the file that says that the cell has a state, if the record cannot be written."""
-    top = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
-    return top / "spare/cells" / f"{config.cell.name}-{hashlib.sha256(bytes(config.path)).hexdigest()[:16]}"
+    return user_record(config.cell.name, config.path)
 
 
 def recorded_presence(config: Config) -> bool | None:
@@ -75,6 +75,14 @@ def record_presence(config: Config, report: Reporter, *, has_state: bool) -> Non
             report(f"warning: {message}; after a loss of all its disks, the cell would start empty")
 
 
+def remove_needless_record(config: Config) -> None:
+    """After a purge on one machine, keep the record only if backups or a pair would pass for evidence of a state."""
+    was_paired = any(map(os.path.exists, (standby_record(config), primary_record(config))))
+    if recorded_presence(config) is False and not (was_paired or config.backup.directory or config.backup.repository):
+        with contextlib.suppress(OSError):  # The record is still true.
+            remove_mark(record_file(config))
+
+
 def forget_promotion(config: Config) -> None:
     """Delete the evidence that the cell's state stems from a promotion. Call this when it gets another state."""
     remove_mark(cut_record(config))
@@ -85,7 +93,11 @@ def checked_start(config: Config, disks: Disks, *, fresh: bool, imports: bool, r
     evidence = evidence_of_state(config, report) if disks is Disks.NOTHING and not (fresh or imports) else ""
     pairs = records_of(config)
     facts = StartFacts(config.cell.name, disks, evidence, *pairs, is_on_hosts=config.cell.kind == "hosts")
-    return decide_start(facts, fresh=fresh, imports=imports)
+    start = decide_start(facts, fresh=fresh, imports=imports)
+    if report and start is Start.EMPTY and not fresh:
+        advice = "if it should have data, stop it and check state_dir"
+        report(f"note: cell {facts.name} starts empty, because no state of it was found; {advice}")
+    return start
 
 
 def evidence_of_state(config: Config, report: Reporter | None) -> str:

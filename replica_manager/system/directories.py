@@ -1,5 +1,6 @@
 """The data directory: where images, demo cells and reports are kept when no option or configuration names a place."""
 
+import hashlib
 import os
 from pathlib import Path
 
@@ -32,3 +33,9 @@ def shared_directory() -> Path:
         return Path("/var/lib/spare")
     home = os.environ.get("XDG_DATA_HOME", "")
     return Path(home if os.path.isabs(home) else os.path.expanduser("~/.local/share")) / "spare"
+
+
+def user_record(cell: str, cell_file: Path, suffix: str = "") -> Path:
+    """Return a file about one cell in the user's home, which outlasts the cell's directory and its disks."""
+    top = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    return top / "spare/cells" / f"{cell}-{hashlib.sha256(bytes(cell_file)).hexdigest()[:16]}{suffix}"

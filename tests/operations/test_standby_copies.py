@@ -74,6 +74,7 @@ def test_y11_a_restarted_standby_is_complete_once_it_has_been_compared(make_cell
     shutil.rmtree(a.paths.state_dir)
     code, result, warnings = a.spare(*promote)
     assert (code, "no acknowledged write is lost" in result, "cannot confirm" in warnings) == (0, True, True)
+    assert "was detached from another copy" in result
     assert b.send(encode_get(b"list"))[0].endswith(b"acknowledged")
 
 

@@ -139,7 +139,7 @@ def test_a_file_that_is_not_what_was_written_starts_nothing(
 def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     make_cell: Callable[..., LiveCell], source: tuple[LiveCell, Writers], tmp_path: Path
 ) -> None:
-    """No client is served, and the cell then starts empty only with --fresh."""
+    """No client is served, and the cell then starts empty, because it never had a state."""
     old, _ = source
     exported(old, tmp_path / "shop.state")
     new = make_cell(cell=UNSUPERVISED, rest=SMALL_PARTS, service="tests.operations.forgetful_service")
@@ -147,9 +147,12 @@ def test_a_service_that_does_not_keep_what_it_is_given_ends_the_start(
     assert code == 1
     assert "of the state that it returned differs from the file" in err
     assert_not_started(new)
+    said = new.ok("cell", "up")
+    assert ("restarting" in said, "starts empty" in said) == (False, True)
+    new.down()
+    shutil.rmtree(new.paths.state_dir)
+    assert new.spare("cell", "up", "--import", str(tmp_path / "shop.state"))[0] == 1
     assert "did not finish" in new.spare("cell", "up")[2]
-    said = new.ok("cell", "up", "--fresh", "--yes")
-    assert "restarting" not in said
 
 
 def test_an_export_replaces_nothing_unasked_and_ctrl_c_leaves_nothing(

@@ -53,6 +53,13 @@ MISHAPS = {
         "a: cell up; a: write; a: standby create OTHER; b: cell down; b: lose_records; b: cell up",
     ),
     "records_lost": ("pbft", f"{_WAITING}; a: lose_records; a: write; a: service upgrade; {_PROMOTE}"),
+    "records_and_state_lost": (
+        "pbft",
+        (
+            f"{_WAITING}; a: lose_records; a: lose_disks; a: cell up --fresh; a: write; b: lose_records; "
+            "a: cell up --fresh; a: write"
+        ),
+    ),
     "primary_put_back": (
         "pbft",
         (

@@ -62,7 +62,7 @@ class CellRecord:
     is_unrecorded: bool = False
     """Whether its records are lost, or are outdated while the other cell's are lost. Only its disks know its role."""
     has_left_pair: bool = False
-    """Whether it has lost both its records and the state that had its role. It is a separate cell then."""
+    """Whether it has lost both its records and the state that had its role, and a start has warned of that."""
     is_put_back: bool = False
     """Whether its files were put back since the pair was created."""
     overwritten: Names = NOTHING

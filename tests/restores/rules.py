@@ -124,8 +124,6 @@ class Checker:
         own.is_outdated |= step.text == "outdate_records"
         for name, one in self.cells.items():
             one.is_unrecorded |= one.is_outdated and self.cells[OTHER[name]].is_unrecorded
-            if one.is_unrecorded and (one.is_put_back or one.is_discarded):
-                one.role, one.waits, one.has_left_pair = "", False, True
         if own.is_discarded and not self._world.on_disks(step.cell):
             own.states = own.states | {NOTHING}
 
@@ -156,6 +154,7 @@ class Checker:
         self.counts[f"{step.command}: {'done' if result.is_done else 'refused' if is_refused else 'interrupted'}"] += 1
         assert result.is_done or not must_start, f"O6: cell {step.cell} does not start"
         self._note_advice(step, result, is_told=is_told)
+        self._note_warning(step, result, is_refused=is_refused)
         self._forget_who_serves()
         self._check_copies(step, result, copies, is_told=is_told and not is_refused)
         if is_refused:
@@ -187,7 +186,6 @@ class Checker:
             is_sound = not (own.is_harmed or step.kill_point) and self._world.is_whole(step.cell)
             return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
-        is_plain &= not own.is_unrecorded
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
     def _note_advice(self, step: Step, result: Result, *, is_told: bool) -> None:
@@ -197,6 +195,14 @@ class Checker:
         else:
             self._advice = advised_steps(step, result.output)
             self._does_advice_warn = is_told or bool(NAMES_A_LOSS.search(re.sub(r"--[\w-]+", "", result.output)))
+
+    def _note_warning(self, step: Step, result: Result, *, is_refused: bool) -> None:
+        """A cell may leave its pair only after a warning, and only if its records and its state are both gone."""
+        own = self.cells[step.cell]
+        if f"the records of cell {step.cell} are lost or outdated" in result.output and not is_refused:
+            assert own.is_unrecorded or own.is_outdated, "O2: the records are said to be lost, but are not"
+            if own.is_put_back or own.is_discarded or step.has("--fresh", "FILE", "restore"):
+                own.role, own.waits, own.has_left_pair = "", False, True
 
     def _outside(self) -> object:
         return self._world.choices(), [sorted(self._world.members(cell)) for cell in OTHER]
@@ -229,7 +235,7 @@ class Checker:
         elif step.command == "standby detach":
             own.waits, own.may_wait = False, own.may_wait and not is_done
             other.role = "" if other.role == "standby" else other.role
-            other.is_outdated |= own.is_unrecorded  # The command cannot find the other directory.
+            other.is_outdated |= own.is_unrecorded  # The command may not find the other directory.
             if own.is_unrecorded and is_told and "if it was promoted elsewhere, both will serve" in result.output:
                 own.role = ""
         elif step.command == "state export":
@@ -333,5 +339,3 @@ def _replace(cell: CellRecord, states: set[Names], *, is_done: bool, may_have_mo
     cell.is_discarded |= NOTHING in states
     if cell.role == "standby" and cell.may_be_promoted:
         cell.role = ""
-    if cell.is_unrecorded:
-        cell.role, cell.waits, cell.has_left_pair = "", False, True

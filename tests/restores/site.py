@@ -32,6 +32,7 @@ class Site(LiveCell):
         LocalCell.__init__(self, write_config(self.file, text))
         vault.write_keys(directory)
         self.history, self.environment = History(), {"XDG_CACHE_HOME": str(directory / "cache")}
+        self.environment["XDG_STATE_HOME"] = str(directory.parent / "home")
 
     def run(self, *words: str) -> Result:
         """Run a command in this process, which saves its start."""

@@ -19,6 +19,8 @@ class ImportedState(NamedTuple):
     """The required content digest in hexadecimal; empty accepts any."""
     standby: str = ""
     """In the default mode, the history that the new cell follows as a standby; empty if it is to serve."""
+    is_first: bool = False
+    """Whether the cell has never had a state, so that it may start empty if the import fails."""
 
 
 def require_fit(state: StateFile, name: str, config: Config, now_us: int, digest: str = "") -> None:

@@ -40,6 +40,7 @@ from replica_manager.server.maintenance import MaintenanceState
 from replica_manager.server.peers.certificate_watch import watch_certificates
 from replica_manager.server.reloading import Reloader
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
+from replica_manager.server.storage.deployed_role import require_source
 from replica_manager.server.storage.member_log import keep_agreed_settings, read_import
 from replica_manager.server.storage.standby_source import Host, StandbySource
 from replica_manager.server.storage.update_archive import FLUSH_S
@@ -112,6 +113,7 @@ class _Assembly:
         config, directory = self._config, self._paths.state("server", self._id)
         keep_agreed_settings(directory, config, is_new=False)
         first = read_membership(self._paths.keys)
+        require_source(config, first.pairing)
         on_sync_failure = from_any_thread(self._on_storage_failure)
         log = ServerLog(config, self._id, is_born=is_born, accepts_loss=accepts_loss, on_sync_failure=on_sync_failure)
         self._stack.push_async_callback(self._close_log, log)
@@ -164,6 +166,7 @@ class _Assembly:
             has_handed_over=lambda: core.membership.pairing.role is Role.ENDED,
             waits=lambda: core.membership.pairing.awaits is not None,
             on_checked=server.on_history_checked,
+            on_must_wait=server.on_must_wait,
         )
         self._standby = StandbySource(
             config, self._id, host, self._events.report, self._stack, is_born=is_born, has_loss=log.has_accepted_loss

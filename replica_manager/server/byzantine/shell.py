@@ -98,6 +98,7 @@ class ByzantineServer:
         self.awaits_import = False
         """Whether a domain that boots must be filled from the state file."""
         self.is_running = self._is_flush_due = self._has_answered = self._is_history_checked = False
+        self._must_wait = False
         self._loop = asyncio.get_running_loop()
 
     def begin(self) -> None:
@@ -159,10 +160,14 @@ class ByzantineServer:
         """See `standby_source.Host.on_checked`."""
         self._is_history_checked = is_checked
 
+    def on_must_wait(self, must_wait: bool) -> None:
+        """See `standby_source.Host.on_must_wait`."""
+        self._must_wait = must_wait
+
     @property
     def _may_reuse_positions(self) -> bool:
         """Y10: if the cell's files were put back, the standby has confirmed its next positions for other writes."""
-        return not self._is_history_checked and self.core.membership.pairing.awaits is not None
+        return self._must_wait if self.core.membership.pairing.awaits is None else not self._is_history_checked
 
     def on_handover(self, handover: Handover) -> None:
         """See `LinkHandler`."""

@@ -39,6 +39,7 @@ from replica_manager.server.standby.journal import Journal
 from replica_manager.server.standby.replicas import Replicas, first_domains
 from replica_manager.server.storage.audit_log import SYNC_INTERVAL_S, open_audit_log
 from replica_manager.server.storage.clean_stop import ASIDE, FORMER_CELL, LOG, LogMarks, aside_path
+from replica_manager.server.storage.deployed_role import note_origin
 from replica_manager.server.storage.member_log import keep_agreed_settings
 from replica_manager.server.transfer.state_import import StateImport
 from replica_manager.system.clock import wall_us
@@ -222,6 +223,7 @@ class StandbyServer:
             write_first_log(self._config, self._id, notes.cut)
         self._marks.end()
         if notes.is_promoted:
+            note_origin(self._config, self._id, notes.place.history)
             self._journal.remove()
 
     def _set_disks_aside(self, label: str, kept: Collection[str] = ()) -> None:

@@ -35,7 +35,7 @@ from replica_manager.protocol.following import (
 )
 from replica_manager.records.archive.chain import Link
 from replica_manager.records.archive.offers import offer_of
-from replica_manager.records.standby_pair import Pair, StandbyError, as_primary, as_standby
+from replica_manager.records.standby_pair import Pair, StandbyError, as_primary, as_standby, deployed_records
 from replica_manager.server.intake_pause import IntakePause
 from replica_manager.server.storage.update_archive import UpdateArchive, open_archive
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -68,6 +68,8 @@ class Host(NamedTuple):
     waits: Callable[[], bool] = bool
     on_checked: Callable[[bool], object] = bool
     """Gets `StandbyStatus.is_checked`, which is false at first. Without it, a waiting cell answers no client (Y10)."""
+    on_must_wait: Callable[[bool], object] = bool
+    """Gets whether the server must ignore clients for as long as its membership does not wait (Y12)."""
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -86,9 +88,10 @@ class _Note(msgspec.Struct, frozen=True):
 
 
 def _promotion_of(config: Config) -> Pair | None:
-    """On one machine, the record beside the cell file also stops a server that has lost its note, or never got it."""
+    """The records beside the cell file also stop a server that has lost its note, or never got it."""
+    deployed = deployed_records(config)
     try:
-        own, followed = as_primary(config), as_standby(config)
+        own, followed = deployed if any(deployed) else (as_primary(config), as_standby(config))
     except StandbyError:
         return None  # `spare cell up` reports that. A damaged record must not keep a server from restarting.
     return own if own and own.phase == "promoted" and not (followed and followed.history > own.history) else None
@@ -138,6 +141,14 @@ class StandbySource:
         self.archived = self._archive if config.backup.is_archiving else None
         """The archive, if an archiver empties it."""
         host.pause.retire(self._note.is_retired, is_drained=True)
+        own = deployed_records(config).following.own
+        if own and own.is_lossless and not (host.waits() or self._is_over(own.history)):
+            host.on_must_wait(True)
+            text = (
+                f"replies must wait for the standby {own.standby}, but this server's files are older, so it ignores "
+                "clients until it has caught up; if all servers say this, promote or detach the standby"
+            )
+            report("settings_differ", {"settings": ["standby"], "text": text})
 
     def _read_note(self) -> _Note:
         try:
@@ -229,6 +240,7 @@ class StandbySource:
         """Keep no more updates. The note stays, so that a follower that still runs cannot undo this."""
         async with self._lock:
             await self._store(_Note(history))
+        self._host.on_must_wait(False)
 
     async def retire(self, history: str, is_retired: bool, drains: bool = False, name: str = "") -> int:
         """Refuse clients, also after a restart, or accept them again. Return a position that covers all replies.

@@ -223,7 +223,10 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     loss = "no acknowledged write is lost" if pair.is_lossless else "any later write is lost"
     if pair.may_differ and not pair.is_lossless:
         loss += f", as is any that {pair.primary} has taken in another history"
-    past = f"was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}"
+    # Only the primary could show that its replies have waited to the end.
+    unless = f", unless {pair.standby} was detached from another copy of these directories"
+    unless *= pair.is_lossless and not pair.has_stopped
+    past = f"was already promoted, at sequence {cut} of {pair.primary}; by that, {loss}{unless}"
     if is_past:  # The cell may have got another state since.
         return f"cell {pair.standby} {past}"
     if standby.role == "promoted" and not pair.primary_id:  # Only the workstation's files show that promotion.
@@ -233,7 +236,7 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
         )
         return f"cell {pair.standby} serves; it {past}"
     if pair.is_lossless:  # Files that were put back may have overwritten writes earlier, without leaving a trace.
-        loss += " by the promotion"
+        loss += f" by the promotion{unless}"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
 
 

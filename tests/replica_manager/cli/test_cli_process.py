@@ -173,7 +173,7 @@ def test_a_cell_lives_from_check_to_purge(short_directory: Path) -> None:
     paths = CellPaths.of(load(Path(file)))
     assert list(find_marked(paths)) == []
     assert run("cell", "down", "-c", file, "--purge", "--yes")[0] == 0
-    assert sorted(path.name for path in short_directory.iterdir()) == ["spare.state.json", "spare.toml"]
+    assert sorted(path.name for path in short_directory.iterdir()) == ["spare.toml"]
 
 
 @pytest.mark.slow

@@ -7,9 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.config.loader import load
+from replica_manager.hosts import names, playbook
 from replica_manager.hosts.cell_file import Host
 from replica_manager.hosts.new_cell import create_cell
+from replica_manager.hosts.pair_records import deploy_records
 from replica_manager.hosts.playbook import ANSIBLE, Options, _environment
+from replica_manager.records.standby_pair import Pair, deployed_records, write_pair
+from tests.replica_manager.hosts.fake_hosts import TEXT
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("ansible-playbook"), pytest.mark.timeout(600)]
 ANSWER = """#!/bin/sh
@@ -24,12 +29,12 @@ PLAY = """
 """
 
 
-def play(directory: Path, playbook: Path, *words: str, **settings: str) -> str:
+def play(directory: Path, file: Path, *words: str, **settings: str) -> str:
     """Run a playbook with the settings of `spare deploy`, for one host that is this machine."""
     (directory / "ansible.cfg").write_text("[defaults]\n")
     (directory / "inventory").write_text("one spare_host=own ansible_connection=local\n")
     environment = _environment(Options(), directory) | settings
-    command = ["ansible-playbook", "-i", "inventory", *words, str(playbook)]
+    command = ["ansible-playbook", "-i", "inventory", *words, str(file)]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.run(command, cwd=directory, env=environment, text=True, check=False, **streams).stdout
 
@@ -56,3 +61,17 @@ def test_a_module_runs_with_the_code_that_the_role_shares(tmp_path: Path) -> Non
     variables = json.dumps({"spare_archiver": {"digest": "", "directory": str(tmp_path)}})
     output = play(tmp_path, ANSIBLE / "archiver.yml", "--check", "-v", "-e", variables)
     assert "plan: remove the archiver" in output
+
+
+def test_y12_a_server_reads_the_records_that_its_host_was_given(tmp_path: Path, monkeypatch) -> None:
+    arguments, said = playbook._arguments, []
+    local = ["--connection=local", "--limit=server-0", "-e", "ansible_become=false"]
+    monkeypatch.setattr(playbook, "_arguments", lambda *given: [*arguments(*given), *local])
+    monkeypatch.setattr(names, "ETC", tmp_path / "etc")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (tmp_path / "spare.toml").write_text(TEXT)
+    pair = write_pair(Pair("1" * 64, "shop", "b", "{{ b }}", "promoted"), config := load(tmp_path / "spare.toml"), None)
+    deploy_records(config, Options(), said.append)
+    assert not said
+    (tmp_path / "etc/cell.toml").write_text(TEXT)
+    assert deployed_records(load(tmp_path / "etc/cell.toml")) == (pair, None)

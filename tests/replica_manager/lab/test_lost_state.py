@@ -38,6 +38,7 @@ def test_d5_a_start_without_the_state_is_refused_and_changes_nothing(cell: Cell,
         assert (result.exit_code, "its data is lost" in " ".join(result.stderr.split())) == (1, True)
     assert sorted(cell.directory.rglob("*")) == before
     cell.down(purge=True)
+    assert not record_file(cell.config).exists()
     cell.up()
 
 

@@ -44,6 +44,8 @@ class Cell:
         self.server_count, self.needed = (4, 2) if is_byzantine else (2, 1)
         self.files = self.copy = Files()
         self.records, self.has_state, self.cut_record = Records(), False, ("", 0)
+        self.kept: Pair | None = None
+        """The copy of its record in the user's home."""
         self.trusted = Files()
         """The files when a command last changed the membership."""
         self.follower: Pair | None = None

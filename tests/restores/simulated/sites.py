@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from replica_manager.records.archive.chain import Link
-from replica_manager.records.standby_pair import Pair, Records, StandbyError
+from replica_manager.records.standby_pair import Pair, Records, StandbyError, _newer
 from replica_manager.state.standby import decisions
 from replica_manager.state.standby.judgement import Judgement, assurance_for, judge
 from replica_manager.state.standby.sites import SeenPrimary, SeenStandby, seen_primary
@@ -31,6 +31,8 @@ class SimulatedSites:
         self._effect()
         key = "own" if cell == pair.primary else "followed"
         self._world.cells[cell].records = self.records(cell)._replace(**{key: pair})
+        if pair.phase != "creating":
+            self._world.cells[cell].kept = _newer(pair, self._world.cells[cell].kept)
 
     def forget_former_role(self) -> None:
         self._effect()

@@ -111,7 +111,7 @@ class SimulatedWorld:
         elif verb == "promote":
             self.say(decisions.promote(sites, accepts_loss=step.has("--accept-loss")))
         elif verb == "detach":
-            if not cell.records.own:  # The command finds the other directory only through this record.
+            if not self._records(cell).own:  # The command finds the other directory only through this record.
                 sites = copy.copy(sites)
                 sites.names = cell.name, ""
             self.say(decisions.detach(sites, *decisions.check_detach(sites, force=step.has("--force"))))
@@ -147,7 +147,8 @@ class SimulatedWorld:
 
     def _records(self, cell: Cell) -> Records:
         other = self.cells[OTHER[cell.name]].records
-        return cell.records.updated(cell.name, other if any(cell.records) else Records())
+        found = cell.records.updated(cell.name, other if any(cell.records) or cell.kept else Records())
+        return found if any(cell.records) else found.following
 
     def _decide(self, cell: Cell, *, fresh: bool, imports: bool) -> Start:
         evidence = "its record" * cell.has_state
@@ -160,6 +161,8 @@ class SimulatedWorld:
             began_as = (files.source, cell.cut_record[0])
             known = {"waits": files.waits, "is_standby": records.followed and records.followed.history in began_as}
         records.require_may_start(fresh=fresh or state is not None, **known)
+        if warning := records.loss_warning(cell.name, cell.kept):
+            self.say(warning)
         if self._decide(cell, fresh=fresh, imports=state is not None) is not Start.RESTART:
             if cell.is_byzantine and (pair := cell.records.followed) and pair.phase == "creating":
                 source = pair.history

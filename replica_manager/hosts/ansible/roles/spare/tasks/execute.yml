@@ -50,6 +50,12 @@
         names: "{{ spare_work.boot_images }}"
       when: spare_plan.bootstrap
 
+    - name: Delete the role of the former state
+      ansible.builtin.file:
+        path: "{{ spare_own.role_file }}"
+        state: absent
+      when: spare_plan.bootstrap
+
     - name: Record that the cell has a state
       spare_controller:
         step: record
