@@ -364,6 +364,15 @@ class StoreReport(NamedTuple):
     has_refused: bool
     """Whether it has refused a write, and has gained no room since."""
 
+    def is_still_full(self, refused_at_bytes: int) -> bool:
+        """Return whether a refusal with that many free bytes still counts.
+
+        A client that fails often deletes what it has begun, so a gain of 1 % solves nothing. Below half of the quota,
+        it was the request that was too large.
+        """
+        has_gained = self.quota_bytes - self.used_bytes > refused_at_bytes + self.quota_bytes // 100
+        return not has_gained and 2 * self.used_bytes >= self.quota_bytes
+
     def notice(self) -> Notice:
         """Return the notice that carries this report."""
         return Notice(STORE, "%d %d %d" % (self.used_bytes, self.quota_bytes, int(self.has_refused)))

@@ -103,13 +103,7 @@ class RecordAdapter:
         """Report the used bytes and the quota if they have changed. Updates in the overlay count too."""
         state = self._table if self._overlay is None else self._overlay.latest()
         used_bytes, quota_bytes = state.total_bytes(), state.quota().total_bytes or self._first_quota_bytes
-        # A client that fails often deletes what it has begun, which solves nothing.
-        if (
-            self._refused_at_bytes is not None
-            and quota_bytes - used_bytes > self._refused_at_bytes + quota_bytes // 100
-        ):
-            self._refused_at_bytes = None
-        if 2 * used_bytes < quota_bytes:  # It was the request that was too large.
+        if not StoreReport(used_bytes, quota_bytes, True).is_still_full(self._refused_at_bytes or 0):
             self._refused_at_bytes = None
         self._save_refusal()
         is_refusing = self._refused_at_bytes is not None

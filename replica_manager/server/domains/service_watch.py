@@ -28,7 +28,7 @@ from exec_wrapper.protocol.wire import (
 )
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
-from replica_manager.server.domains.store_watch import StoreWatch, store_warnings
+from replica_manager.server.domains.store_watch import StoreWatch
 from replica_manager.system.durable_files import remove_mark, replace_file
 
 MEMORY_S: Final = 300.0
@@ -106,8 +106,8 @@ class ServiceWatch:
                 self._record("unreplicated_file", domain=domain, path=text)
         elif notice.kind == STORE:
             if (report := parse_store_report(text)) is not None:
+                self._store.on_report(domain, report, claims.store)
                 claims.store = report
-                self._store.on_report(domain, report)
         elif notice.kind == SCRUB:
             claims.scrub = notice.text
         elif notice.kind == REQUESTS_FAILING:
@@ -167,7 +167,7 @@ class ServiceWatch:
 
     def store_warnings(self, active: Iterable[str]) -> list[Condition]:
         """Return the conditions about the quota of a record store, according to the `active` local domains."""
-        return store_warnings(self._store_report(active))
+        return self._store.warnings(self._store_report(active))
 
     def store_figures(self, active: Iterable[str]) -> dict[str, int] | None:
         """Return the key `store` of a server's status; None unless an `active` local domain has a record store."""

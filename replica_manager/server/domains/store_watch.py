@@ -28,10 +28,18 @@ class StoreWatch:
         """`record` records an event, and `clock` returns monotonic time in seconds."""
         self._record, self._clock = record, clock
         self._raised_s: dict[tuple[Kind, int], float] = {}
+        self._refused_at_bytes: int | None = None
+        """The free bytes at a refusal. A domain knows only of its own refusals, so its successor reports none."""
 
-    def on_report(self, domain: str, report: StoreReport) -> None:
-        """Raise an alarm if the report calls for one."""
-        if (kind := _problem(report)) is None:
+    def on_report(self, domain: str, report: StoreReport, former: StoreReport | None) -> None:
+        """Raise an alarm if the report calls for one. `former` is the previous report of the same domain."""
+        if report.has_refused:
+            self._refused_at_bytes = report.quota_bytes - report.used_bytes
+        elif former is not None and (
+            former.has_refused or (self._is_refusing(former) and not self._is_refusing(report))
+        ):
+            self._refused_at_bytes = None  # Room alone proves nothing: the domain may be new, or lag behind.
+        if (kind := self._problem(report)) is None:
             return
         now_s, (used_bytes, quota_bytes, _) = self._clock(), report
         self._raised_s = {key: at_s for key, at_s in self._raised_s.items() if now_s < at_s + REPEAT_S}
@@ -42,14 +50,15 @@ class StoreWatch:
             else:
                 self._record("store_filling", domain=domain, used_bytes=used_bytes, quota_bytes=quota_bytes)
 
+    def warnings(self, report: StoreReport | None) -> list[Condition]:
+        """Return the conditions that follow from the report of an active domain."""
+        kind = None if report is None else self._problem(report)
+        return [] if kind is None else [Condition(Effect.WARNING, kind, _WARNINGS[kind])]
 
-def store_warnings(report: StoreReport | None) -> list[Condition]:
-    """Return the conditions that follow from the report of an active domain."""
-    kind = None if report is None else _problem(report)
-    return [] if kind is None else [Condition(Effect.WARNING, kind, _WARNINGS[kind])]
+    def _is_refusing(self, report: StoreReport) -> bool:
+        return self._refused_at_bytes is not None and report.is_still_full(self._refused_at_bytes)
 
-
-def _problem(report: StoreReport) -> Kind | None:
-    if report.has_refused or report.used_bytes >= report.quota_bytes:
-        return Kind.STORE_FULL
-    return Kind.STORE_FILLING if 100 * report.used_bytes >= FILLING_PERCENT * report.quota_bytes else None
+    def _problem(self, report: StoreReport) -> Kind | None:
+        if report.has_refused or self._is_refusing(report) or report.used_bytes >= report.quota_bytes:
+            return Kind.STORE_FULL
+        return Kind.STORE_FILLING if 100 * report.used_bytes >= FILLING_PERCENT * report.quota_bytes else None

@@ -146,6 +146,8 @@ def test_a_filling_store_is_reported_before_a_write_fails(tmp_path: Path, mode: 
         with pytest.raises(NfsError, match="No space"):
             client.write_file("second", DATA)
         until(lambda: "store is full" in status() and cell.events("store_full"), "it is full")
+        run_spare(cell, "recover")
+        until(lambda: "store is full" in status(), "it is still full")
         run_spare(cell, "service", "quota", "2000000")
         until(lambda: "delete data" not in status(), "the warning ends")
 

@@ -47,6 +47,24 @@ def test_a_store_warns_before_it_refuses_a_write_and_until_it_has_room(tmp_path,
     assert [event["kind"] for event in watched.events] == filling + full
 
 
+@pytest.mark.parametrize("room", [(850, 1000), (900, 1100)])
+def test_a_store_stays_full_when_its_domains_are_replaced(room):
+    def kinds():
+        return [one.kind for one in watched.watch.store_warnings([name])]
+
+    watched = Watched()
+    watched.active(StoreReport(900, 1000, True).notice())
+    for name in ("s0.g3", "s0.g4"):
+        successor = watched.watch.listener(name)
+        for used in (0, 500, 900):
+            successor(StoreReport(used, 1000, False).notice())
+        assert kinds() == ["store_full"]
+    assert [event["kind"] for event in watched.events] == ["store_full"]
+    for usage in (room, (900, 1000)):
+        successor(StoreReport(*usage, False).notice())
+        assert kinds() == ["store_filling"]
+
+
 def test_malformed_reports_are_ignored_and_alarms_are_limited():
     watched = Watched()
     for text in ("", "1 2", "-1 2 0", "1 x 0", "9" * 19 + " 1 0"):
