@@ -12,7 +12,7 @@ from exec_wrapper.nfs import layout
 from exec_wrapper.nfs.names import search_name
 from exec_wrapper.nfs.server import Server
 from exec_wrapper.protocol.nfs.constants import DEFAULT_EXPORT, MOUNT_PATH_BYTES_MAX
-from exec_wrapper.protocol.nfs.payloads import READ_PREFIX, payload_decoder
+from exec_wrapper.protocol.nfs.payloads import READ_PREFIX, REVISION, payload_decoder
 from exec_wrapper.records import RecordAdapter
 from exec_wrapper.records.adapter import QUOTA_BYTES_DEFAULT
 from exec_wrapper.records.encoding import QUOTA_BYTES_MAX
@@ -26,6 +26,7 @@ def create_adapter(arguments: List[str]) -> RecordAdapter:
     parser.add_argument("--export", default=DEFAULT_EXPORT, help="path that clients mount (default: %(default)s)")
     parser.add_argument("--quota-bytes", type=int, default=QUOTA_BYTES_DEFAULT, help="capacity of a new store")
     parser.add_argument("--no-root-squash", action="store_true", help="do not treat a client's root as nobody")
+    parser.add_argument("--revision", type=int, choices=range(1, REVISION + 1), default=1, help="equal in all replicas")
     options = parser.parse_args(arguments)
     export = os.fsencode(options.export)
     if not export.startswith(b"/") or len(export) > MOUNT_PATH_BYTES_MAX:
@@ -34,7 +35,7 @@ def create_adapter(arguments: List[str]) -> RecordAdapter:
         raise UsageError(f"--quota-bytes is {options.quota_bytes}; give a number from 1 to {QUOTA_BYTES_MAX}")
     decode = payload_decoder(signature_check([_read_key(options.front_key)]))
     return RecordAdapter(
-        Server(decode, export, squashes_root=not options.no_root_squash).handle,
+        Server(decode, export, squashes_root=not options.no_root_squash, revision=options.revision).handle,
         options.directory,
         service=layout.SERVICE,
         state_format=layout.STATE_FORMAT,

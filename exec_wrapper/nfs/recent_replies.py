@@ -58,7 +58,7 @@ def run_once(rows: Rows, key: bytes, sent: Call, now_us: int, run: Callable[[], 
         return results_in(stored)
     count_key = layout.bucket_key(key[0], layout.REPLY_COUNT)
     first, count, floor_us = _COUNT.unpack(rows.get(count_key) or bytes(_COUNT.size))
-    if 0 < stamp_us <= floor_us:
+    if 0 < (sent.first_us or stamp_us) <= floor_us:
         raise TooOld(floor_us)
     results = run()
     for _ in range(min(DROPS_MAX, count + 1 - first - REPLIES_MIN)):

@@ -27,15 +27,18 @@ _PROGRAMS = {
 class Server:
     """One exported file system. All its state is in the rows."""
 
-    def __init__(self, decode: Callable[[bytes], Optional[Call]], export: bytes, squashes_root: bool) -> None:
+    def __init__(
+        self, decode: Callable[[bytes], Optional[Call]], export: bytes, squashes_root: bool, revision: int = 1
+    ) -> None:
         self._decode = decode
         self._export = export
         self._squashes_root = squashes_root
+        self._revision = revision
 
     def handle(self, request: bytes, context: RequestContext, rows: Rows) -> bytes:
         """Return the answer to a request of the front, whatever its bytes are."""
         sent = self._decode(request)
-        if sent is None:
+        if sent is None or (sent.first_us and self._revision < 2):
             return REFUSED
         if 0 < sent.stamp_us < context.timestamp_us - SIGNATURE_LIFETIME_US:
             return encode_too_old(context.timestamp_us)

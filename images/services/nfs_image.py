@@ -47,6 +47,7 @@ def adapter_arguments(nfs: Nfs) -> list[str]:
     """Return the arguments of `exec_wrapper.nfs` in a domain."""
     return [
         *("--directory", DATA_DIRECTORY, "--front-key", _KEY_FILE),
+        *(("--revision", str(nfs.revision)) if nfs.revision > 1 else ()),
         *("--export", nfs.export, "--quota-bytes", str(nfs.quota_mib << 20)),
         *(() if nfs.root_squash else ("--no-root-squash",)),
     ]
@@ -64,4 +65,9 @@ def settings_of(manifest: Manifest) -> Nfs | None:
     words = shlex.split(manifest.entry)
     values = dict(pairwise(words))
     quota_mib = int(values["--quota-bytes"]) >> 20
-    return Nfs(export=values["--export"], quota_mib=quota_mib, root_squash="--no-root-squash" not in words)
+    return Nfs(
+        export=values["--export"],
+        quota_mib=quota_mib,
+        root_squash="--no-root-squash" not in words,
+        revision=int(values.get("--revision", 1)),
+    )

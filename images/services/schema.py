@@ -270,6 +270,9 @@ class Nfs(Struct, frozen=True):
     quota_mib: Annotated[int, Meta(ge=1, le=131072)] = 512
     root_squash: bool = True
     """Whether a client's root acts as the user nobody."""
+    revision: Annotated[int, Meta(ge=1, le=2)] = 1
+    """With 2, the cell refuses to run a change again whose reply it may have forgotten. Only 1 can vote beside an image
+    of release 0.4.0."""
 
 
 class Http(Struct, frozen=True):

@@ -40,7 +40,7 @@ def _require_same_file_server(image: Image, former: Image) -> None:
         return
     upgrade = "Run `spare service upgrade` instead, which changes all replicas at once; see docs/serve/nfs.md."
     keep = f"Set quota_mib = {old.quota_mib} again, and build the image. Change the quota with `spare service quota`."
-    for key, hint in (("export", upgrade), ("root_squash", upgrade), ("quota_mib", keep)):
+    for key, hint in (("export", upgrade), ("root_squash", upgrade), ("revision", upgrade), ("quota_mib", keep)):
         if getattr(new, key) != getattr(old, key):
             raise ImageRefused(f"{image.image_id} cannot vote beside {former.image_id}: they differ in {key}.", hint)
     if image.manifest.disk_mib < former.manifest.disk_mib:

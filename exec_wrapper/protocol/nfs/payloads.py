@@ -1,7 +1,9 @@
 """The request in which the front passes one RPC call to the NFS service. No I/O.
 
     `R` or `W` | number of signatures (1) | Ed25519 signatures (64 each) |
-    stamp (8) | since (8) | address size (1) | address | call
+    stamp (8) | since (8) | address size (1) | first stamp (8, optional) | address | call
+
+The highest bit of the address size says whether there is a first stamp.
 
 The service answers with the RPC reply, with `REFUSED`, or with `encode_too_old`. The last two have had no effect.
 
@@ -29,7 +31,10 @@ SIGNATURES_MAX = 2
 """During a rotation, the front signs with the current and the former key."""
 LOCAL_PREFIX = b"\1\0\0\0"
 """Begins the 16 bytes that stand for a client on a proxy's own machine. No host has such an IPv6 address."""
+REVISION = 2
+"""The latest revision of the service. Revision 1 refuses a call with a first stamp, exactly as release 0.4.0 does."""
 _HEAD = struct.Struct(">QQB")
+_HAS_FIRST = 0x80
 _FLOOR_BYTES = 8
 """Every RPC reply is longer."""
 
@@ -45,12 +50,15 @@ class Call(NamedTuple):
     """The front's time when it signed."""
     since_us: int = 0
     """The call repeats none that was executed with an earlier stamp than this. Invariant: at most `stamp_us`."""
+    first_us: int = 0
+    """The stamp of the first attempt that may have run, or 0. It must be above the floor too."""
 
 
 def encode_payload(call: Call, *, is_read: bool, signers: Sequence[Callable[[bytes], bytes]] = ()) -> bytes:
     """Return the request, without its label. Each signer takes data and returns its signature."""
     prefix = READ_PREFIX if is_read else WRITE_PREFIX
-    body = _HEAD.pack(call.stamp_us, call.since_us, len(call.address)) + call.address + call.record
+    flag, first = (_HAS_FIRST, call.first_us.to_bytes(8, "big")) if call.first_us else (0, b"")
+    body = _HEAD.pack(call.stamp_us, call.since_us, flag | len(call.address)) + first + call.address + call.record
     data = _signed_data(prefix, body)
     return b"".join([prefix, bytes([len(signers)]), *(sign(data) for sign in signers), body])
 
@@ -69,15 +77,19 @@ def payload_decoder(is_signed: Optional[Callable[[bytes, bytes], bool]]) -> Call
         body = bytes(payload[start:])
         if len(body) < _HEAD.size:
             return None
-        stamp_us, since_us, address_bytes = _HEAD.unpack_from(body)
-        end = _HEAD.size + address_bytes
+        stamp_us, since_us, size = _HEAD.unpack_from(body)
+        has_first, address_bytes = divmod(size, _HAS_FIRST)
+        address_at = _HEAD.size + 8 * has_first
+        first_us, end = int.from_bytes(body[_HEAD.size : address_at], "big"), address_at + address_bytes
+        if has_first and not 0 < first_us <= stamp_us:
+            return None
         if address_bytes not in (4, 16) or len(body) < end or since_us > stamp_us:
             return None
         if is_signed is not None:
             data = _signed_data(prefix, body)
             if not any(is_signed(data, payload[at : at + SIGNATURE_BYTES]) for at in range(2, start, SIGNATURE_BYTES)):
                 return None
-        return Call(body[_HEAD.size : end], body[end:], stamp_us, since_us)
+        return Call(body[address_at:end], body[end:], stamp_us, since_us, first_us)
 
     return decode
 

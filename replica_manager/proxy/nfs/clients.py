@@ -11,6 +11,7 @@ import hashlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -20,7 +21,7 @@ from exec_wrapper.protocol.nfs.rpc import RpcCall
 from exec_wrapper.protocol.nfs.xdr import opaque
 
 CHANGES_MAX = 128
-"""The replies that are kept for each client."""
+"""The replies that are kept for each client. As many older changes are kept while they have no outcome."""
 REMEMBERED_MAX = 64
 """Applies to the clients without a connection, to the mounts that wait for one, and to the lists of `Memory`."""
 MOUNT_US = 60_000_000
@@ -71,12 +72,11 @@ class Change:
     """The machine name and the user."""
     since_us: int | None
     """None if the change must be refused, because nobody can tell whether it has run."""
-    arrived_us: int
     reply: bytes | None = None
     attributes: bytes | None = None
     """The answer to its `time_question`, if the cell may have the reply of an earlier run."""
     unknown_since: tuple[int, int] | None = None
-    """The time, and the count of changes in its bucket, before the first attempt whose outcome is unknown."""
+    """The stamp of the first attempt whose outcome is unknown, and the count of changes in its bucket before it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -238,16 +238,17 @@ class Clients:
         others = [one.changes[key] for one in self._clients if key in one.changes]
         is_distinct = is_new or client.since_us or client.has_twin
         if not is_distinct and (same := [one for one in others if one.sender == sender]):
-            return Change(sender, None, now_us) if client.may_be_rerun else same[-1]
+            return Change(sender, None) if client.may_be_rerun else same[-1]
         for other in others:
             if other.reply is None and not is_doubtful:  # The cell's reply will be that of the new change.
                 other.since_us = None
         since_us = now_us if is_new or others or client.has_twin else client.since_us
-        change = Change(sender, None if is_doubtful else since_us, now_us)
+        change = Change(sender, None if is_doubtful else since_us)
         client.changes.pop(key, None)
         client.changes[key] = change
-        while len(client.changes) > CHANGES_MAX:
-            del client.changes[next(iter(client.changes))]
+        for old_key, old in list(islice(client.changes.items(), max(0, len(client.changes) - CHANGES_MAX))):
+            if old.reply is not None or old.since_us is None or len(client.changes) > 2 * CHANGES_MAX:
+                del client.changes[old_key]
         return change
 
     def forget_replies(self) -> None:

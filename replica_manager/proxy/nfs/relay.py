@@ -57,7 +57,10 @@ _UNKNOWN_CLIENT = (
     "an NFS client from an earlier or another proxy continues with {}; a change that it first sent over 150 s ago may "
     "run twice, and if it always uses the same ids, it should mount again"
 )
-_LATE = "{} took over 60 s; if other NFS proxies made many changes meanwhile, it may have run twice"
+_OLD_REVISION = (
+    "the outcome of an NFS change was lost, and the cell's image cannot rule out that it runs twice; set revision = 2 "
+    "in [nfs], and run `spare image build .` and `spare service upgrade`"
+)
 _REPEATED = "an NFS client has repeated {}, and gets the first reply"
 _DOUBTFUL = "an NFS client gets an error for {}, which may have been executed: {}"
 _SAME_IDS = (
@@ -126,18 +129,15 @@ class Relay:
             return None
         if client.may_be_rerun and change.attributes and precedes(key.procedure, reply, change.attributes):
             raise _Doubtful(_SAME_IDS)
-        if self.now_us() > change.arrived_us + SIGNATURE_LIFETIME_US:
-            self._log("nfs-late", _LATE.format(_name_of(key)))
         return reply
 
     async def call(
         self, address: bytes, record: bytes, is_wanted: Callable[[], bool], change: Change | None = None
     ) -> bytes | None:
         """Return the reply to a call from `RecordReader`. Return None if it is no longer wanted, or cannot be known."""
-        since_us = (change.since_us or 0) if change else 0
         xid, program, procedure = _HEADER.unpack_from(record)
         is_read = program != NFS_PROGRAM or procedure not in CHANGING_PROCEDURES
-        sent, payload = self._sign(address, record, since_us, is_read=is_read)
+        sent, payload = self._sign(address, record, change, is_read=is_read)
         pause_s, may_have_changed = PAUSE_S_MIN, False
         while is_wanted():
             outcome, reply = await (self._attempt(change, sent, payload) if change else self._submit(payload, record))
@@ -145,7 +145,7 @@ class Relay:
             if (floor_us := decode_too_old(reply)) is not None:
                 if (behind_us := floor_us - time.time_ns() // 1000 - self._clock_offset_us) >= 0:
                     self._clock_offset_us += behind_us + _LEAD_US
-                sent, payload = self._sign(address, record, since_us, is_read=is_read)
+                sent, payload = self._sign(address, record, change, is_read=is_read)
             elif reply[:8] == struct.pack(">II", xid, REPLY):
                 return reply
             elif reply or outcome in _NEVER_EXECUTED:  # Any other reply is an error text of the record store.
@@ -165,10 +165,15 @@ class Relay:
         """Submit a change. Raises `_Doubtful` if it may have run, and the service may have dropped its reply."""
         bucket = int.from_bytes(decode_call(sent.record).arguments.rest()[4:5]) % BUCKET_COUNT  # Of the first handle.
         now_us, count = self.now_us(), self._change_counts[bucket]
-        first_us, first_count = change.unknown_since or (now_us, count)
+        first_us, first_count = change.unknown_since or (sent.stamp_us, count)
         if count - first_count >= (REPLIES_MIN if now_us - first_us >= KEPT_US else REPLIES_MAX):
             raise _Doubtful(_FORGOTTEN)
         outcome, reply = await self._submit(payload, sent.record)
+        if sent.first_us and (outcome, reply) == (Outcome.ANSWERED, REFUSED):  # The service may have revision 1.
+            payload = encode_payload(sent._replace(first_us=0), is_read=False, signers=self._signers)
+            outcome, reply = await self._submit(payload, sent.record)
+            if reply or outcome in _UNKNOWN:
+                self._log("nfs-late", _OLD_REVISION)
         if outcome in _UNKNOWN:
             change.unknown_since = first_us, first_count
         elif (floor_us := decode_too_old(reply)) is None:
@@ -184,9 +189,11 @@ class Relay:
         except NotLabelled:
             return Outcome.ANSWERED, REFUSED
 
-    def _sign(self, address: bytes, record: bytes, since_us: int, *, is_read: bool) -> tuple[Call, bytes]:
+    def _sign(self, address: bytes, record: bytes, change: Change | None, *, is_read: bool) -> tuple[Call, bytes]:
+        since_us = (change.since_us or 0) if change else 0
+        first_us = change.unknown_since[0] if change and change.unknown_since else 0
         stamp_us = max(self.now_us(), since_us)  # The clock may have been set back.
-        sent = Call(address, record, stamp_us, since_us)
+        sent = Call(address, record, stamp_us, since_us, first_us)
         return sent, encode_payload(sent, is_read=is_read, signers=self._signers)
 
     def now_us(self) -> int:

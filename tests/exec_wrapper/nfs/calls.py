@@ -12,7 +12,7 @@ from exec_wrapper.protocol.buckets import ALL_BUCKETS, encode_label
 from exec_wrapper.protocol.nfs import xdr
 from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM, CreateMode, FileType, Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE, ROOT_NUMBER
-from exec_wrapper.protocol.nfs.payloads import Call, encode_payload, payload_decoder
+from exec_wrapper.protocol.nfs.payloads import REVISION, Call, encode_payload, payload_decoder
 from exec_wrapper.protocol.nfs.rpc import Credentials, decode_reply, encode_call
 from exec_wrapper.records import RecordAdapter
 from exec_wrapper.service_adapter import RequestContext
@@ -102,10 +102,10 @@ class CountingRows:
 class Service:
     """The server on a real record store, without signatures."""
 
-    def __init__(self, directory: Path, quota_bytes=2**30, squashes_root=False):
+    def __init__(self, directory: Path, quota_bytes=2**30, squashes_root=False, revision=REVISION):
         self.directory, self.user, self.xid, self.sequence, self.records = directory, ALICE, 0, 0, []
         self.start_us = 10**15
-        self.server = Server(payload_decoder(None), b"/files", squashes_root)
+        self.server = Server(payload_decoder(None), b"/files", squashes_root, revision)
         self.adapter = RecordAdapter(
             self._handle,
             directory,

@@ -17,8 +17,8 @@ from tests.exec_wrapper.nfs.calls import ADDRESS, LABEL, ROOT, changes, encode, 
 KEY, OTHER_KEY = (Ed25519PrivateKey.from_private_bytes(bytes([byte]) * 32) for byte in (1, 2))
 
 
-def request(procedure, *arguments, signers=(KEY.sign,)):
-    call = Call(ADDRESS, encode_call(1, NFS_PROGRAM, 3, procedure, ROOT, encode(arguments)))
+def request(procedure, *arguments, signers=(KEY.sign,), **stamps):
+    call = Call(ADDRESS, encode_call(1, NFS_PROGRAM, 3, procedure, ROOT, encode(arguments)), **stamps)
     return encode_payload(call, is_read=procedure not in CHANGING_PROCEDURES, signers=signers) + LABEL
 
 
@@ -66,6 +66,12 @@ def test_it_keeps_the_contract_of_an_adapter(make):
     statuses = [results_of(call[0], reply)[0] for call, reply in zip(calls, answers(make(), requests), strict=True)]
     assert statuses == [Status.OK] * 10 + [Status.STALE]
     check_adapter(make, requests, lambda adapter: make(after=adapter))
+
+
+@pytest.mark.parametrize("arguments", [[], ["--revision=2"]])
+def test_a_first_stamp_needs_revision_2_and_cannot_follow_the_stamp(make, arguments):
+    requests = [request(*CREATE, stamp_us=stamp_us, first_us=2) for stamp_us in (2**60, 2, 1)]
+    assert [one == REFUSED for one in answers(make(*arguments), requests)] == [not arguments, not arguments, True]
 
 
 def test_only_the_front_is_served(make):

@@ -57,8 +57,9 @@ def test_the_image_gets_only_the_public_half_of_the_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "ending"),
     [
-        ('"/files"', '"/srv/a"', "--export /srv/a --quota-bytes 536870912"),
+        ('"/files"', '"/srv/a"', "--revision 2 --export /srv/a --quota-bytes 536870912"),
         ("quota_mib = 512", "quota_mib = 1", "--quota-bytes 1048576"),
+        ("revision = 2", "", ".pub --export /files --quota-bytes 536870912"),
         ("= true", "= false", "--no-root-squash"),
     ],
 )
@@ -120,6 +121,7 @@ def image_of(file: Path, catalog: Catalog) -> str:
         ('"/files"', '"/srv"', "export", "upgrade"),
         ("= true", "= false", "root_squash", "upgrade"),
         ("quota_mib = 512", "quota_mib = 1", "quota_mib", "quota"),
+        ("revision = 2", "", "revision", "upgrade"),
         ("= 6000", "= 5120", "disk_mib", "upgrade"),
     ],
 )

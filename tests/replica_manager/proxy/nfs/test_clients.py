@@ -9,11 +9,12 @@ from collections import Counter
 import pytest
 
 from exec_wrapper.nfs import recent_replies
+from exec_wrapper.protocol.buckets import LABEL_BYTES
 from exec_wrapper.protocol.nfs.constants import Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE as TOP
 from exec_wrapper.protocol.nfs.rpc import AcceptStatus, encode_reply
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.nfs.clients import Clients
+from replica_manager.proxy.nfs.clients import CHANGES_MAX, Clients
 from replica_manager.proxy.nfs.memory import MemoryFile
 from tests.exec_wrapper.nfs.calls import ADDRESS, changes, results_of, wide
 from tests.replica_manager.proxy.nfs.sites import REMOTE, Program, Proxy
@@ -259,14 +260,56 @@ def test_the_proxy_knows_a_late_repetition_that_the_cell_has_forgotten(nfs, monk
     asyncio.run(scenario())
 
 
-def test_a_change_that_outlasts_its_signature_is_logged(nfs, monkeypatch):
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize(("revision", "further_count"), [(1, 1), (2, 1), (2, 5)])
+def test_a_change_runs_once_after_an_outage_and_fails_only_if_other_proxies_have_displaced_it(
+    start, monkeypatch, reconnects, has_run, revision, further_count
+):
     async def scenario():
-        program = await started("one connection", random.Random(1), Proxy(nfs))
-        await program.call(*LOCK)
-        monkeypatch.setattr("replica_manager.proxy.nfs.relay.SIGNATURE_LIFETIME_US", 0)
-        await program.call(*UNLOCK)
-        assert [line.split()[0] for line in program.proxy.lines if "may have run twice" in line] == ["RMDIR"]
+        program = await started("linux", random.Random(1), proxy := Proxy(nfs))
+        for call in (LOCK, UNLOCK) * 3:  # The floor is above 0.
+            await program.call(*call)
 
+        def lose_outcome(sink, submission):
+            del proxy.submit
+            if has_run:
+                nfs._execute(submission.payload[:-LABEL_BYTES])
+            nfs.start_us += 200 * 10**6
+            for _ in range(further_count):
+                nfs.send(nfs.record(*UNLOCK), stamp_us=nfs.start_us)
+            if reconnects:
+                program.disconnect()
+            sink.replied(*submission[:2], Outcome.UNDECIDED, b"")
+
+        proxy.submit, record = lose_outcome, program.record(*LOCK)
+        reply = await program.send(record) or await program.send(record)
+        if further_count > 1:
+            assert (reply[4:], nfs.rows(b"n")) == (REFUSAL, {})
+        else:
+            assert (results_of(LOCK[0], reply)[0], bool(nfs.rows(b"n"))) == (Status.OK, not has_run)
+        assert any("revision = 2" in line for line in proxy.lines) == (revision == 1)
+
+    nfs = start(revision=revision)
+    monkeypatch.setattr(time, "time_ns", lambda: nfs.start_us * 1000)
+    for limit in ("REPLIES_MIN", "REPLIES_MAX"):
+        monkeypatch.setattr(recent_replies, limit, 2)
+    asyncio.run(scenario())
+
+
+def test_further_changes_of_a_client_do_not_displace_one_without_an_outcome(nfs, monkeypatch):
+    async def scenario():
+        program = await started("linux", random.Random(1), proxy := Proxy(nfs))
+        await program.call(*UNLOCK)
+        proxy.outcome = lambda: program.disconnect() or Outcome.UNDECIDED
+        assert await program.send(record := program.record(*LOCK)) is None
+        proxy.outcome = lambda: Outcome.ANSWERED
+        for _ in range(CHANGES_MAX + 1):
+            await program.call(*UNLOCK)
+        assert ((await program.send(record))[4:], nfs.rows(b"n")) == (REFUSAL, {})
+
+    for limit in ("REPLIES_MIN", "REPLIES_MAX"):
+        monkeypatch.setattr(recent_replies, limit, 2)
     asyncio.run(scenario())
 
 

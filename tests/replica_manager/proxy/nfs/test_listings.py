@@ -73,6 +73,10 @@ def test_release_0_4_0_can_continue_a_listing_while_a_downgrade_is_possible(nfs)
     assert [name for _, name, _ in entries] == [b"..", b"a"]
 
 
+def test_a_cookie_with_an_end_is_refused_if_a_proxy_passes_it_on(nfs):
+    assert nfs.status(Procedure.READDIR, TOP, wide(listings.encode_cookie(1, 2)), wide(0), 4000) == Status.BAD_COOKIE
+
+
 def test_a_cookie_is_a_positive_offset_that_keeps_its_position_and_never_lowers_its_end():
     rng = random.Random(1)
     for width in range(1, 57):
