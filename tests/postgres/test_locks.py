@@ -9,6 +9,7 @@ import pytest
 from exec_wrapper.protocol.sql.tables import MODES
 from replica_manager.proxy.postgresql.limits import Limits
 from tests.postgres.conftest import value
+from tests.postgres.test_repeated_steps import exchange
 
 pytestmark = pytest.mark.db
 long = pytest.mark.long
@@ -273,3 +274,35 @@ def test_a_query_of_a_locked_table_stays_checked(pair, db, steps):
         if is_passed:
             db.execute("INSERT INTO part VALUES (1)")
         assert ask(holder, "INSERT INTO part VALUES (1)", "COMMIT") == "40001" * is_passed
+
+
+def test_a_concurrent_detachment_waits_for_a_reader_of_the_parent(pair):
+    reader, other = pair()
+    other.execute(
+        "DROP TABLE part; CREATE TABLE part PARTITION OF whole FOR VALUES IN (1); INSERT INTO whole VALUES (1)"
+    )
+    assert not ask(reader, "BEGIN", "TABLE whole")
+    assert waits(other, detach := "ALTER TABLE whole DETACH PARTITION part CONCURRENTLY")
+    assert value(reader, "TABLE whole") == 1
+    assert not ask(reader, "COMMIT")
+    assert not ask(other, detach)
+
+
+@long
+def test_a_query_waits_for_a_writers_lock_on_a_table_that_it_does_not_name(pair):
+    holder, other = pair()
+    assert not ask(holder, 'ALTER TABLE t RENAME TO "My Täble"', "CREATE FUNCTION f() RETURNS int RETURN (TABLE v)")
+    assert not ask(holder, "BEGIN", 'TRUNCATE "My Täble"', "LOCK whole")
+    assert [waits(other, one) for one in ("TABLE v", "SELECT f()", "TABLE part", "TABLE u")] == [True] * 3 + [False]
+    assert not ask(holder, "COMMIT")
+    assert value(other, "SELECT f()") is None
+
+
+@long
+@pytest.mark.parametrize("first", ["TABLE u", "UPDATE u SET n = 2"])
+def test_a_bound_portal_that_has_given_way_sees_no_later_commit(pair, first):
+    own, other = pair(idle_s=0.3)
+    assert not ask(own, "BEGIN", first)
+    assert exchange(own, (b"P", b"\0TABLE t\0\0\0"), (b"B", bytes(8))) == b"12Z"
+    other.execute("INSERT INTO t VALUES (2); CREATE TABLE exclusive ()")
+    assert exchange(own, (b"E", bytes(5))) == b"EZ"

@@ -76,6 +76,7 @@
 #include "preload/activity.c"
 #include "preload/sharing.c"
 #include "preload/table_locks.c"
+#include "preload/signatures.c"
 #include "preload/confinement.c"
 #include "preload/appending.c"
 #include "preload/digests.c"

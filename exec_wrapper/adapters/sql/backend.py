@@ -26,6 +26,10 @@ from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 _BUFFER_BYTES = 1 << 16
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _SETS_ROLE = "SELECT pg_catalog.set_config('role', "
+_STAND_IN = "PREPARE %s AS SELECT pg_catalog.spare_fail('0A000', '%s') -- stands for %s"
+_CHANGED_INPUTS = (
+    "a parameter type or standard_conforming_strings has changed since PREPARE; prepare the statement again"
+)
 _OWN_PORTAL = b"spare portal\0"
 _LAST_REPLIES = {
     ToServer.PARSE: (ToClient.PARSE_COMPLETE,),
@@ -45,6 +49,7 @@ _UNREQUESTED = (
     ToClient.BACKEND_KEY_DATA,
     ToClient.NOTIFICATION,
     ToClient.CUSTOM_SETTING,
+    ToClient.SIGNATURE,
 )
 _COMPLETIONS = (
     ToClient.PARSE_COMPLETE,
@@ -75,6 +80,8 @@ class Backend:
         self.process_id = self.temporary_schema = 0
         self.custom_settings: Set[str] = set()
         """Their names, which the shim sends in messages of its own."""
+        self._signatures: Dict[str, str] = {}
+        """By name: what each statement of PREPARE was when its client created it."""
         self.on_wait: Callable[[], None] = lambda: None
         self._directory = socket_directory
         self._socket = socket.socket(socket.AF_UNIX)
@@ -126,7 +133,7 @@ class Backend:
         self._exchange()
         self._context_file = os.open(self._context_path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         if setup:
-            self.call("restore_session", setup)
+            self._restore(setup)
         else:
             self.query(b"")  # The shim then reports the custom settings of the login, as it has on older connections.
         self.session = session
@@ -139,10 +146,25 @@ class Backend:
         role = self.query(b"CLOSE ALL; RESET ROLE; RESET ALL; DEALLOCATE ALL; SHOW role")
         if role != b"none" and not any(isinstance(one, str) and one.startswith(_SETS_ROLE) for one in setup):
             setup = [_SETS_ROLE + "'none', false)", *setup]
-        self.call("restore_session", setup)
+        known = self._signatures
+        setup = [[*one[:2], known[one[0]]] if isinstance(one, list) and one[0] in known else one for one in setup]
+        self._restore(setup)
         self.session = json.dumps([json.loads(self.session)[0], setup, self.temporary_schema]).encode()
         self.forget_signatures()
         return setup
+
+    def _restore(self, setup: List[Any]) -> None:
+        """A statement of PREPARE whose signature has changed gets a stand-in that fails, as in `install.sql`."""
+        self._signatures, replacements = {}, []
+        self.call("restore_session", [one[:2] if isinstance(one, list) else one for one in setup])
+        for name, text, expected in [one for one in setup if isinstance(one, list) and one[2:]]:
+            found, self._signatures[name] = self._signatures.get(name, expected), expected
+            if found != expected:
+                reason = _CHANGED_INPUTS if found.split("/")[0] == expected.split("/")[0] else CHANGED_RESULT.text
+                quoted = '"%s"' % name.replace('"', '""')
+                replacements += ["DEALLOCATE " + quoted, _STAND_IN % (quoted, reason, text.encode().hex())]
+        if replacements:
+            self.call("restore_session", replacements)
 
     def forget_signatures(self) -> None:
         """Check again whether the client's prepared statements still have their result types."""
@@ -385,6 +407,9 @@ class Backend:
             self._result.output.write(whole)
         elif kind == ToClient.CUSTOM_SETTING:
             self.custom_settings.add(body.decode())
+        elif kind == ToClient.SIGNATURE:
+            signature, _, name = body.decode().partition(" ")
+            self._signatures[name] = signature
         elif kind == ToClient.BACKEND_KEY_DATA:
             self.process_id = int.from_bytes(body[:4], "big")
         elif kind == ToClient.ERROR and wire.report_fields(body).get(Field.SEVERITY) != b"ERROR":

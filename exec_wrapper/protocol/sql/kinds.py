@@ -52,6 +52,8 @@ class ToClient:
     ROW_DESCRIPTION = b"T"
     CUSTOM_SETTING = b"="
     """Not PostgreSQL's: the shim tells the adapter the name of a custom setting."""
+    SIGNATURE = b"#"
+    """Likewise, after PREPARE: a hash of the result type, a slash, one of the inputs, a blank, and the name."""
 
 
 class Target:

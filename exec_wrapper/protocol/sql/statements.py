@@ -13,6 +13,7 @@ _TOKEN = re.compile(
     | (?P<word> [\w\x80-\xff][\w$\x80-\xff]*+ ) | (?P<comment> --[^\n\r]*+ | /\* ) | \S""",
     re.VERBOSE | re.DOTALL,
 )
+_TOKEN_WITH_ESCAPES = re.compile(_TOKEN.pattern.replace(b"[eE]'", b"[eE]?'"), _TOKEN.flags)
 _COMMENT_MARK = re.compile(rb"/\*|\*/")
 _NEEDS_CARE = re.compile(rb"""['"$;]|--|/\*""")
 _PLAIN_TOKEN = re.compile(rb"[\w\x80-\xff]+|\S")
@@ -30,7 +31,7 @@ class Statement(NamedTuple):
     """Words in lower case, strings and quoted names as written, and single other characters."""
 
 
-def split(text: bytes) -> List[Statement]:
+def split(text: bytes, has_standard_strings: bool = True) -> List[Statement]:
     """Return the statements of a text."""
     plain = text.rstrip(b"; \n")
     if not _NEEDS_CARE.search(plain):
@@ -39,7 +40,8 @@ def split(text: bytes) -> List[Statement]:
     found = []
     tokens: List[bytes] = []
     start = position = depth = blocks = 0
-    while match := _TOKEN.search(text, position):
+    pattern = _TOKEN if has_standard_strings else _TOKEN_WITH_ESCAPES
+    while match := pattern.search(text, position):
         token, position = match[0].lower() if match.lastgroup == "word" else match[0], match.end()
         if match.lastgroup == "comment":
             position = _comment_end(text, position) if token == b"/*" else position

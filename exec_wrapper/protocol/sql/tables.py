@@ -20,6 +20,9 @@ MODES = (
 ACCESS_SHARE, ROW_SHARE, SHARE, ACCESS_EXCLUSIVE = 1, 2, 5, 8
 ABOVE_LOCKED_PARTITION = 0
 """A mode without conflicts. The transaction has locked a partition of this table against writers."""
+BY_NAME = 9
+"""Like `ACCESS_EXCLUSIVE`, with a hash in place of the OID. Only reads check it."""
+_NAME_HASH_FACTOR = 65599
 _CONFLICTS = ("", "8", "78", "5678", "45678", "34678", "345678", "2345678", "12345678")
 
 CHECK, REPORT, HOLD = "c", "r", "h"
@@ -39,6 +42,14 @@ class TableView(NamedTuple):
         if self.duty == CHECK and not self.others:
             return context
         return b'{"tables":"%s",%s' % (" ".join([self.duty, *self.others]).encode(), context[1:])
+
+
+def lock_by_name(word: bytes) -> str:
+    """Return a lock on all tables whose names, in lower case, have this as their last word."""
+    digest = 0
+    for letter in word:
+        digest = (_NAME_HASH_FACTOR * digest + letter) % 2**32
+    return "%d:%d" % (digest, BY_NAME)
 
 
 def is_table_lock(lock: str) -> bool:

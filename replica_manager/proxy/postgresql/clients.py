@@ -7,7 +7,7 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -23,11 +23,14 @@ from replica_manager.proxy.postgresql.cell import Cell, UnknownOutcome
 from replica_manager.proxy.postgresql.notifications import Inbox, codec_of
 from replica_manager.proxy.postgresql.session import Answer, Session
 from replica_manager.proxy.postgresql.steps import Step, Steps
+from replica_manager.proxy.postgresql.syntax import Syntax, syntax_of
 
 _STARTED_S = time.time()
 """A proxy loads this module when it starts."""
 _STATES = {IDLE: "idle", IN_BLOCK: "idle in transaction", ABORTED: "idle in transaction (aborted)"}
-_SETTING = re.compile(r"SELECT pg_catalog\.set_config\('(application_name|client_encoding)', E?'(.*)', false\)")
+_SETTING = re.compile(
+    rf"SELECT pg_catalog\.set_config\('(application_name|{'|'.join(Syntax._fields)})', E?'(.*)', false\)"
+)
 _TERMINATED = partial(SqlError, "57P01", "terminating connection due to administrator command")
 _MAY_HAVE_MISSED = partial(
     SqlError, "57P01", "terminating connection because it may have missed notifications: a commit's outcome is unknown"
@@ -46,6 +49,10 @@ class Client:
         self.steps = Steps(session.transaction.shared.limits)
         pairs = (body.decode(errors="replace").split("\0") for _, body in read_messages([greeting]))
         self._settings = self._login_settings = {pair[0]: pair[1] for pair in pairs}
+        reports = (body.split(b"\0") for _, body in read_messages([greeting]))
+        self._reported = self._committed = {one[0]: one[1] for one in reports}
+        """The ParameterStatus values that the client has, and those from before its transaction."""
+        self.steps.syntax = syntax_of(self._reported)
         self._peer = writer.get_extra_info("peername") or (None, None)
         self._cipher = writer.get_extra_info("cipher") or (None, None, None)
         self._started_s = self._changed_s = time.time()
@@ -95,9 +102,32 @@ class Client:
             self._settings = self._login_settings | {one[1]: re.sub(r"(['\\])\1", r"\1", one[2]) for one in found}
         if "extras" in reply.facts:
             output = await self._complete(self._publish(output))
+        if "setup" in reply.facts or "is_stateful" in reply.facts or self._reported is not self._committed:
+            output = self._follow_reports(output, is_saved="setup" in reply.facts)
         if self._notice:
             output, self._notice = chain([self._notice], output), b""
         return reply, output
+
+    def _follow_reports(self, output: Iterable[bytes], *, is_saved: bool) -> Iterator[bytes]:
+        """Pass the output on. If the proxy has rolled the transaction back, also report the restored settings.
+
+        Drivers encode and escape their values according to these reports.
+        """
+        reported = dict(self._reported)
+        for kind, body in read_messages(output):
+            if kind == ToClient.PARAMETER_STATUS:
+                name, value, _ = body.split(b"\0")
+                reported[name] = value
+            yield message(kind, body)
+        if is_saved:
+            saved = {name.encode(): one.encode() for name, one in self._settings.items() if name in Syntax._fields}
+            self._committed = reported | saved
+        if self._session.status == IDLE or self._session.transaction.is_over:
+            for pair in sorted(self._committed.items() - reported.items()):
+                yield message(ToClient.PARAMETER_STATUS, b"%s\0%s\0" % pair)
+            reported = self._committed
+        self._reported = self._committed if reported == self._committed else reported
+        self.steps.syntax = syntax_of(reported)
 
     async def _complete(self, output: Spool) -> Iterable[bytes]:
         """Fetch the plans and send the signals that the output names."""

@@ -185,6 +185,8 @@ class _Connection:
             for step in self._steps.feed(*received):
                 if stopping.is_set() and step.executed and self._session.status == requests.IDLE:
                     raise STOPPING()
+                if step.leaves_bound_query and self._unread.startswith(ToServer.EXECUTE):
+                    step.leaves_bound_query = False  # Some drivers send a Flush after every message.
                 reply, output = await self._client.run(step, self._steps.query)
                 while reply.status == requests.COPYING:
                     await self._write(output, is_ready=False)

@@ -151,6 +151,6 @@ def _sends_signals(tokens: list[bytes]) -> bool:
 
 
 def _excluded_tables(tokens: list[bytes]) -> frozenset[bytes]:
-    found = _EXCLUDES_READERS.match(b" ".join([*tokens[:200], b""]))
+    found = _EXCLUDES_READERS.match(b"".join(b"-".join(one.split()) + b" " for one in tokens[:200]))
     names = found["tables"].lower().split(b" , ") if found and not found["weaker_mode"] else ()
     return frozenset(word for name in names for word in WORD.findall(name)[-1:])

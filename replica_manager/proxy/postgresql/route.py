@@ -9,7 +9,17 @@ from contextlib import nullcontext
 from exec_wrapper.protocol.sql import extras, requests, rounds
 from exec_wrapper.protocol.sql.requests import ABORTED, COMMIT, IDLE, READ, TRY, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
-from exec_wrapper.protocol.sql.tables import ACCESS_SHARE, SHARE, TableView, conflicting, is_table_lock, mode_of
+from exec_wrapper.protocol.sql.tables import (
+    ACCESS_SHARE,
+    BY_NAME,
+    SHARE,
+    TableView,
+    conflicting,
+    is_table_lock,
+    lock_by_name,
+    mode_of,
+    table_of,
+)
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.proxy.postgresql.cell import Disagreement
 from replica_manager.proxy.postgresql.phases import Need, Phase
@@ -110,6 +120,8 @@ class Route:
             record_refusal(demand, self._known, way, reply.status)
             if reply.status in extras.INPUTS:
                 await self._add_input(reply.status)
+            elif reply.status == requests.LOCKED and self._is_locked_by_name(reply.facts.get("awaited", "")):
+                demand.needs_turn = True
             elif reply.status == requests.LOCKED:
                 self._wait.record(reply)
                 self._check_awaited(awaited := reply.facts.get("awaited", ""))
@@ -161,6 +173,13 @@ class Route:
         own, state = self._own, self._own.state
         duty, mode_min = table_duty(way, self._demand, state.image)
         others = self._shared.tables.of_others(own.process_id, mode_min) if state.image.has_readers else ()
+        if (
+            self._turn.locked
+            and way in (Way.ALONE, Way.LATEST)
+            and state.image.reports_tables
+            and not self._demand.sees_sessions
+        ):
+            others += tuple(sorted(map(lock_by_name, self._turn.locked)))
         if (duty, others) != (shown := state.tables):
             state.tables = TableView(duty, others)
             if not own.renew_step(self._step.data):
@@ -180,6 +199,10 @@ class Route:
                 await self._waiter.await_earlier_waiters(lock)
                 return False
         return True
+
+    def _is_locked_by_name(self, lock: str) -> bool:
+        """Whether a read has reached a table of `Turn.locked` that its text does not name, as through a view."""
+        return f"{table_of(lock)}:{BY_NAME}" in self._own.state.tables.others
 
     def _check_awaited(self, lock: str) -> None:
         """A replayed step has its old list of locks. If it meets one of those, it has used other tables than before."""

@@ -31,6 +31,7 @@ from replica_manager.proxy.postgresql.phases import Phase
 from replica_manager.proxy.postgresql.route import FindInput, Route
 from replica_manager.proxy.postgresql.session_state import SessionState
 from replica_manager.proxy.postgresql.steps import Step
+from replica_manager.proxy.postgresql.syntax import syntax_error
 from replica_manager.proxy.postgresql.timers import Timers
 from replica_manager.proxy.postgresql.transaction import Shared as Shared
 from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
@@ -202,6 +203,8 @@ class Session:
             self._state.tables = _NO_TABLES
             self._maybe_fix_modes(step)
             self.transaction.begin_step(step.data)
+            if step.syntax_check and (failure := await self._check_syntax(step)):
+                return failure
             if self._cursors.by_name and (conflict := self._cursors.name_conflict(step)):
                 return self._fail(step, conflict)
             if (output := self._answer_locally(step)) is not None:
@@ -221,6 +224,12 @@ class Session:
         self._route = Route(self.transaction, step, self.find_input, only_ends=bool(self._ending(step)))
         return self._record(step, *await self._route.run())
 
+    async def _check_syntax(self, step: Step) -> Answer | None:
+        """After a syntax error, no statement of the query runs, not even its COMMIT."""
+        if not (error := syntax_error((await run_apart(self.transaction, step.syntax_check)).output)):
+            return None
+        return self._fail(Step(), CANCELED())[0], [error]
+
     def _maybe_fix_modes(self, step: Step) -> None:
         """PostgreSQL refuses most changes of a transaction's modes after a query, so keep one in every replay."""
         own = self.transaction
@@ -233,7 +242,12 @@ class Session:
         if self.status != IDLE or len(step.executed) != 1 or step.last_kind == ToServer.FLUSH or step.inspected:
             return None
         query = step.executed[0]
-        if query.may_write or self._shared.turn.locked or self._tables.of_others(self._process_id, ACCESS_EXCLUSIVE):
+        if (
+            query.may_write
+            or step.syntax_check
+            or self._shared.turn.locked
+            or self._tables.of_others(self._process_id, ACCESS_EXCLUSIVE)
+        ):
             return None
         return self._shared.batches.join(self._state.encoded, step.data, query.form)
 

@@ -11,10 +11,11 @@ from dataclasses import dataclass, field
 from exec_wrapper.protocol.sql import requests
 from exec_wrapper.protocol.sql.kinds import Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import Reply
-from exec_wrapper.protocol.sql.statements import name_of, split
+from exec_wrapper.protocol.sql.statements import Statement, name_of, split
 from exec_wrapper.protocol.sql.wire import HEAD, SqlError, message
 from replica_manager.proxy.postgresql.dialect import NO_STATEMENT, Traits, cached_traits, traits_of
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
+from replica_manager.proxy.postgresql.syntax import Syntax
 from replica_manager.proxy.postgresql.waiting import SAVEPOINT_COMMANDS
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
@@ -33,6 +34,7 @@ class _Prepared:
     text: bytes
     parameter_types: bytes
     traits: Traits
+    syntax: Syntax
     signature: bytes = b""
 
 
@@ -54,6 +56,10 @@ class Step:
     needs_unnamed_portal: bool | None = None
     """The unnamed portal of an earlier step must stay open. None until a message of this step decides that."""
     has_bound: bool = False
+    leaves_bound_query: bool = False
+    """The client may learn that the unnamed portal has taken its snapshot before it sends Execute."""
+    syntax_check: bytes = b""
+    """For the first of several transactions in a query: `Syntax.check` of the whole text."""
     parse_count: int = 0
     done_count: int = 0
     inspected: list[_Prepared] = field(default_factory=list)
@@ -94,10 +100,10 @@ class Step:
         )
 
     def leaves_rows(self, reply: Reply) -> bool:
-        """Return whether a portal may have rows left. One that is only bound has promised none yet."""
+        """Return whether a portal may have rows left."""
         if self.keeps_portals and ("pages" in reply.facts or _SUSPENDED in reply.output):
             return True
-        return bool(self.needs_unnamed_portal)
+        return self.needs_unnamed_portal or self.leaves_bound_query
 
     def sole_beginning(self, reply: Reply) -> bytes:
         """Return the BEGIN with which it starts, if that is its only effect."""
@@ -119,6 +125,8 @@ class Steps:
         """After an error, the rest of a query is dropped, and so are all messages until a Sync."""
         self.query = b""
         """The text that the client has last sent or bound."""
+        self.syntax = Syntax()
+        """The caller updates it after each step."""
         self._step = Step()
         self._prepared: dict[bytes, _Prepared] = {}
         self._prepared_bytes = 0
@@ -150,6 +158,7 @@ class Steps:
         elif kind != ToServer.FLUSH and (last_kind := self._add(kind, body)):
             yield self._cut(last_kind, is_final=False)
         elif len(self._step.data) > (0 if kind == ToServer.FLUSH else self._limits.step_bytes):
+            self._step.leaves_bound_query &= kind == ToServer.FLUSH
             yield self._cut(ToServer.FLUSH, is_final=False)
 
     def describe_prepared(self, codec: str) -> list[dict[str, object]]:
@@ -194,17 +203,21 @@ class Steps:
         return step
 
     def _query(self, text: bytes) -> Iterator[Step]:
-        if known := cached_traits(text):
+        syntax = self.syntax
+        is_standard = syntax.standard_conforming_strings == "on"
+        if known := cached_traits(text) if is_standard else None:
             self._execute(known)
-        statements, start, self.query = [] if known else split(_limited(text)), 0, text[:SHOWN_BYTES]
+        statements, start, self.query = [] if known else split(_limited(text), is_standard), 0, text[:SHOWN_BYTES]
         for one in statements:
             traits, is_last = traits_of(one.tokens), one is statements[-1]
-            if traits.refusal:
-                text = text[: one.start] + traits.refusal.statement()
+            if refusal := traits.refusal or (start and self.syntax.refusal(text[one.start : one.end], syntax)):
+                text = text[: one.start] + refusal.statement()
                 self._execute(NO_STATEMENT)
                 break
             self._execute(traits)
             if traits.ends and not is_last:
+                if not start and not _only_begin(statements, one.end):
+                    self._step.syntax_check = syntax.check(text)
                 yield self._cut(ToServer.QUERY, is_final=False, body=text[start : one.end] + b"\0")
                 if self.is_skipping:
                     yield from self.feed(ToServer.SYNC, b"")
@@ -229,6 +242,7 @@ class Steps:
             step.keeps_portals |= row_limit != bytes(4)
             if not portal:
                 self._note_unnamed_portal(is_kept=True, is_open=row_limit != bytes(4))
+                step.leaves_bound_query = False
             if traits.refusal:
                 self._raise(traits.refusal)
             self._execute(traits)
@@ -247,6 +261,7 @@ class Steps:
             step.keeps_portals |= bool(portal)
             if not portal:
                 self._note_unnamed_portal(is_kept=False, is_open=True)
+                step.leaves_bound_query = self._portals[portal].is_query
         elif body.startswith(Target.STATEMENT) and kind == ToServer.DESCRIBE:
             body = Target.STATEMENT + b"%s\0" % self._load(_strings(body[1:], 1)[0])
         elif body.startswith(Target.STATEMENT):
@@ -259,10 +274,11 @@ class Steps:
         return None
 
     def _parse(self, name: bytes, text: bytes, parameter_types: bytes) -> None:
-        step, name, known = self._step, name[:_NAME_BYTES_MAX], cached_traits(text)
-        statements = [] if known else split(_limited(text))
+        is_standard = self.syntax.standard_conforming_strings == "on"
+        step, name, known = self._step, name[:_NAME_BYTES_MAX], cached_traits(text) if is_standard else None
+        statements = [] if known else split(_limited(text), is_standard)
         prepared = _Prepared(
-            text, parameter_types, traits_of(statements[0].tokens) if statements else known or NO_STATEMENT
+            text, parameter_types, traits_of(statements[0].tokens) if statements else known or NO_STATEMENT, self.syntax
         )
         if name and name in self._prepared:
             self._raise(SqlError("42P05", f'prepared statement "{name.decode(errors="replace")}" already exists'))
@@ -284,6 +300,8 @@ class Steps:
         if prepared is None and not name:
             self._raise(SqlError("26000", "unnamed prepared statement does not exist"))
         if prepared is not None and prepared is not self._loaded:
+            if prepared.syntax is not self.syntax and (refusal := self.syntax.refusal(prepared.text, prepared.syntax)):
+                self._raise(refusal)
             parse = b"%s\0\0%s\0%s" % (prepared.signature, prepared.text, prepared.parameter_types)
             self._step.data += message(requests.REPARSE, parse)
             self._step.parse_count += 1
@@ -329,6 +347,11 @@ def take_message(unread: bytearray) -> tuple[bytes, bytes] | None:
     body = bytes(unread[HEAD.size : 1 + length])
     del unread[: 1 + length]
     return kind, body
+
+
+def _only_begin(statements: list[Statement], start: int) -> bool:
+    """Some drivers end every transaction with `COMMIT; BEGIN`, which needs no check of its syntax."""
+    return all(traits_of(one.tokens).is_valid_begin for one in statements if one.start >= start)
 
 
 def _strings(body: bytes, count: int) -> list[bytes]:

@@ -15,7 +15,7 @@ struct running_query { int operation; void *planned, *text, *snapshot, *inputs[6
 struct lock_statement { int tag; void *relations; int mode; bool is_nowait; };
 struct portal { const char *name, *statement; void *memory; };
 struct prepare_statement { int tag; const char *name; };
-struct prepared { char name[64]; struct { int magic; void *tree; char *text; } *source; };
+struct prepared { char name[64]; struct { int magic; void *tree; char *text; int tag; uint32_t *types; int type_count; } *source; };
 struct memory_callback { void (*call)(void *); void *argument, *next; };
 struct setting { const char *name; int context, group; const char *description; };
 struct builtin { uint32_t oid, traits; const char *name; void *call; };
@@ -24,7 +24,7 @@ struct output_methods { void *reset; int (*flush)(void); void *others[2]; int (*
 static long (*inner_utility)(EIGHT_WORDS), (*inner_executor_start)(EIGHT_WORDS);
 static int (*put_message)(char, const char *, size_t);
 static int64_t real_ns(clockid_t clock);
-static void report_sequences(void), report_digest(char kind);
+static void report_sequences(void), report_digest(char kind), report_signature(const struct utility *utility);
 
 /* ---- Timeouts ---- */
 
@@ -126,7 +126,7 @@ static long on_client_utility(EIGHT_WORDS) {
     if (page->is_probe ? !is_listed(tag, without_tables) : writes && is_restricted()) require_turn(locks && lock->is_nowait);
     inner_utility(a, b, c, d, e, f, g, h);
     if (locks) note_lock();
-    if (!strcmp(tag, "PREPARE")) trim_prepared_text(utility_of(a));
+    if (!strcmp(tag, "PREPARE")) trim_prepared_text(utility_of(a)), report_signature(utility_of(a));
     return 0;
 }
 

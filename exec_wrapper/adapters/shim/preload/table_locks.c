@@ -8,6 +8,7 @@
  */
 
 enum { ACCESS_EXCLUSIVE_LOCK = 8, TOP_LEVEL = 0, MISSING_OK = 1, MAY_SELECT = 2, MAY_UPDATE_DELETE_OR_TRUNCATE = 4 | 8 | 16 };
+enum { SHARE_UPDATE_EXCLUSIVE_LOCK = 4, LOCKED_BY_NAME = 9, NAME_HASH_FACTOR = 65599 };
 #define TABLES_KEY "{\"tables\":\""
 struct server_list { int tag, count, capacity; union list_cell { void *pointer; uint32_t oid; } *cells; };
 struct table_name { int tag; const char *names[3]; bool includes_children; };
@@ -20,6 +21,8 @@ struct table_locks { struct table_lock *all; unsigned count; };
 
 static long (*unlocked_utility)(EIGHT_WORDS), (*unlocked_start)(EIGHT_WORDS), (*unlocked_end)(EIGHT_WORDS);
 static struct { uint64_t generation; char duty; struct table_locks others, reported; } step_tables;
+/* Only DETACH PARTITION ... CONCURRENTLY commits inside ALTER TABLE. It then waits for all users of its tables. */
+static enum { NOT_ALTERING, ALTERING, DETACHING } alteration;
 
 static void add_table_lock(struct table_locks *locks, uint32_t table, int mode) {
     if (!(locks->all = realloc(locks->all, (locks->count + 1) * sizeof *locks->all))) abort();
@@ -67,13 +70,33 @@ static struct server_list *with_children(uint32_t table, bool includes_children)
 
 static bool has_table_lock(const struct table_lock *wanted, uint32_t table, int mode) {
     if (wanted) return wanted->table == table;
+    if (alteration == DETACHING && mode == ACCESS_EXCLUSIVE_LOCK) mode = SHARE_UPDATE_EXCLUSIVE_LOCK;
     struct relation_lock_tag tag = {*SERVER(uint32_t *, "MyDatabaseId"), table, .method = 1};
     return SERVER(bool (*)(void *, int, bool), "LockHeldByMe")(&tag, mode, false);
+}
+
+/* See `lock_by_name` in protocol/sql/tables.py. A partition also has the names of its ancestors. */
+static bool has_name(uint32_t table, uint32_t wanted_hash) {
+    unsigned char *name = SERVER(unsigned char *(*)(uint32_t), "get_rel_name")(table);
+    if (!name) return false;
+    uint32_t hash = 0;
+    bool was_in_word = false;
+    for (unsigned char *at = name; *at; at++) {
+        unsigned char letter = *at >= 'A' && *at <= 'Z' ? *at - 'A' + 'a' : *at;
+        bool is_in_word = letter >= 0x80 || (letter >= 'a' && letter <= 'z') || strchr("0123456789_$", letter);
+        if (is_in_word) hash = (was_in_word ? NAME_HASH_FACTOR * hash : 0) + letter;
+        was_in_word = is_in_word;
+    }
+    SERVER(void (*)(void *), "pfree")(name);
+    if (hash == wanted_hash) return true;
+    return SERVER(bool (*)(uint32_t), "get_rel_relispartition")(table) &&
+           has_name(SERVER(uint32_t (*)(uint32_t, bool), "get_partition_parent")(table, true), wanted_hash);
 }
 
 /* A reader of a partitioned table counts as one of all its partitions. A user of a partition locks the parent only
  * if its connection has not cached the partition constraint, so a writer always counts as a reader of the parent. */
 static bool meets_table_lock(const struct table_lock *wanted, const struct table_lock *other, int mode) {
+    if (other->mode == LOCKED_BY_NAME) return wanted && wanted->mode == mode && has_name(wanted->table, other->table);
     if ((wanted && wanted->mode != mode) || !SERVER(bool (*)(int, int), "DoLockModesConflict")(mode, other->mode)) return false;
     bool covers_partitions = other->mode == ACCESS_SHARE_LOCK || (!wanted && other->mode == ACCESS_EXCLUSIVE_LOCK);
     if (!covers_partitions || kind_of_table(other->table) != 'p') return has_table_lock(wanted, other->table, mode);
@@ -188,6 +211,7 @@ static void lock_as_reader(EIGHT_WORDS) {
 /* ---- Hooks ---- */
 
 static long on_locking_utility(EIGHT_WORDS) {
+    if ((int)d == TOP_LEVEL) alteration = NOT_ALTERING;
     if (!table_duty()) return unlocked_utility(a, b, c, d, e, f, g, h);
     const char *tag = tag_of(a);
     bool locks = !strcmp(tag, "LOCK TABLE");
@@ -195,7 +219,9 @@ static long on_locking_utility(EIGHT_WORDS) {
     bool is_nowait = locks && ((struct lock_statement *)utility_of(a)->statement)->is_nowait;
     struct copy_table_statement *copy = is_restricted() && !strcmp(tag, "COPY") ? utility_of(a)->statement : NULL;
     if (copy && copy->table) take_table_lock(table_named(copy->table), ACCESS_SHARE_LOCK, false, true);
+    if ((int)d == TOP_LEVEL && !strcmp(tag, "ALTER TABLE")) alteration = ALTERING;
     unlocked_utility(a, b, c, d, e, f, g, h);
+    if ((int)d == TOP_LEVEL) alteration = NOT_ALTERING;
     if (!is_listed(tag, "|BEGIN|START TRANSACTION|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|")) check_writer_locks(is_nowait);
     return 0;
 }
@@ -221,6 +247,7 @@ static long on_locking_end(EIGHT_WORDS) {
 
 /* VACUUM commits by itself, and a transaction that has given way has taken its locks again in a replay. */
 static void check_locks_at_commit(int event) {
+    alteration = event == XACT_EVENT_PRE_COMMIT && alteration == ALTERING ? DETACHING : NOT_ALTERING;
     if (event == XACT_EVENT_PRE_COMMIT) check_writer_locks(false);
 }
 
