@@ -104,8 +104,10 @@ def test_queries_do_not_see_an_open_transaction(replicas, db):
     with replicas.connect() as other:
         db.execute("BEGIN; INSERT INTO t (n) VALUES (1)")
         assert rows(other, "SELECT last_value, (SELECT count(*) FROM t) FROM t_id_seq") == [(1, 1)]
-        db.execute("LOCK t")
+        db.execute("DO 'BEGIN LOCK t; END'")
         assert value(other, "SELECT count(*) FROM through_a_view") == 1
+        db.execute("LOCK t")
+        assert sqlstate(other, "SET lock_timeout = 50; TABLE through_a_view") == "55P03"
         db.execute("COMMIT")
         assert rows(other, "SELECT id FROM t") == [(1,), (2,)]
 

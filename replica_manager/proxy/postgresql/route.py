@@ -202,7 +202,7 @@ class Route:
 
     def _is_locked_by_name(self, lock: str) -> bool:
         """Whether a read has reached a table of `Turn.locked` that its text does not name, as through a view."""
-        return f"{table_of(lock)}:{BY_NAME}" in self._own.state.tables.others
+        return not self._demand.needs_turn and f"{table_of(lock)}:{BY_NAME}" in self._own.state.tables.others
 
     def _check_awaited(self, lock: str) -> None:
         """A replayed step has its old list of locks. If it meets one of those, it has used other tables than before."""
