@@ -158,7 +158,7 @@ class Backend:
         self._signatures, replacements = {}, []
         self.call("restore_session", [one[:2] if isinstance(one, list) else one for one in setup])
         for name, text, expected in [one for one in setup if isinstance(one, list) and one[2:]]:
-            found, self._signatures[name] = self._signatures.get(name, expected), expected
+            found, self._signatures[name] = self._signatures.get(name, str(expected)), expected
             if found != expected:
                 reason = _CHANGED_INPUTS if found.split("/")[0] == expected.split("/")[0] else CHANGED_RESULT.text
                 quoted = '"%s"' % name.replace('"', '""')
