@@ -50,8 +50,11 @@ def net_effect(removed: Iterable[bytes], added: Iterable[bytes]) -> Tuple[List[b
 
     The result does not depend on the order in which the server visited the rows, which varies with its query plans.
     """
-    balance = Counter(added)
-    balance.subtract(removed)
+    gone, new = list(removed), list(added)
+    if set(gone).isdisjoint(new):
+        return sorted(gone), sorted(new)
+    balance = Counter(new)
+    balance.subtract(gone)
     return sorted((-balance).elements()), sorted((+balance).elements())
 
 

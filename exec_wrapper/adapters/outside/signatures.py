@@ -12,6 +12,7 @@ _ED25519 = 1087
 _FUNCTIONS = {
     "EVP_PKEY_new_raw_public_key": (c_void_p, [c_int, c_void_p, c_char_p, c_size_t]),
     "EVP_MD_CTX_new": (c_void_p, []),
+    "EVP_MD_CTX_copy_ex": (c_int, [c_void_p] * 2),
     "EVP_MD_CTX_free": (None, [c_void_p]),
     "EVP_DigestVerifyInit": (c_int, [c_void_p] * 5),
     "EVP_DigestVerify": (c_int, [c_void_p, c_char_p, c_size_t, c_char_p, c_size_t]),
@@ -36,15 +37,20 @@ def signature_check(public_keys: Sequence[str]) -> Callable[[bytes, bytes], bool
     ]
     if not all(keys):
         raise StartFailed("the image lists an invalid public key of the gateway; rebuild it")
+    templates = []  # Copying one is cheaper than looking up the algorithm again.
+    for key in keys:
+        templates.append(template := openssl.EVP_MD_CTX_new())
+        if not template or openssl.EVP_DigestVerifyInit(template, None, None, None, key) != 1:
+            raise MemoryError("OpenSSL cannot start to verify a signature")
 
-    def is_signed_by(key: int, data: bytes, signature: bytes) -> bool:
+    def is_signed_by(template: int, data: bytes, signature: bytes) -> bool:
         context = openssl.EVP_MD_CTX_new()
         try:
-            if not context or openssl.EVP_DigestVerifyInit(context, None, None, None, key) != 1:
+            if not context or openssl.EVP_MD_CTX_copy_ex(context, template) != 1:
                 raise MemoryError("OpenSSL cannot start to verify a signature")
             return bool(openssl.EVP_DigestVerify(context, signature, len(signature), data, len(data)) == 1)
         finally:
             openssl.EVP_MD_CTX_free(context)
             openssl.ERR_clear_error()  # The module `ssl` would take a leftover error for its own.
 
-    return lambda data, signature: any(is_signed_by(key, bytes(data), bytes(signature)) for key in keys)
+    return lambda data, signature: any(is_signed_by(one, bytes(data), bytes(signature)) for one in templates)

@@ -1,7 +1,7 @@
 """Checks that a request comes from the proxy. A replica has only the public key, so it cannot forge one."""
 
 import re
-from base64 import b64decode
+from binascii import a2b_base64
 from typing import Callable, Optional
 
 from exec_wrapper.adapters.outside.signatures import signature_check
@@ -20,7 +20,9 @@ def request_decoder(public_key: bytes) -> Callable[[bytes], Optional[Request]]:
 
     def decode(payload: bytes) -> Optional[Request]:
         signatures, data = _SIGNATURE.findall(payload, 0, payload.find(b"\r\n\r\n")), signed_data(payload)
-        is_authentic = any(is_signed(data, b64decode(one)) for one in signatures[:SIGNATURES_MAX])
-        return decode_request(payload, None) if is_authentic else None
+        for signature in signatures[:SIGNATURES_MAX]:
+            if is_signed(data, a2b_base64(signature)):
+                return decode_request(payload, None)
+        return None
 
     return decode

@@ -23,7 +23,7 @@ from exec_wrapper.protocol.sql import extras, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, Target, ToClient, ToServer
 from exec_wrapper.protocol.sql.wire import HEAD, SESSION_LOST, SqlError, message
 
-_BUFFER_BYTES = 1 << 16
+_BUFFER_BYTES, _HEAD_BYTES = 1 << 16, HEAD.size
 _REDEFINES = re.compile(rb"(?:alter|create|drop|call|reset|role|schema|search_path)\b")
 _SETS_ROLE = "SELECT pg_catalog.set_config('role', "
 _STAND_IN = "PREPARE %s AS SELECT pg_catalog.spare_fail('0A000', '%s') -- stands for %s"
@@ -41,8 +41,9 @@ _LAST_REPLIES = {
     ToServer.QUERY: (ToClient.READY_FOR_QUERY,),
 }
 """For each kind of message that has a reply, the kinds that can end this reply."""
-_ROWS = (ToClient.DATA_ROW, ToClient.COPY_DATA)
-_UNREQUESTED = (
+_ROWS = {ToClient.DATA_ROW, ToClient.COPY_DATA}
+_ENDS_OF_ROWS = {ToClient.COMMAND_COMPLETE, ToClient.COPY_DONE, ToClient.PORTAL_SUSPENDED}
+_UNREQUESTED = {
     ToClient.ERROR,
     ToClient.NOTICE,
     ToClient.PARAMETER_STATUS,
@@ -50,14 +51,14 @@ _UNREQUESTED = (
     ToClient.NOTIFICATION,
     ToClient.CUSTOM_SETTING,
     ToClient.SIGNATURE,
-)
-_COMPLETIONS = (
+}
+_COMPLETIONS = {
     ToClient.PARSE_COMPLETE,
     ToClient.CLOSE_COMPLETE,
     ToClient.COMMAND_COMPLETE,
     ToClient.EMPTY_QUERY,
     ToClient.PORTAL_SUSPENDED,
-)
+}
 
 
 class Lane(NamedTuple):
@@ -179,7 +180,7 @@ class Backend:
     @property
     def timeouts(self) -> requests.Timeouts:
         """The settings of the running statement, or of the next."""
-        return requests.Timeouts(*self.lane.sql.timeouts_ms)
+        return requests.Timeouts(*self.lane.sql.timeouts_ms[:])
 
     @property
     def is_ready(self) -> bool:
@@ -384,18 +385,19 @@ class Backend:
             unread += data
         except BlockingIOError:
             pass
+        size = len(unread)
         # What follows a CopyInResponse belongs to the next step, however early it arrives.
-        while start + HEAD.size <= len(unread) and kind != ToClient.COPY_IN_RESPONSE:
+        while start + _HEAD_BYTES <= size and kind != ToClient.COPY_IN_RESPONSE:
             kind, length = HEAD.unpack_from(unread, start)
-            if start + length >= len(unread):
+            if start + length >= size:
                 break
             whole, start = bytes(unread[start : start + 1 + length]), start + 1 + length
             if kind in _ROWS:
                 self._result.add_row(whole)
-            elif kind in _UNREQUESTED:
-                self._on_unrequested(kind, whole)
-            else:
+            elif kind not in _UNREQUESTED:
                 self._on_reply(kind, whole)
+            elif kind != ToClient.NOTICE or not self._result.add_shim_report(whole[_HEAD_BYTES:]):
+                self._on_unrequested(kind, whole)
         del unread[:start]
         if self._awaited:
             self.on_wait()
@@ -439,7 +441,7 @@ class Backend:
             if result.status == requests.IDLE:
                 self._portals, self._may_have_redefined, self._locks.is_used = {}, False, False
             return
-        if kind in (ToClient.COMMAND_COMPLETE, ToClient.COPY_DONE, ToClient.PORTAL_SUSPENDED):
+        if kind in _ENDS_OF_ROWS:
             result.end_rows(text, self._statement_index, self._description)
             result.has_suspended |= kind == ToClient.PORTAL_SUSPENDED
             self._statement_index += sent == ToServer.QUERY and kind == ToClient.COMMAND_COMPLETE

@@ -300,15 +300,17 @@ class SqlStore(BaseStore[SqlSession]):
         return [session.catalog.sequences[name].oid for name in moved if name not in (NEXT_OID, RESULT)]
 
     def _take_log(self, has_only_rows: bool) -> Optional[Log]:
-        """Also count the commit, if it has changed rows or definitions."""
+        """Also store the included result, and count the commit if it has changed rows or definitions."""
         session, result = self._session, 0
         if self.staging.revision > 1:
             result = (_number(self._included.get(RESULT) or self._rows.sequences[RESULT]) + _ONE_COMMIT) % 2**63 or 1
         log = session.take_log(self._history.number, self.limits.part_bytes, result) if has_only_rows else None
         if result and (log is None or log.keys() - {STAGED}):
             self._included = {RESULT: "%d,true" % result}
-            if log is None:
-                session.set_sequence(RESULT, self._included[RESULT])
+            if log is not None:
+                return log
+        if self._included:
+            session.set_sequence(RESULT, self._included[RESULT])
         return log
 
     def commits(self, pin: bytes = NO_PIN) -> int:
@@ -337,8 +339,6 @@ class SqlStore(BaseStore[SqlSession]):
         value = "%d,true" % (1 + int.from_bytes(digest[:7], "big"))
         if commits := self.commits():
             value = "%d,true" % ((commits - 1) * _ONE_COMMIT + (int.from_bytes(digest[:4], "big") or 1))
-        with self._connection.errors():
-            self._session.set_sequence(RESULT, value)
         self._included = {RESULT: value}
 
     def postpone(self) -> None:

@@ -153,8 +153,6 @@ class Result:
 
     def add_report(self, kind: bytes, body: bytes) -> None:
         """Add an error or a notice, without its place in the server's source code."""
-        if self._add_shim_report(body):
-            return
         fields = wire.report_fields(_TEMPORARY_SCHEMA.sub(b"pg_temp", body))
         if fields[Field.CODE] == _NEEDS_INPUT and fields[Field.MESSAGE] in extras.INPUTS:
             raise Repeat(fields[Field.MESSAGE])
@@ -187,12 +185,13 @@ class Result:
                 self._write_skip_warnings()
                 self.output.write(wire.message(kind, kept + b"\0"))
 
-    def _add_shim_report(self, body: bytes) -> bool:
+    def add_shim_report(self, body: bytes) -> bool:
+        """Take a notice, or return False if it is not one of the shim."""
         if body.startswith(row_order.REPORT):
             self._order.add(body)
         elif body.startswith(reports.WRITTEN):
             effects = b"%d" % self.commits if body == reports.WRITTEN else body
-            self._written = hashlib.sha256(self._written + effects).digest()
+            self._written = hashlib.blake2b(self._written + effects).digest()
         elif body.startswith(reports.OPEN_CURSOR):
             self.open_cursors.add(body[len(reports.OPEN_CURSOR) :].decode(errors="replace"))
         elif body.startswith(reports.SUBTRANSACTION):

@@ -57,7 +57,7 @@ class Draws:
 
     def hide(self) -> None:
         """Until `resume`, give the sequences their values in the replicated state."""
-        if not self._is_hidden:
+        if self._values and not self._is_hidden:
             self._store.write_sequences({oid: self._captured(oid) for oid in self._values})
         self._is_hidden = True
 

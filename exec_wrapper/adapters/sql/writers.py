@@ -98,7 +98,7 @@ class Writers:
         reply = Reply(requests.EXECUTED_ROUND, rounds.join_replies(replies))
         done = [(step, replies[at]) for at, step in enumerate(steps) if replies[at].status in rounds.EXECUTED]
         if is_ordered:
-            self._save(request, done, reply, timestamp_us)
+            self._save(request, done, reply, any("holders" in one.facts for one in replies), timestamp_us)
         else:
             self._records += b"".join(step.record(one) for step, one in done)
             if not self._was_interrupted:  # Otherwise another replica may have the result, so a repeat tries again.
@@ -176,7 +176,14 @@ class Writers:
             replies.append(reply)
         return replies
 
-    def _save(self, request: Request, done: List[Tuple[RoundStep, Reply]], reply: Reply, timestamp_us: int) -> None:
+    def _save(
+        self,
+        request: Request,
+        done: List[Tuple[RoundStep, Reply]],
+        reply: Reply,
+        names_holders: bool,
+        timestamp_us: int,
+    ) -> None:
         """The proxy puts the steps that may commit first, so the others have seen the whole update."""
         store, keys = self._store, self._open.keys() | self._lost
         before = rounds.read_steps(request.tail[: request.staged_bytes] if keys else b"")
@@ -184,7 +191,6 @@ class Writers:
         for step, own in done:
             if step.key in self._open:
                 (earlier if step.may_commit else later).append(step.record(own))
-        names_holders = any("holders" in own.facts for own in rounds.read_replies(reply.output))
         if names_holders or any(
             not step.only_commits or own.facts.keys() & {"failed_at", "extras"} for step, own in done
         ):

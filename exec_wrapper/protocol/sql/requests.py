@@ -91,7 +91,9 @@ _SHARING = struct.Struct(">B8sQ")
 _VERSION, _SHARING_VERSION = b"\1", b"\2"
 """Images of release 0.3.0 know only the first, which lacks the fields of `_SHARING`."""
 _CURSOR_VERSION, _CURSOR = b"\3", struct.Struct(_SHARING.format + "I")
-_encode_facts = json.JSONEncoder(sort_keys=True).encode
+_VERSION_BYTES = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _CURSOR_VERSION: 1 + _CURSOR.size}
+_encode_facts = json.JSONEncoder(sort_keys=True, check_circular=False).encode
+_decode_facts = json.JSONDecoder().raw_decode
 
 OPTIONS = "_pq_.spare"
 """The startup parameter that has the `Options`. The server in an image of release 0.3.0 ignores a name with this
@@ -178,7 +180,7 @@ def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]
     start = payload.find(b"\r\n\r\n") + 4 + DIGEST_BYTES
     given, body = payload[start - DIGEST_BYTES : start], payload[start:]
     is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
-    version_bytes = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _CURSOR_VERSION: 1 + _CURSOR.size}.get(body[:1])
+    version_bytes = _VERSION_BYTES.get(body[:1])
     if not is_authentic or version_bytes is None or len(body) < version_bytes + _REQUEST.size:
         return None
     *fields, session_bytes = _REQUEST.unpack_from(body, version_bytes)
@@ -263,7 +265,8 @@ def decode_reply(payload: bytes) -> Optional[Reply]:
 def unpack_reply(body: bytes) -> Reply:
     """Reverse `Reply.pack`."""
     (status, digest, size), start = _REPLY.unpack_from(body), _REPLY.size
-    return Reply(status, body[start + size :], digest, json.loads(body[start : start + size].decode()) if size else {})
+    facts = _decode_facts(body[start : start + size].decode())[0] if size else {}
+    return Reply(status, body[start + size :], digest, facts)
 
 
 def pack_part(data: bytes) -> bytes:

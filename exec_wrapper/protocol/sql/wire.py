@@ -59,15 +59,16 @@ def message(kind: bytes, body: bytes = b"") -> bytes:
 
 def read_messages(parts: Iterable[bytes]) -> Iterator[Tuple[bytes, bytes]]:
     """Yield the kind and the body of each complete message in data that was cut at arbitrary positions."""
-    data = b""
+    data, head_bytes, read_head = b"", HEAD.size, HEAD.unpack_from
     for part in parts:
-        data, start = data + part, 0
-        while start + HEAD.size <= len(data):
-            kind, length = HEAD.unpack_from(data, start)
-            if start + length >= len(data):
+        data += part
+        start, size = 0, len(data)
+        while start + head_bytes <= size:
+            kind, length = read_head(data, start)
+            if (end := start + 1 + length) > size:
                 break
-            yield kind, data[start + HEAD.size : start + 1 + length]
-            start += 1 + length
+            yield kind, data[start + head_bytes : end]
+            start = end
         data = data[start:]
 
 

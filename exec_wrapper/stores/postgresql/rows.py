@@ -18,6 +18,7 @@ from exec_wrapper.stores.store import StoreError, UndoneChange, UnsupportedChang
 
 Effect = Tuple[str, List[bytes], List[bytes]]
 """A table, its rows that are gone, and those that are new."""
+_DELETE, _ROWS = pack_fields([b"delete"]), pack_fields([b"rows"])
 
 
 class RowCapture(Generic[SessionT]):
@@ -65,8 +66,10 @@ class RowCapture(Generic[SessionT]):
         backward: List[bytes] = []
         for name, gone, new in effects:
             self.unordered.add(name)
-            forward += [*row_records(b"delete", name, gone), *row_records(b"rows", name, new)]
-            backward += [*row_records(b"delete", name, new), *row_records(b"rows", name, gone)]
+            removed = [pack_fields([name.encode(), *batch]) for batch in batches(gone)]
+            added = [pack_fields([name.encode(), *batch]) for batch in batches(new)]
+            forward += [_DELETE + one for one in removed] + [_ROWS + one for one in added]
+            backward += [_DELETE + one for one in added] + [_ROWS + one for one in removed]
         return forward, backward
 
     def accept(

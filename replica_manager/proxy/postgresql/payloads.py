@@ -16,6 +16,8 @@ from images.services.front_key import front_secrets, signing_keys
 from replica_manager.protocol.requests import LABEL_HEADER
 
 _LABEL_BYTES_MAX = 120
+_TEXT_INDEXES = {ToServer.QUERY: 0, ToServer.PARSE: 1, requests.REPARSE: 2}
+"""That many strings precede the SQL text of a message."""
 _BEFORE_VALUES = re.compile(
     rb"""(?: \s | --[^\n\r]*+ | /\*[^*/]*\*/ )*
     ( (?:select|with|table|insert|update|delete|merge|call)\b (?:[a-z_]\w*+ | "\w++" | [\s,.*()])* | [a-z]*+ )""",
@@ -44,11 +46,13 @@ class Signer:
     def __init__(self, front_key: bytes) -> None:
         self._secrets = front_secrets(front_key)
         self._keys = signing_keys(front_key)
+        self._earlier_steps = b""
+        """Of the last transcript. The next one usually continues it, so they need not be parsed again."""
 
     def encode(self, request: Request) -> Payload:
         """Images of release 0.3.0 ignore the headers, and check the authenticator in the body instead."""
         is_round = request.sharing == requests.IN_ROUND
-        texts = _last_texts(request.tail) if request.session else []
+        texts = self._last_texts(request.tail) if request.session else []
         local_name = "" if request.sharing else next(filter(None, map(_local_name, texts)), "")
         plain = request.encode(b"" if local_name else self._secrets[-1])
         data, (line, rest) = signed_data(plain), plain.split(b"\r\n", 1)
@@ -58,18 +62,19 @@ class Signer:
         headers += [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
         return Payload(b"\r\n".join([line, *headers, rest]), local_name)
 
-
-def _last_texts(transcript: bytes) -> list[bytes]:
-    """Return the SQL texts of the last step."""
-    texts: list[bytes] = []
-    for kind, body in wire.read_messages([transcript]):
-        if kind == requests.STEP:
-            texts = []
-        elif (
-            index := (ToServer.QUERY + ToServer.PARSE + requests.REPARSE).find(kind)
-        ) >= 0:  # That many strings precede the text.
-            texts += body.split(b"\0", index + 1)[index : index + 1]
-    return texts
+    def _last_texts(self, transcript: bytes) -> list[bytes]:
+        """Return the SQL texts of the last step."""
+        texts: list[bytes] = []
+        start = offset = len(self._earlier_steps) if transcript.startswith(self._earlier_steps + requests.STEP) else 0
+        for kind, body in wire.read_messages([transcript[start:]]):
+            if kind == requests.STEP:
+                texts, start = [], offset
+            elif kind in _TEXT_INDEXES:
+                index = _TEXT_INDEXES[kind]
+                texts += body.split(b"\0", index + 1)[index : index + 1]
+            offset += wire.HEAD.size + len(body)
+        self._earlier_steps = transcript[:start]
+        return texts
 
 
 def _local_name(text: bytes) -> str:

@@ -156,9 +156,11 @@ class Known:
 
     def begin_step(self, step: Step) -> None:
         """Take the modes that a step declares."""
-        if not (self.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
-            self.is_read_only |= any(one.is_read_only for one in step.executed)
-        self.is_strict |= any(one.is_strict for one in step.executed)
+        for one in step.executed:
+            if one.is_read_only and not (self.has_savepoints or step.savepoints):  # READ ONLY ends with its savepoint.
+                self.is_read_only = True
+            if one.is_strict:
+                self.is_strict = True
 
     def record(self, step: Step, reply: Reply, *, has_written: bool) -> None:
         """Take the reply to a step that leaves the transaction open."""

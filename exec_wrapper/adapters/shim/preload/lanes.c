@@ -119,7 +119,7 @@ static bool admit_message(int fd, ssize_t size) {
     static pthread_once_t once = PTHREAD_ONCE_INIT;
     static struct { void *previous; void (*call)(void *); void *argument; } callback = {NULL, on_postgresql_message};
     int saved = errno;
-    self.lane_page = page_of_peer(fd);
+    if (!serves_sql_client()) self.lane_page = page_of_peer(fd);
     if (is_restricted()) pthread_once(&once, hook_database);
     errno = saved;
     if (!is_restricted()) return true;

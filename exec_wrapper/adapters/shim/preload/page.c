@@ -157,6 +157,8 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
 #define page (self.lane_page ? self.lane_page : process_page)
 
 static void join(void);
+/* Such a process has one connection, which is from a lane of the adapter. */
+static bool serves_sql_client(void) { return serves_sql && self.lane_page; }
 static void observe_sql_session(void);
 static void observe_sql_queries(void);
 static bool admit_connection(const struct sockaddr *to, socklen_t size);

@@ -58,7 +58,7 @@ static long note_changed_name(long result) {
 
 /* While the count stands still, no client has begun or completed a statement, and the adapter need not ask. */
 static void note_database_message(int fd) {
-    if (!is_database || !process_page) return;
+    if (!is_database || !process_page || serves_sql_client()) return;
     struct ucred peer;
     socklen_t size = sizeof peer;
     int saved = errno;
