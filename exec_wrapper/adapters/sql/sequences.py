@@ -91,6 +91,8 @@ class Draws:
 
 def used_by(backend: Backend, store: "SqlStore") -> List[int]:
     """Return the sequences of the replicated state that a connection may have used."""
+    if not backend.lane.sql.sequences.count:
+        return []
     used = backend.lane.sql.sequences.get()
     return sorted(store.outline.sequences) if used is None else [oid for oid in used if oid in store.outline.sequences]
 

@@ -37,14 +37,17 @@ class RoundStep(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the step in a form that can be concatenated."""
-        drawn = json.dumps(self.drawn).encode() if self.drawn else b""
-        return _STEP.pack(*self[:7], len(self.session), len(self.data), len(drawn)) + self.session + self.data + drawn
+        return self._encode(self.attempt, self.digest, self.drawn)
 
     def record(self, reply: Reply) -> bytes:
         """Return the encoded record of the step."""
         attempt = _COMMITS + reply.facts["commits"].to_bytes(4, "big") if "commits" in reply.facts else self.attempt
-        drawn = reply.facts.get("drawn", ())
-        return RoundStep(self.key, attempt, *self[2:6], reply.digest, self.session, self.data, drawn).encode()
+        return self._encode(attempt, reply.digest, reply.facts.get("drawn", ()))
+
+    def _encode(self, attempt: bytes, digest: bytes, drawn: Sequence[Drawn]) -> bytes:
+        text = json.dumps(drawn).encode() if drawn else b""
+        head = _STEP.pack(self.key, attempt, *self[2:6], digest, len(self.session), len(self.data), len(text))
+        return head + self.session + self.data + text
 
     @property
     def commits(self) -> int:

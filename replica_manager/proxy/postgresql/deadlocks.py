@@ -39,6 +39,8 @@ class Remedy(Enum):
 
 def break_cycle(graph: Mapping[_Node, Edges], deadlock_s: float) -> tuple[_Node, Remedy] | None:
     """Return what to do about one cycle, if any is due. One that PostgreSQL would have too always fails."""
+    if not any(one in graph for edges in graph.values() for one in edges.holders):
+        return None
     locks = {node: edges for node, edges in graph.items() if edges.awaited is not Awaited.PLACE}
     if not (cycle := _cycle_of(locks)):
         cycle = _cycle_of(graph)

@@ -139,16 +139,16 @@ class Route:
         match way:
             case Way.ALONE:
                 return self._read_alone()
+            case Way.ROUND:
+                return self._run_in_round()
+            case Way.TURN | Way.EXCLUSIVE:
+                return self._run_with_turn(is_exclusive=way is Way.EXCLUSIVE)
             case Way.LATEST | Way.BRIEF_PIN:
                 return self._read_latest(needs_pin=way is Way.BRIEF_PIN)
             case Way.PIN:
                 return self._read_on_pin()
-            case Way.ROUND:
-                return self._run_in_round()
             case Way.LEAVE_ROUNDS:
                 return self._leave_rounds()
-            case Way.TURN | Way.EXCLUSIVE:
-                return self._run_with_turn(is_exclusive=way is Way.EXCLUSIVE)
         assert way is Way.FAIL, "each way has its method"
         raise CONFLICT()
 

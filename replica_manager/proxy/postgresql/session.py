@@ -288,8 +288,10 @@ class Session:
             savepoints = []  # It is unknown which of them have run.
             self._locks.forget_savepoints(self._process_id)
             self._tables.forget_savepoints(self._process_id)
-        self._locks.record(self._process_id, facts.get("locks", ()), savepoints)
-        self._tables.take(self.transaction, facts.get("tables", []), savepoints)
+        if savepoints or "locks" in facts:
+            self._locks.record(self._process_id, facts.get("locks", ()), savepoints)
+        if savepoints or "tables" in facts:
+            self._tables.take(self.transaction, facts.get("tables", []), savepoints)
         if "xact_locks" in facts:
             self._locks.keep_only(self._process_id, facts["xact_locks"])
         if reply.status == ABORTED:
@@ -320,7 +322,8 @@ class Session:
         if known.is_strict or reply.status not in (IN_BLOCK, ABORTED):
             transcript.essential, transcript.skips_queries = None, False
         if self.transaction.may_be_member:
-            self._state.record({"sequences": facts["sequences"]} if "sequences" in facts else {})
+            if "sequences" in facts:
+                self._state.record({"sequences": facts["sequences"]})
             transcript.end_round_step(reply.digest, facts.get("drawn", []))
         else:
             is_essential, beginning = known.keeps_queries or not step.is_plain(reply), step.sole_beginning(reply)

@@ -44,8 +44,6 @@ class TableLocks(AdvisoryLocks):
 
     def take(self, owner: Owner, locks: list[str], heads: list[list[bytes]]) -> None:
         """Take the locks that a step has reported, and its commands for savepoints."""
-        if not (locks or heads):
-            return
         process_id = owner.process_id
         if new := self.lacked_by(process_id, locks):
             assert not any(self.holders(one, process_id) for one in new), "C11: no two locks conflict"

@@ -40,15 +40,17 @@ class Waiter:
 
     # ── the wait-for graph ──
 
-    @contextmanager
-    def _waiting(self, blockers: _Blockers) -> Iterator[None]:
+    def _waiting(self, blockers: _Blockers) -> "Waiter":
+        """For a `with` statement. Every step of a round waits, and a generator would be slower."""
         self._blockers = blockers
+        return self
+
+    def __enter__(self) -> None:
         self._shared.waits.add(self._own, self)
-        try:
-            yield
-        finally:
-            self._shared.waits.remove(self._own)
-            self._blockers = None
+
+    def __exit__(self, *_: object) -> None:
+        self._shared.waits.remove(self._own)
+        self._blockers = None
 
     def edges(self) -> Edges | None:
         """See `Waiting`."""

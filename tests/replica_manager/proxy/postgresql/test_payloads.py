@@ -93,3 +93,10 @@ def test_no_image_has_the_secret_and_the_front_serves_both_images_of_a_rotation(
     assert run("finish", "--yes") == 0
     assert accepting(file.read_bytes()) == [False, False, True]
     assert (build(), file.stat().st_mode & 0o777) == (new, 0o600)
+
+
+def test_a_payload_does_not_depend_on_earlier_ones() -> None:
+    signer, requests = Signer(KEY), [query(text) for text in ("TABLE a", "TABLE pg_locks", "TABLE c")]
+    for order in ([0], [0, 1], [0, 1, 2], [0, 1], [0], [0, 2], [2, 0, 1]):
+        request = requests[0]._replace(tail=b"".join(requests[at].tail for at in order))
+        assert signer.encode(request) == Signer(KEY).encode(request)
