@@ -136,16 +136,18 @@ class History:
         subject, had = self._subject, set(session.marks)
         if "passed" in had and not subject.concurrent_writers and subject.idle_s > _READER_TURN_S:
             time.sleep(1.2 * subject.idle_s)  # Only then does a reader see the latest state, as in PostgreSQL.
+        is_aborted = session.alone.status == "INERROR"
         session.marks = had - {"passed"} | set(marks.split())
         if "snapshot" in session.marks and ("writes" in session.marks or "locks" in marks.split()):
             self._mark_open("lost the turn", "writes")
             self._mark_open("lost the turn", "cursor")
         protocol = self._choose(["simple", "simple", "extended"])
-        permitted = ["40001"] if self._may_conflict(had, session.marks) else []
+        permitted = ["40001"] if text != "ROLLBACK" and self._may_conflict(had, session.marks) else []
         answer = session.run(text, "simple" if ";" in text else protocol, permitted)
         if session.alone.status == "IDLE":
             if "writes" in session.marks:
                 self._mark_open("passed")
+            if "writes" in session.marks and not (is_aborted or text == "ROLLBACK" or answer.error == "40001"):
                 self._mark_open("overtaken", "reads")
                 self._mark_open("overtaken", "cursor")  # A replay cannot check the rows that are still unread.
             session.marks.clear()

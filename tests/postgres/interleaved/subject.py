@@ -61,10 +61,11 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
         set_limits(limits, {})
         replicas.use_limits(ReplicaLimits())
         if "unordered cursors" in topics:  # Their results depend on the stored order. The states must still be equal.
-            del replicas.differences[count:]
+            tracebacks = [one for one in replicas.differences[count:] if isinstance(one, str)]
+            replicas.differences[count:] = tracebacks
         elif "cancellations" in topics:  # Replicas may differ on an ordered step that is canceled just as it ends (T7).
             replicas.differences[count:] = [
-                one for one in replicas.differences[count:] if "user request" not in str(one)
+                one for one in replicas.differences[count:] if isinstance(one, str) or "user request" not in str(one)
             ]
 
     limits = Limits()

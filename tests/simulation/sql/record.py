@@ -38,6 +38,7 @@ class Call:
     """Until then, the client could rely on its locks."""
     released_s: float = math.inf
     """From then on, it knew that they were released."""
+    is_canceled: bool = False
 
     @property
     def kind(self) -> str:
@@ -100,7 +101,7 @@ class Session:
         self.transaction = Transaction(self, READ_COMMITTED)
         self.locking: list[Call] = []
         """The calls whose locks outlast their transactions."""
-        self.canceled_s = self.ended_s = math.inf
+        self.ended_s = math.inf
         self.fatal = ""
 
     def send(self, statement: Statement) -> Call:

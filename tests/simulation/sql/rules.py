@@ -18,6 +18,8 @@ from typing import NamedTuple
 from tests.simulation.sql import statements as sql
 from tests.simulation.sql.record import ENDED, LEFT, Call, Record, Session, Transaction
 
+_TIMER_ERROR_MS = 5
+
 
 class Violation(AssertionError):
     def __init__(self, rule: int, text: str) -> None:
@@ -55,6 +57,11 @@ def _overlap(first: Transaction, second: Transaction) -> bool:
 
 def _end_of(transaction: Transaction) -> float:
     return max(one.released_s for one in transaction.calls)
+
+
+def _may_run_after(call: Call, time_s: float) -> bool:
+    """The statement of a client that has left goes on."""
+    return call.answered_s > time_s or call.released_s == math.inf
 
 
 def _has_explicit_locks(calls: list[Call]) -> bool:
@@ -200,17 +207,25 @@ class Judge:
 
     # ── errors and waits ──
 
+    def _may_have_written(self, own: Transaction) -> bool:
+        has_written = any(one.kind in sql.WRITES for one in own.calls)
+        if self._conditions.concurrent_writers:  # These make a transaction a member of the rounds.
+            has_written |= any(one.kind in ("notify", *sql.CURSORS) or "advisory" in one.kind for one in own.calls)
+        # In an outage, a read on which replicas differ runs again exclusively.
+        return has_written or self._conditions.has_outages or self._conditions.has_large_steps
+
     def _may_end(self, session: Session) -> bool:
         own = session.transaction
         if session.fatal == "25P03":
-            has_written = any(one.kind in sql.WRITES for one in own.calls)
-            if self._conditions.concurrent_writers:  # These make a transaction a member of the rounds.
-                has_written |= any(one.kind in ("notify", *sql.CURSORS) or "advisory" in one.kind for one in own.calls)
-            has_written |= self._conditions.has_outages  # A read on which replicas differ runs again exclusively.
-            has_written |= self._conditions.has_large_steps
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
-            hinders = is_late and has_written and _has_explicit_locks(own.kept)
-            return hinders or any(one.kind == "idle_timeout" for one in own.calls)
+            others = (one for one in self._record.calls if one.transaction.session is not session)
+            is_awaited = any(
+                one.sent_s < session.ended_s and _may_run_after(one, own.calls[0].sent_s) for one in others
+            )
+            hinders = is_late and is_awaited and self._may_have_written(own) and _has_explicit_locks(own.kept)
+            since_s = max((one.sent_s for one in own.calls if one.answer.status != ENDED), default=math.inf)
+            limits_ms = (one.statement.key for one in own.calls if one.kind == "idle_timeout")
+            return hinders or any(one - _TIMER_ERROR_MS <= 1000 * (session.ended_s - since_s) for one in limits_ms)
         return session.fatal == LEFT or (
             self._conditions.has_outages and session.fatal in ("08007", "57P01", "57P03", "0A000")
         )
@@ -221,24 +236,34 @@ class Judge:
             case "22012":
                 return call.kind == "error"
             case "57014":
-                return call.kind == "timeout" or own.session.canceled_s < call.answered_s
+                return call.kind == "timeout" or call.is_canceled
             case "55P03" if "large statement" in call.answer.message:
-                return self._conditions.has_large_steps
-            case "40001" if self._conditions.has_large_steps:
+                return self._conditions.has_large_steps and any(self._others(call))
+            case "40001" if self._conditions.has_large_steps and self._may_need_resending(call):
                 return True
             case "55P03":
                 return call.kind == "lock_row_nowait" or "lock_timeout" in kinds
-            case "3B001":  # An error may cost a transaction its savepoints.
-                return bool(own.calls[own.calls.index(call) - 1].answer.error)
+            case "3B001":  # Only these errors cost a transaction its savepoints.
+                last = own.calls[own.calls.index(call) - 1]
+                is_irreversible = last.kind in ("savepoint", "rollback_to") or self._conditions.has_large_steps
+                return last.answer.error == "40001" or (is_irreversible and bool(last.answer.error))
             case "55000":  # A cursor cannot continue after an error.
                 return any(one.kind == "fetch" and one.answer.error for one in own.calls[: own.calls.index(call)])
             case "40P01":
-                return any(one.answered_s > call.sent_s or one.released_s == math.inf for one in self._others(call))
+                return any(_may_run_after(one, call.sent_s) for one in self._others(call))
             case "40001":
                 return self._conditions.has_outages or self._may_conflict(call) or self._may_lose_table(call)
             case "0A000":
                 return self._conditions.has_outages or any(one.kind == "unordered_cursor" for one in own.calls)
         return self._conditions.has_outages and call.answer.error == "57P03"
+
+    def _may_need_resending(self, call: Call) -> bool:
+        """A step is sent again if the locks of the proxy have changed, or its staging was interrupted."""
+        if any(one.answer.error for one in call.transaction.calls if one.sent_s < call.sent_s):
+            return True
+        return any(
+            one.kind in ("lock_table", "unlock") or "advisory" in one.kind for one in [call, *self._others(call)]
+        )
 
     def _may_conflict(self, call: Call) -> bool:
         """Another transaction must have written a row that this one has used, or the order of rows must matter."""
@@ -250,9 +275,11 @@ class Judge:
                 continue
             if "SERIALIZABLE" in own.mode and "SERIALIZABLE" in other.mode:  # PostgreSQL then tracks whole pages.
                 return True
-            if self._conditions.has_old_image or any(one.kind in sql.CURSORS for one in calls):
+            if other.calls[-1].sent_s > call.answered_s:
+                continue
+            passed = [one for one in calls if not reads_latest or one.sent_s < _end_of(other)]
+            if self._conditions.has_old_image or any(one.kind in sql.CURSORS for one in passed):
                 return True  # A replay could not check all rows (T3).
-            passed = (one for one in calls if not reads_latest or one.sent_s < _end_of(other))
             written = {
                 row for one in other.kept if one.kind in (*sql.APPENDS, "truncate") for row in one.statement.rows
             }
@@ -263,13 +290,19 @@ class Judge:
     def _may_lose_table(self, call: Call) -> bool:
         """A reader fails if it has been idle while another session has wanted one of its tables alone (C11)."""
         calls = call.transaction.calls[: call.transaction.calls.index(call) + 1]
-        was_idle = any(later.sent_s - one.answered_s >= self._conditions.idle_s / 2 for one, later in pairwise(calls))
-        locks = [lock for one in calls[:-1] for lock in one.statement.locks if lock.mode == "ACCESS SHARE"]
-        rivals = (
-            one for one in self._record.calls if calls[0].sent_s < one.released_s and one.sent_s < call.answered_s
-        )
-        wanted = [lock for one in rivals if one.kind in ("truncate", "lock_table") for lock in one.statement.locks]
-        return was_idle and any(one.conflicts_with(lock) for one in wanted for lock in locks)
+        idle_s, session = self._conditions.idle_s, call.transaction.session
+        for at, (last, later) in enumerate(pairwise(calls), 1):
+            if later.sent_s - last.answered_s < idle_s / 2 or _has_explicit_locks(later.earlier):
+                continue
+            held = [lock for one in calls[:at] for lock in one.statement.locks if lock.mode == "ACCESS SHARE"]
+            for rival in self._record.calls:
+                waits = rival.sent_s < later.answered_s and _may_run_after(rival, last.sent_s + idle_s)
+                replayed = (one for one in rival.transaction.calls if one.sent_s <= rival.sent_s)
+                wanted = (lock for one in replayed for lock in one.statement.locks)
+                conflicts = any(one.conflicts_with(lock) for one in wanted for lock in held)
+                if waits and conflicts and rival.transaction.session is not session:
+                    return True
+        return False
 
     def _check_wait(self, call: Call) -> None:
         """A statement may wait only while others are answered, or a client pauses that may hold a lock."""

@@ -217,7 +217,7 @@ class Workload:
                 return answer
             if not asking.done():
                 self._record.log("   ", session.name, "cancels")
-                session.canceled_s = min(session.canceled_s, self._record.now())
+                call.is_canceled = True
                 connection.cancel()
         answer = await asking
         self._note_ended_sessions()
