@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from exec_wrapper.protocol.sql import requests
+from exec_wrapper.protocol.sql import requests, rounds
 from exec_wrapper.protocol.sql.requests import Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SqlError
@@ -127,7 +127,7 @@ class Pins:
             except (UnknownOutcome, asyncio.CancelledError):
                 self.commit_count += may_commit
                 raise
-            self.commit_count += may_commit and reply.status in (requests.IDLE, requests.EXECUTED_ROUND)
+            self.commit_count += may_commit and _may_have_committed(request, reply)
             return reply, output
 
     async def release_unused(self) -> None:
@@ -171,3 +171,11 @@ class Pins:
         self._is_checking = False
         if self._stored or self._awaited_count:
             self._start_checking()
+
+
+def _may_have_committed(request: Request, reply: Reply) -> bool:
+    """A round commits nothing if all its steps that could have committed must wait."""
+    if reply.status != requests.EXECUTED_ROUND:
+        return reply.status == requests.IDLE
+    steps = zip(rounds.read_steps(request.tail[request.staged_bytes :]), rounds.read_replies(reply.output), strict=True)
+    return any(step.may_commit and own.status == requests.IDLE for step, own in steps)

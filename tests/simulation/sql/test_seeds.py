@@ -45,6 +45,10 @@ def test_a_seed_with_a_rare_situation_keeps_the_rules(seed):
     run_seed(seed)
 
 
+def test_a_round_whose_commit_must_wait_causes_no_conflict():
+    run_seed(3221, topics=["cancellations", "row locks", "cursors", "advisory locks", "table locks", "cursors"])
+
+
 @pytest.mark.slow
 def test_a_seed_repeats_exactly():
     first, second = [], []
