@@ -115,12 +115,13 @@ def promote(settings: Settings, place: Path, accept_loss: bool, options: "Option
     new standby.
     """
     from replica_manager.hosts.standby import finish_pair
-    from replica_manager.records.standby_pair import choose, locked
+    from replica_manager.records.standby_pair import choose, locked, require_current
     from replica_manager.state.standby import decisions
 
     cells = _cells(settings, place)
     with locked(cells.primary):
         pair = choose(decisions.recorded(cells), "promoting")
+        require_current(cells.primary, "promoting")
         plan = [f"stop the writes of cell {pair.primary} for good", f"make cell {pair.standby} serve"]
         plan += ["lose the writes that cannot be copied any more"] * accept_loss
         if names := cells.differences():
@@ -145,7 +146,7 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
     """
     from replica_manager.config.findings import ConfigError
     from replica_manager.hosts.standby import finish_pair
-    from replica_manager.records.standby_pair import StandbyError, locked, other_cell, records_of
+    from replica_manager.records.standby_pair import StandbyError, locked, other_cell, records_of, require_current
     from replica_manager.state.standby import decisions
     from replica_manager.state.standby.procedures import Cells
 
@@ -157,6 +158,8 @@ def detach(settings: Settings, force: bool, options: "Options", yes: bool, dry_r
             except (ConfigError, StandbyError):
                 report(f"warning: {own.standby_file} cannot be read; never promote that cell from another workstation")
         pair, doubt = decisions.check_detach(cells := Cells(config, other, report), force=force)
+        if own and own.history == pair.history:
+            require_current(config, "detaching")
         plan = [f"give up the standby {pair.standby} for good"] + ["lose any writes that only it has"] * bool(doubt)
         if not confirm_plan(plan, yes=yes, dry_run=dry_run):
             return ExitCode.OK

@@ -134,6 +134,15 @@ class Records(NamedTuple):
             "; with a new or an earlier state, it is a separate cell that serves clients and waits for no standby"
         )
 
+    def require_current(self, kept: Pair | None, choice: Literal["promoting", "detaching"], hint: str) -> None:
+        """Raise `StandbyError` if the copy in the user's home has a later pair, or the opposite choice."""
+        own = self.own
+        if not (own and kept and kept.primary == own.primary and _progress(kept) > _progress(own)):
+            return
+        if kept.history != own.history or (kept.is_chosen and kept.is_promoted != (choice == "promoting")):
+            step = "promoted" if kept.is_promoted else "detached" if kept.is_chosen else "created again"
+            raise StandbyError(f"the records are outdated: the standby {kept.standby} has been {step}", hint)
+
     def require_may_start(self, *, fresh: bool, waits: bool | None = None, is_standby: bool | None = None) -> None:
         """Raise `StandbyError` if a start would give the cell a role that it no longer has, or break up its pair.
 
@@ -278,6 +287,12 @@ def warn_of_lost_records(config: Config, report: Callable[[str], object]) -> Non
         report(f"{warning}. If you intend that, delete {_kept_file(config)}; otherwise copy that file to {own}")
     for pair in filter(None, records):
         _keep(config, pair)
+
+
+def require_current(config: Config, choice: Literal["promoting", "detaching"]) -> None:
+    """See `Records.require_current`."""
+    hint = f"copy {_kept_file(config)} to {standby_record(config)}, or delete it if both cells were put back too"
+    records_of(config).require_current(_kept(config), choice, hint)
 
 
 def role_file(cell: str, cell_file: Path) -> Path:

@@ -47,7 +47,8 @@ def test_a_backup_saves_the_writes_of_a_stopped_former_primary(
             a.ask_for(encode_set(b"key", b"value"), Outcome.UNAVAILABLE)
         standby_record(a.config).unlink()
         a.up()
-        append(a, "the pause has ended")
+        assert not any(a.paths.pause_mark(one).exists() for one in a.servers)
+        assert all(one["standby"]["is_retired"] for one in a.statuses())
 
 
 def test_a_start_says_what_the_servers_do_whatever_the_records_say(make_cell: MakeCell) -> None:

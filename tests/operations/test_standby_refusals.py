@@ -14,7 +14,7 @@ from replica_manager.cli.root import spare
 from replica_manager.lab.cell import kill_and_wait
 from replica_manager.lab.follower_process import stop_follower
 from replica_manager.protocol.control_errors import ControlTimeout
-from replica_manager.records.standby_pair import primary_record, standby_record
+from replica_manager.records.standby_pair import _kept_file, primary_record, standby_record
 from replica_manager.state.standby.procedures import NewCells
 from tests.operations.live_cell import LiveCell
 from tests.operations.test_point_in_time import append
@@ -31,7 +31,8 @@ def pair(make_cell: MakeCell, mode: str, *options: str) -> tuple[LiveCell, LiveC
 
 @contextlib.contextmanager
 def on_another_workstation(a: LiveCell, b: LiveCell) -> Iterator[None]:
-    records = {file: file.read_bytes() for file in (standby_record(a.config), primary_record(b.config))}
+    files = standby_record(a.config), primary_record(b.config), _kept_file(a.config), _kept_file(b.config)
+    records = {file: file.read_bytes() for file in files}
     yield
     for file, content in records.items():
         file.write_bytes(content)

@@ -60,6 +60,10 @@ MISHAPS = {
             "a: cell up --fresh; a: write"
         ),
     ),
+    "promotion_forgotten": (
+        "spare",
+        f"{_PAIR}; {_PROMOTE}; b: cell down; a: outdate_records; b: lose_records; a: standby detach --force; a: write",
+    ),
     "primary_put_back": (
         "pbft",
         (

@@ -60,7 +60,7 @@ class CellRecord:
     has_lost_files: bool = False
     is_outdated: bool = False
     is_unrecorded: bool = False
-    """Whether its records are lost, or are outdated while the other cell's are lost. Only its disks know its role."""
+    """Whether its records are lost."""
     has_left_pair: bool = False
     """Whether it has lost both its records and the state that had its role, and a start has warned of that."""
     is_put_back: bool = False

@@ -122,8 +122,6 @@ class Checker:
                 one.backups = [set().union(*one.backups)] if one.backups else []
         own.is_unrecorded |= step.text == "lose_records"
         own.is_outdated |= step.text == "outdate_records"
-        for name, one in self.cells.items():
-            one.is_unrecorded |= one.is_outdated and self.cells[OTHER[name]].is_unrecorded
         if own.is_discarded and not self._world.on_disks(step.cell):
             own.states = own.states | {NOTHING}
 
@@ -186,6 +184,7 @@ class Checker:
             is_sound = not (own.is_harmed or step.kill_point) and self._world.is_whole(step.cell)
             return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
+        is_plain &= not (own.is_outdated and other.is_unrecorded)  # The only record left may forbid the start.
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
     def _note_advice(self, step: Step, result: Result, *, is_told: bool) -> None:
@@ -235,9 +234,6 @@ class Checker:
         elif step.command == "standby detach":
             own.waits, own.may_wait = False, own.may_wait and not is_done
             other.role = "" if other.role == "standby" else other.role
-            other.is_outdated |= own.is_unrecorded  # The command may not find the other directory.
-            if own.is_unrecorded and is_told and "if it was promoted elsewhere, both will serve" in result.output:
-                own.role = ""
         elif step.command == "state export":
             _replace(self._exported, own.states, is_done=is_done, may_have_more=own.may_have_more)
         elif step.command == "backup":
@@ -256,7 +252,7 @@ class Checker:
 
     def _note_creation(self, step: Step, *, is_done: bool, is_new: bool) -> None:
         own, other = self.cells[step.cell], self.cells[OTHER[step.cell]]
-        if other.role != "standby" or (is_new and other.is_unrecorded):
+        if other.role != "standby" or (is_new and (other.is_unrecorded or own.has_left_pair)):
             own.due, other.role, other.waits = own.owed, "standby" if is_done else "", False
             if is_done and is_new:
                 own.sequences, own.overwritten, own.renumbered = {}, NOTHING, NOTHING

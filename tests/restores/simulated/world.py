@@ -109,12 +109,16 @@ class SimulatedWorld:
                 self._decide(self.cells[OTHER[cell.name]], fresh=step.has("--fresh"), imports=True)
             self.say(decisions.create(sites, pair, waits=step.has("--wait")))
         elif verb == "promote":
+            self._records(cell).require_current(cell.kept, "promoting", "")
             self.say(decisions.promote(sites, accepts_loss=step.has("--accept-loss")))
         elif verb == "detach":
-            if not self._records(cell).own:  # The command finds the other directory only through this record.
+            if not (own := self._records(cell).own):  # The command finds the other directory only through this record.
                 sites = copy.copy(sites)
                 sites.names = cell.name, ""
-            self.say(decisions.detach(sites, *decisions.check_detach(sites, force=step.has("--force"))))
+            pair, doubt = decisions.check_detach(sites, force=step.has("--force"))
+            if own and own.history == pair.history:
+                self._records(cell).require_current(cell.kept, "detaching", "")
+            self.say(decisions.detach(sites, pair, doubt))
         elif (pair := decisions.recorded(sites)).phase not in ("detaching", "detached"):
             cell.follower = pair
 
