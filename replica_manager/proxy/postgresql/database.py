@@ -195,13 +195,19 @@ class _Connection:
                     reply, output = await self._client.run(step, self._steps.query)
                 self._steps.finish(step, reply)
                 await self._write(output, is_ready=step.is_final and reply.status != requests.UNSYNCED)
-                await self._pass_on_abort()
+                await self._pass_on_abort(reply)
 
-    async def _pass_on_abort(self) -> None:
+    async def _pass_on_abort(self, reply: requests.Reply) -> None:
         """The replicas learn of a timeout or a deadlock with the next step. Others may be waiting for its locks."""
         own = self._session.transaction
-        if own.status == requests.ABORTED and own.may_be_member and own.transcript.for_round():
+        if own.status != requests.ABORTED or reply.digest:
+            return
+        keeps_turn = own.has_turn and own.has_locks and own.transcript.writes
+        if keeps_turn or (own.may_be_member and own.transcript.for_round()):
+            was_over = own.is_over
             await self._session.run(next(Steps().feed(ToServer.QUERY, b"\0")))
+            if own.is_over and not was_over:  # The client has not seen this error, so its ROLLBACK TO gets 40001.
+                own.known.lose()
 
     async def _copy(self, step: Step) -> None:
         """Read the data of COPY FROM STDIN. In the extended protocol, the Sync after it is a step of its own."""

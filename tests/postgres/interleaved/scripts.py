@@ -58,6 +58,9 @@ _IDLERS = {
         A risks: {rows} | A: ROLLBACK""",
     "moving_on": """A: BEGIN | A: {rows} | B: SELECT bump(1) | A pauses: SELECT | A pauses: SELECT | A pauses: SELECT
         A: {rows} | A: SELECT bump(1) | A: COMMIT""",
+    "timeout_after_lock": """A: BEGIN | A: SAVEPOINT s | A: {rows} FOR UPDATE
+        A: SET LOCAL statement_timeout = 200; SELECT pg_sleep(60) | B: {rows} FOR UPDATE | A: ROLLBACK TO s
+        A: COMMIT""",
     "vacuum": "A: BEGIN | A: SELECT bump(1) | B: VACUUM parents | A: SELECT bump(1) | A: COMMIT",
     "giving_way": """A: BEGIN | A: {child} | C: BEGIN | C: {child} | C: {rows} | A: {child}
         B: BEGIN; LOCK scraps; SELECT bump(2); COMMIT | A: {child} | A: COMMIT | C risks: COMMIT""",

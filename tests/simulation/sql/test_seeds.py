@@ -49,6 +49,16 @@ def test_a_round_whose_commit_must_wait_causes_no_conflict():
     run_seed(3221, topics=["cancellations", "row locks", "cursors", "advisory locks", "table locks", "cursors"])
 
 
+def test_a_cancellation_releases_the_locks_since_the_last_savepoint():
+    run_seed(4679, topics=["migrations", "the turn", "savepoints", "truncation", "cancellations", "row locks"])
+
+
+def test_a_conflict_after_a_timeout_reaches_the_client():
+    run_seed(
+        11175, topics=["migrations", "payloads", "cursors", "savepoints", "row locks", "cancellations", "timeouts"]
+    )
+
+
 @pytest.mark.slow
 def test_a_seed_repeats_exactly():
     first, second = [], []
