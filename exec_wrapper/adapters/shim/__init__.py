@@ -103,6 +103,7 @@ class SqlFields(ctypes.Structure):
         ("has_locked", c_uint8),
         ("is_irreversible", c_uint8),
         ("has_moved_cursors", c_uint8),
+        ("command_uses", c_uint8),
     )
 
     def begin_transaction(self) -> None:

@@ -27,7 +27,8 @@ from exec_wrapper.protocol.operator_requests import (
     decode_operator_request,
 )
 from exec_wrapper.protocol.sql import extras, requests
-from exec_wrapper.protocol.sql.requests import HOLD, Reply, Request
+from exec_wrapper.protocol.sql.owners import lost_subjects, with_terms
+from exec_wrapper.protocol.sql.requests import HOLD, NO_TERMS, Reply, Request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import CONFLICT, SqlError
 from exec_wrapper.protocol.wire import UNVOTED_PREFIX
@@ -154,9 +155,20 @@ class SqlAdapter:
             self._upkeep.discard()
 
     def _answer(self, request: Request, context: RequestContext, is_alone: bool, detach: Detach = None) -> Reply:
-        store, action = self._store, request.action
-        if action == requests.CANCEL:
+        if request.action == requests.CANCEL:
             self._engine.cancel(request.attempt)
+            return Reply()
+        owners = self._store.staging.owners  # They may change while a detached read runs.
+        if request.terms != NO_TERMS:
+            if lost := lost_subjects(request, owners):
+                return Reply(requests.NOT_OWNER, facts={"subjects": lost})
+            request = request._replace(terms=NO_TERMS)  # The engine must recognize a request that is repeated.
+        reply = self._carry_out(request, context, is_alone, detach)
+        return with_terms(request, reply, owners, self._store.hand_over) if "uses" in reply.facts else reply
+
+    def _carry_out(self, request: Request, context: RequestContext, is_alone: bool, detach: Detach) -> Reply:
+        store, action = self._store, request.action
+        if action == requests.CHECK_TERMS:
             return Reply()
         if action == extras.LOOK_UP:  # It has been ordered, so its reply is voted on (T14).
             return Reply()
@@ -175,6 +187,8 @@ class SqlAdapter:
                 self._settle()
             if action in (requests.ROUND, requests.ORDERED_ROUND):
                 return self._engine.run_round(request, is_alone, context.timestamp_us)
+            if action == requests.CLAIM:
+                return Reply(facts={"uses": list(request.tail)})
             if action == requests.PIN:
                 return self._engine.set_pins(request, context.timestamp_us)
             result = self._engine.run(request, is_alone, context.timestamp_us, detach)

@@ -26,6 +26,7 @@ from exec_wrapper.adapters.sql.definitions import FIRST_OID, Rows
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import NEXT_OID, STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_staging import Staging
+from exec_wrapper.protocol.sql.owners import SUBJECTS
 from exec_wrapper.protocol.sql.statements import WORD
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.connection import Connection
@@ -126,7 +127,12 @@ class Schema:
 
     def publish_revision(self) -> None:
         """Tell it to the shim, for the connections of a management command."""
-        self._page.revision = self._staging.revision
+        self._page.revision, self._page.command_uses = self._staging.revision, 0
+
+    def take_uses(self) -> List[int]:
+        """Return those of `SUBJECTS` that a management command has used."""
+        bits, self._page.command_uses = self._page.command_uses, 0
+        return [one for one in SUBJECTS if bits >> one & 1]
 
     def save_next_oid(self) -> None:
         """Copy the shim's counter of object ids to the sequence that replicates it."""

@@ -4,11 +4,12 @@ A part has a key and a start. A transcript has a key of its own, and its parts s
 update has the key `HOLD`: part 0 identifies the update, and its content follows in parts 1, 2 and so on.
 """
 
-from typing import Iterator, List, Optional
+from typing import Iterator, List, Optional, Sequence
 
 from exec_wrapper.adapters.sql.postgresql_row_capture import SqlRowCapture
 from exec_wrapper.adapters.sql.postgresql_session import STAGED, SqlSession
 from exec_wrapper.adapters.sql.postgresql_window import Window
+from exec_wrapper.protocol.sql.owners import OWNER_KEYS, Owner
 from exec_wrapper.protocol.sql.requests import HOLD, PART_BYTES, REVISION_KEY, WINDOW, unpack_part
 from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
@@ -34,6 +35,7 @@ class Staging:
         self.hold = b""
         """Identifies the update that is being staged, on every replica."""
         self._revision: Optional[int] = None
+        self._owners: Optional[Sequence[Owner]] = None
 
     @property
     def revision(self) -> int:
@@ -42,10 +44,29 @@ class Staging:
             revision = self._revision = max(self.starts(REVISION_KEY), default=1)
         return revision
 
+    @property
+    def owners(self) -> Sequence[Owner]:
+        """By subject. Each is a part that is never abandoned, and whose start is its term."""
+        if (owners := self._owners) is None:
+            select = "SELECT key, start, data FROM spare_capture.staged WHERE key IN (%s, %s)"
+            with self._connection.errors():
+                rows = self._session.query(select, [key.hex() for key in OWNER_KEYS])
+            found = {key: Owner(term, bytes.fromhex(proxy)) for key, term, proxy in rows}
+            owners = self._owners = [found.get(key.hex(), Owner()) for key in OWNER_KEYS]
+        return owners
+
+    def plan_owner(self, subject: int, proxy: bytes) -> Change:
+        """Return the change that begins the next term of a subject."""
+        old = self.owners[subject]
+        gone, new = (
+            _row(OWNER_KEYS[subject], one.term, one.proxy.hex().encode(), NEVER_ABANDONED_US)
+            for one in (old, Owner(old.term + 1, proxy))
+        )
+        return self._change([gone] if old.term else [], [new])
+
     def plan_addition(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> Change:
         """Return the change that adds a part. It is empty if the part is there."""
-        row = b"(%s,%d,%d,%s)" % (key.hex().encode(), start, timestamp_us // 1_000_000, text)
-        return self._change([], [] if self._read_part(key, start) else [row])
+        return self._change([], [] if self._read_part(key, start) else [_row(key, start, text, timestamp_us)])
 
     def plan_removal(self, key: bytes, timestamp_us: int) -> Change:
         """Return a change that removes as many parts of `key`, and abandoned ones, as fit into one update."""
@@ -82,9 +103,9 @@ class Staging:
         return read_fields(unpack_part(self._read_part(HOLD, start)) for start in self.starts(HOLD)[1:])
 
     def read_hold(self) -> None:
-        """Bring `hold`, `revision` and `window` up to date after the table has changed."""
+        """Bring `hold`, `revision`, `owners` and `window` up to date after the table has changed."""
         self.window.forget()
-        self.hold, self._revision = self._read_part(HOLD, 0), None
+        self.hold, self._revision, self._owners = self._read_part(HOLD, 0), None, None
 
     def progress(self) -> str:
         """Return a text that changes with each part of the update, so that others can tell that it is not abandoned."""
@@ -106,3 +127,7 @@ class Staging:
     @property
     def _session(self) -> SqlSession:
         return self._connection.session
+
+
+def _row(key: bytes, start: int, text: bytes, timestamp_us: int) -> bytes:
+    return b"(%s,%d,%d,%s)" % (key.hex().encode(), start, timestamp_us // 1_000_000, text)

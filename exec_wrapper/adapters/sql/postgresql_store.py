@@ -30,6 +30,7 @@ from typing import (
     List,
     Mapping,
     Optional,
+    Sequence,
     Set,
     Tuple,
 )
@@ -47,7 +48,8 @@ from exec_wrapper.adapters.sql.postgresql_staging import NEVER_ABANDONED_US, Sta
 from exec_wrapper.adapters.sql.postgresql_window import Part
 from exec_wrapper.adapters.sql.server import read_secret
 from exec_wrapper.adapters.sql.unvoted import Unvoted
-from exec_wrapper.protocol.sql.requests import HOLD, NO_PIN, PART_BYTES, REVISION, REVISION_KEY
+from exec_wrapper.protocol.sql.owners import Owner
+from exec_wrapper.protocol.sql.requests import HOLD, NO_PIN, NO_PROXY, PART_BYTES, REVISION, REVISION_KEY
 from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
@@ -132,7 +134,10 @@ class SqlStore(BaseStore[SqlSession]):
     def capture(self) -> Change:
         """See `Store`."""
         if self._prepared is None and self.ahead is None:
+            used = self.schema.take_uses()
             self.prepare()
+            if used and self.is_prepared:
+                self.hand_over(used, NO_PROXY)
         change, self._prepared = self._prepared, None
         if change is None:
             raise UnsupportedChange("only a client of the front can change more than %d MiB" % (PART_BYTES >> 20))
@@ -397,6 +402,16 @@ class SqlStore(BaseStore[SqlSession]):
     def stage(self, key: bytes, start: int, text: bytes, timestamp_us: int) -> None:
         """Prepare the change that adds a part, unless it is there."""
         self._change_staged(self.staging.plan_addition(key, start, text, timestamp_us))
+
+    def hand_over(self, subjects: List[int], proxy: bytes) -> Sequence[Owner]:
+        """Make a proxy the owner of these subjects, together with any prepared change. Return all owners."""
+        for subject in subjects:
+            if self.staging.owners[subject].proxy != proxy:
+                change, own = self._prepared or Change(b"", b""), self.staging.plan_owner(subject, proxy)
+                self.staging.apply(own)
+                undo = None if change.undo is None else change.undo + (own.undo or b"")
+                self._prepared = Change(change.update + own.update, undo)
+        return self.staging.owners
 
     def raise_revision(self) -> None:
         """Between transactions, prepare the change to the latest revision. The window's records have older digests."""

@@ -5,14 +5,16 @@ from typing import Dict, Iterable, Iterator, List, Set, Tuple
 
 from exec_wrapper.protocol.sql import extras
 from exec_wrapper.protocol.sql.kinds import ToClient
+from exec_wrapper.protocol.sql.owners import CHANNELS, LOCKS
 from exec_wrapper.protocol.sql.requests import PAGE_BYTES
 from exec_wrapper.protocol.sql.statements import shape, split
+from exec_wrapper.protocol.sql.tables import ACCESS_SHARE, mode_of
 from exec_wrapper.protocol.sql.wire import message
 
 REPORT = b"!"
 """Starts a notice of `preload/notifications.c` or `preload/activity.c`. No statement can raise one."""
 PLAN_COLUMN = b"\0\1QUERY PLAN\0"
-_COMMITTED, _SIGNAL, _TABLE_LOCK, _AWAITED_TABLE = b"C", b"K", b"T", b"L"
+_COMMITTED, _SIGNAL, _TABLE_LOCK, _AWAITED_TABLE, _LOCK_COMMAND = b"C", b"K", b"T", b"L", b"O"
 WRITTEN, OPEN_CURSOR, SUBTRANSACTION = b"!W", b"!P", b"%"
 """Start the notices of `preload/digests.c`, the name of a cursor, and those for `TransactionLocks`."""
 
@@ -26,6 +28,7 @@ class Reports:
         self.plans: Dict[bytes, bytes] = {}
         self.committed: List[bytes] = []
         self.signals: Set[bytes] = set()
+        self.uses: Set[int] = set()
         self.tables: Set[str] = set()
         self.awaited_table = ""
         """The table locks that it has taken as a read, and the one at which it has stopped."""
@@ -34,10 +37,16 @@ class Reports:
     def add(self, notice: bytes) -> None:
         """Take a notice that starts with `REPORT`."""
         kind, body = notice[1:2], notice[2:]
+        if kind in (ToClient.NOTIFICATION, extras.LISTEN):
+            self.uses.add(CHANNELS)
         if kind == _SIGNAL:
             self.signals.add(message(extras.SIGNAL, body))
         elif kind == _TABLE_LOCK:
-            self.tables.add(body.decode())
+            self.tables.add(lock := body.decode())
+            if mode_of(lock) > ACCESS_SHARE:
+                self.uses.add(LOCKS)
+        elif kind == _LOCK_COMMAND:
+            self.uses.add(LOCKS)
         elif kind == _AWAITED_TABLE:
             self.awaited_table = body.decode()
         elif kind == ToClient.NOTIFICATION:

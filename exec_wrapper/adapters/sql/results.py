@@ -9,7 +9,7 @@ from typing import Any, Dict, FrozenSet, Iterator, List, Optional, Set
 
 from exec_wrapper.adapters.sql import reports, row_order
 from exec_wrapper.adapters.sql.limits import Limits
-from exec_wrapper.protocol.sql import extras, requests, wire
+from exec_wrapper.protocol.sql import extras, owners, requests, wire
 from exec_wrapper.protocol.sql.kinds import Field, ToClient
 from exec_wrapper.protocol.sql.requests import Reply
 from exec_wrapper.protocol.sql.spool import Spool
@@ -97,6 +97,8 @@ class Result:
     def add_extras(self) -> Dict[bytes, bytes]:
         """End the output with the step's `reports`, for a proxy that knows them. Return the plans."""
         found = self.reports
+        if found.uses and self.revision > 1:
+            self.facts["uses"] = sorted(found.uses)
         if found.committed or found.signals or found.plans:
             self.facts["extras"] = self.may_depend_on_order = True
             for one in chain(found.committed, sorted(found.signals)):
@@ -209,6 +211,8 @@ class Result:
             if not self._is_in_round:
                 raise Repeat(requests.LOCKED)
             return
+        if "unlock" not in call:
+            self.reports.uses.add(owners.LOCKS)
         if "xact" in call and self.revision > 1:
             self.locks.add(call.partition(" ")[2])
         if call not in self._lock_calls or "xact" not in call:

@@ -95,7 +95,7 @@ class Writers:
             return Reply(requests.STALE, facts={"lost": sorted(key.hex() for key in self._lost)})
         is_ordered, replies = request.action == requests.ORDERED_ROUND, self._run_all(steps)
         assert is_ordered or not any(one.may_commit for one in steps), "C2: only an ordered round commits"
-        reply = Reply(requests.EXECUTED_ROUND, rounds.join_replies(replies))
+        reply = rounds.round_reply(replies)
         done = [(step, replies[at]) for at, step in enumerate(steps) if replies[at].status in rounds.EXECUTED]
         if is_ordered:
             self._save(request, done, reply, any("holders" in one.facts for one in replies), timestamp_us)

@@ -33,6 +33,9 @@ FINISH_UPGRADE = "finish-upgrade"
 """The built-in management command that gives a state the latest revision."""
 NO_PIN, LATEST = bytes(8), bytes(7) + b"\1"
 """In place of a pin: the read has only one request; each step reads the latest state."""
+NO_PROXY = bytes(8)
+"""Stands for a management command, and for a proxy that does not name itself."""
+NO_TERMS: Tuple[int, ...] = 0, 0
 NEVER = 2**64 - 1
 """An offset that no transcript reaches."""
 EXCLUSIVE, BESIDE_READERS, IN_ROUND = range(3)
@@ -67,6 +70,8 @@ ROUND, ORDERED_ROUND = b"o", b"O"
 """Execute steps of several transactions; see `rounds`."""
 PIN = b"P"
 """Make `Request.pin` name the present state, and drop all other pins that the tail does not list."""
+CLAIM, CHECK_TERMS = b"C", b"T"
+"""Make the proxy the owner of the subjects in the tail; only check `Request.terms`. See `owners`."""
 STAGE, UNSTAGE, CANCEL, VERIFIER = b"s", b"u", b"x", b"v"
 
 # The status of a reply is that of ReadyForQuery, or one of the others.
@@ -81,6 +86,8 @@ EXECUTED_ROUND = b"o"
 """The output has a reply for each step."""
 STALE, UNDONE = b"s", b"u"
 """A whole round had no effect: its transactions are lost; one of its steps could not be undone by itself."""
+NOT_OWNER = b"n"
+"""The request had no effect, because one of its terms has ended."""
 FAILED = b"f"
 """The step had no effect. The output is an ErrorResponse."""
 
@@ -90,8 +97,9 @@ _REPLY = struct.Struct(">c16sI")
 _SHARING = struct.Struct(">B8sQ")
 _VERSION, _SHARING_VERSION = b"\1", b"\2"
 """Images of release 0.3.0 know only the first, which lacks the fields of `_SHARING`."""
-_CURSOR_VERSION, _CURSOR = b"\3", struct.Struct(_SHARING.format + "I")
-_VERSION_BYTES = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _CURSOR_VERSION: 1 + _CURSOR.size}
+_OWNER_VERSION, _OWNER = b"\4", struct.Struct(_SHARING.format + "I8sQQ")
+"""For a state of revision 2."""
+_VERSION_BYTES = {_VERSION: 1, _SHARING_VERSION: 1 + _SHARING.size, _OWNER_VERSION: 1 + _OWNER.size}
 _encode_facts = json.JSONEncoder(sort_keys=True, check_circular=False).encode
 _decode_facts = json.JSONDecoder().raw_decode
 
@@ -158,17 +166,22 @@ class Request(NamedTuple):
     """The steps from this offset on were executed while the window had the pin."""
     commits: int = 0
     """The fact `commits` of the step that has opened a cursor. Unless it is 0, another state gives 40001."""
+    proxy: bytes = NO_PROXY
+    """Names the sender's process."""
+    terms: Tuple[int, ...] = NO_TERMS
+    """For each of `owners.SUBJECTS`: the term on which sessions of the proxy rely, or 0."""
 
     @property
     def must_be_ordered(self) -> bool:
         """Whether the request cannot run in a lane."""
-        return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN)
+        return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN, CLAIM)
 
     def encode(self, secret: bytes) -> bytes:
         """Return the payload, authenticated with the proxy's key."""
-        version = _SHARING_VERSION + _SHARING.pack(*self[-4:-1]) if self.sharing else _VERSION
-        if self.commits:
-            version = _CURSOR_VERSION + _CURSOR.pack(*self[-4:])
+        if self.commits or self.proxy != NO_PROXY:
+            version = _OWNER_VERSION + _OWNER.pack(*self[-6:-1], *self.terms)
+        else:
+            version = _SHARING_VERSION + _SHARING.pack(*self[-6:-3]) if self.sharing else _VERSION
         body = version + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
         head = b"%sHTTP/1.1\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (prefix, len(body) + DIGEST_BYTES)
@@ -185,9 +198,11 @@ def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]
         return None
     *fields, session_bytes = _REQUEST.unpack_from(body, version_bytes)
     end = version_bytes + _REQUEST.size + session_bytes
-    sharing = _SHARING.unpack_from(body, 1) if version_bytes > 1 else (EXCLUSIVE, NO_PIN, NEVER)
-    commits = _CURSOR.unpack_from(body, 1)[-1] if body[:1] == _CURSOR_VERSION else 0
-    return Request._make([*fields, body[end - session_bytes : end], body[end:], *sharing, commits])
+    fields += body[end - session_bytes : end], body[end:]
+    if body[:1] == _OWNER_VERSION:
+        added = _OWNER.unpack_from(body, 1)
+        return Request._make([*fields, *added[:-2], added[-2:]])
+    return Request(*fields, *(_SHARING.unpack_from(body, 1) if version_bytes > 1 else ()))
 
 
 def prologue(step: bytes) -> bytes:
@@ -210,6 +225,9 @@ class Reply(NamedTuple):
     inspected   for each `INSPECT`: the parameter types in hexadecimal, and the signature
     locks       the calls of advisory lock functions
     xact_locks  if some may have been released: the advisory locks that the transaction still has
+    uses        those of `owners.SUBJECTS` that the step or the round has used
+    terms       with `uses`: the proxy's term for each subject, or 0 if it is not the owner
+    subjects    with `NOT_OWNER`: those whose terms have ended
     is_strict   the transaction's isolation level is above READ COMMITTED
     is_stateful the step has changed its session
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE

@@ -77,6 +77,12 @@ def split_round(request: Request) -> Tuple[bytes, List[RoundStep]]:
     return request.tail[: request.staged_bytes], list(read_steps(request.tail[request.staged_bytes :]))
 
 
+def round_reply(replies: Sequence[Reply]) -> Reply:
+    """Return the reply to a round that was executed."""
+    uses = {subject for one in replies for subject in one.facts.get("uses", ())}
+    return Reply(requests.EXECUTED_ROUND, join_replies(replies), facts={"uses": sorted(uses)} if uses else {})
+
+
 def join_replies(replies: Iterable[Reply]) -> bytes:
     """Return the output of a round."""
     return b"".join(len(body).to_bytes(4, "big") + body for body in map(Reply.pack, replies))

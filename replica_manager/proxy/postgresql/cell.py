@@ -1,18 +1,21 @@
 """Sends the proxy's requests to the cell, including those that take several parts or pages."""
 
 import asyncio
+import os
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
 from exec_wrapper.protocol.sql import extras, requests
-from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, Reply, Request
+from exec_wrapper.protocol.sql.owners import CHANNELS, LOCKS
+from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, NO_TERMS, Reply, Request
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.client_pool import ClientPool
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
+from replica_manager.proxy.postgresql.ownership import Ownership
 from replica_manager.proxy.postgresql.payloads import Signer
 
 _ATTEMPTS_MAX = 3
@@ -43,6 +46,9 @@ class Cell:
     def __init__(self, port: IntakePort, secret: bytes, limits: Limits = DEFAULT_LIMITS) -> None:
         self.limits = limits
         self._pool, self._signer = ClientPool(port), Signer(secret)
+        self.ownership, self._name = Ownership(), os.urandom(8)
+        self._has_owners = self._is_watching = False
+        """A state has owners from revision 2 on. Until a reply has shown that, requests suit an older image."""
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
@@ -106,7 +112,52 @@ class Cell:
         return data.partition(b"\r\n\r\n")[2] if data.startswith(extras.FOUND) else b""
 
     async def ask(self, request: Request, *, may_commit: bool = False) -> Reply:
-        """Send one request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
+        """Send one request, and become the owner of the locks or the channels if it uses them (C12)."""
+        if request.action == requests.VERIFIER:
+            reply = await self._send(request, may_commit=False)
+            if reply.output or "revision" in reply.facts:  # The reply for an unknown role shows no revision.
+                self._has_owners = reply.facts.get("revision", 1) > 1 or self.ownership.terms != NO_TERMS
+            return reply
+        while True:
+            if may_commit:
+                self.ownership.check_commit()
+            if self._has_owners:
+                request = Request._make((*request[:-2], self._name, self.ownership.terms))
+            reply = await self._send(request, may_commit=may_commit)
+            if reply.status == requests.NOT_OWNER:
+                for subject in reply.facts["subjects"]:
+                    self.ownership.lose(subject, request.terms[subject])
+                continue
+            if "uses" not in reply.facts:
+                return reply
+            self._has_owners = True
+            missing = [one for one in reply.facts["uses"] if not reply.facts["terms"][one]]
+            if not missing or may_commit:
+                return reply
+            claimed = await self.ask(Request(requests.CLAIM, tail=bytes(missing)))
+            if claimed.status == requests.BUSY:
+                return claimed
+            if LOCKS not in missing:  # Otherwise the former owner may have changed what the step has read.
+                reply.facts["terms"][CHANNELS] = claimed.facts["terms"][CHANNELS]
+                return reply
+
+    def watch_terms(self) -> None:
+        """Check the terms for as long as sessions rely on them, so that even idle ones learn of a new owner."""
+
+        async def check() -> None:
+            try:
+                if self.ownership.terms != NO_TERMS:
+                    await self.ask(Request(requests.CHECK_TERMS))
+            finally:
+                self._is_watching = False
+                self.watch_terms()
+
+        if not self._is_watching and self.ownership.terms != NO_TERMS:
+            self._is_watching = True
+            self._loop.call_later(self.limits.owner_check_s, lambda: self.in_background(check()))
+
+    async def _send(self, request: Request, *, may_commit: bool) -> Reply:
+        """A request is repeated if it has certainly had no effect, or if a second effect does no harm."""
         payload, local_name = self._signer.encode(request)
         for attempt in range(_ATTEMPTS_MAX):
             outcome, data = await self._pool.send(payload)

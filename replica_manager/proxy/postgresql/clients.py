@@ -15,7 +15,8 @@ from itertools import chain
 
 from exec_wrapper.protocol.sql import extras
 from exec_wrapper.protocol.sql.kinds import ToClient
-from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK
+from exec_wrapper.protocol.sql.owners import CHANNELS, LOCKS
+from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply
 from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import SqlError, message, read_messages
 from replica_manager.proxy.postgresql import unvoted
@@ -58,7 +59,7 @@ class Client:
         self._started_s = self._changed_s = time.time()
         self._transaction_s = self._query_s = 0.0
         self._query = self._notice = b""
-        self._is_idle = False
+        self._is_idle = self._is_dependent = False
         self._inbox, self._closed = Inbox(), asyncio.Event()
         self._serving = asyncio.current_task()
         self._delivery: asyncio.Task[None] | None = None
@@ -68,6 +69,7 @@ class Client:
     def close(self) -> None:
         """The session has ended."""
         del self._clients[self._process_id]
+        self._cell.ownership.forget(self)
         self._closed.set()
         self._inbox.clear()
         if self._delivery is not None:
@@ -95,13 +97,16 @@ class Client:
         except UnknownOutcome:
             for other in self._clients.values():
                 if other._inbox.channels and other is not self:
-                    other._end(_MAY_HAVE_MISSED())
+                    other.end(_MAY_HAVE_MISSED())
             raise
         if "setup" in reply.facts:
             found = filter(None, (_SETTING.fullmatch(one) for one in reply.facts["setup"] if isinstance(one, str)))
             self._settings = self._login_settings | {one[1]: re.sub(r"(['\\])\1", r"\1", one[2]) for one in found}
-        if "extras" in reply.facts:
-            output = await self._complete(self._publish(output))
+        rest = self._publish(output) if "extras" in reply.facts else None
+        if self._is_dependent or "uses" in reply.facts:
+            self._note_dependence(reply)
+        if rest is not None:
+            output = await self._complete(rest)
         if "setup" in reply.facts or "is_stateful" in reply.facts or self._reported is not self._committed:
             output = self._follow_reports(output, is_saved="setup" in reply.facts)
         if self._notice:
@@ -129,6 +134,23 @@ class Client:
         self._reported = self._committed if reported == self._committed else reported
         self.steps.syntax = syntax_of(reported)
 
+    def _note_dependence(self, reply: Reply) -> None:
+        """The proxy does not know the table locks of a writer, so any lock counts until its transaction ends."""
+        ownership, own = self._cell.ownership, self._session.transaction
+        may_hold = (own.status != IDLE and not own.is_over) or self._process_id in own.shared.locks.all_holders()
+        self._is_dependent = may_hold or bool(self._inbox.channels)
+        for subject, depends in ((LOCKS, may_hold), (CHANNELS, bool(self._inbox.channels))):
+            if not depends:
+                ownership.discard(self, subject)
+            elif subject in reply.facts.get("uses", ()) and (term := reply.facts["terms"][subject]):
+                ownership.add(self, subject, term)
+        self._cell.watch_terms()
+
+    @property
+    def is_committing(self) -> bool:
+        """See `Dependent`."""
+        return self._session.is_committing
+
     async def _complete(self, output: Spool) -> Iterable[bytes]:
         """Fetch the plans and send the signals that the output names."""
         completed, ends_itself = Spool(), False
@@ -142,11 +164,11 @@ class Client:
             raise _TERMINATED()
         return completed.pages()
 
-    def _end(self, error: SqlError) -> None:
+    def end(self, error: SqlError) -> None:
         """A session that is committing, or that ends itself, ends when it has answered."""
         self._fatal = self._fatal or error
         self._inbox.clear()
-        if asyncio.current_task() is not self._serving:
+        if asyncio.current_task() is not self._serving or self._session.is_running:
             self._session.end(error)
 
     # ── notifications ──
@@ -177,14 +199,14 @@ class Client:
                     listener._inbox.add(self._process_id, notifications)
                     listener._maybe_deliver()
                 except SqlError as error:
-                    listener._end(error)
+                    listener.end(error)
         return rest
 
     def _take(self) -> bytes:
         try:
             return self._inbox.take(self._settings["client_encoding"])
         except SqlError as error:
-            self._end(error)
+            self.end(error)
             return b""
 
     def _maybe_deliver(self) -> None:
@@ -244,7 +266,7 @@ class Client:
         if not terminates:
             target._session.cancel()
             return b""
-        target._end(_TERMINATED())
+        target.end(_TERMINATED())
         warning = b""
         while wait_ms and target is not self and not target._closed.is_set():  # The replicas have returned true.
             try:
@@ -252,7 +274,7 @@ class Client:
             except TimeoutError:
                 text = f"backend with PID {process_id} did not terminate within {wait_ms} milliseconds"
                 warning = SqlError("01000", text).encode("WARNING")
-                target._end(_TERMINATED())
+                target.end(_TERMINATED())
         return warning
 
 

@@ -27,6 +27,8 @@ class Limits:
     """The hold of another proxy's large commit counts as abandoned when it has made no progress for this long."""
     poll_s: float = 0.2
     """How often a request is repeated while such a hold exists."""
+    owner_check_s: float = 1.0
+    """How often a proxy with locks or listeners asks whether it is still their owner."""
 
     # ── transcripts ──
     step_bytes: int = 1024 * 1024

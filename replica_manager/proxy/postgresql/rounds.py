@@ -256,6 +256,8 @@ class Rounds:
             self._record_refusal(cause, requests.unpack_reply(bytes.fromhex(reply.facts["reply"])))
         else:
             for entry, step, own in zip(chosen, steps, rounds.read_replies(reply.output), strict=True):
+                if "uses" in own.facts:
+                    own.facts["terms"] = reply.facts["terms"]
                 self._record(entry, step, own)
                 if is_quick and own.status == requests.IN_BLOCK:
                     self._quick.add(entry.work)

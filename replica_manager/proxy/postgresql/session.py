@@ -84,7 +84,13 @@ class Session:
         return self._state.temporary_schema
 
     @property
-    def _is_committing(self) -> bool:
+    def is_running(self) -> bool:
+        """Whether a step is being executed."""
+        return self._interruptible is not None
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether the cell has a request that may commit."""
         return self._route is not None and self._route.is_committing
 
     @asynccontextmanager
@@ -107,7 +113,7 @@ class Session:
 
     def close(self) -> None:
         """Release everything."""
-        if self._is_committing:  # A replay could follow the commit.
+        if self.is_committing:  # A replay could follow the commit.
             self.transaction.transcript.forget_answered()
         self.transaction.known.forget_session()
         self._end_transaction()
@@ -116,7 +122,7 @@ class Session:
 
     def cancel(self, error: SqlError | None = None) -> None:
         """Cancel the running step, unless it may commit."""
-        if self._route is not None and self._is_committing:
+        if self._route is not None and self.is_committing:
             self._route.forbid_retry(error or CANCELED())
         elif self._interruptible is None:
             self.is_copy_canceled = self.status == requests.COPYING
@@ -127,7 +133,7 @@ class Session:
 
     def _end(self, error: SqlError) -> None:
         """A step that may commit must get its answer, so the replicas limit its time."""
-        if self._is_committing:
+        if self.is_committing:
             self.cancel(error)
         elif self._serving is not None and self._fatal is None:
             self._fatal = error

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from exec_wrapper.protocol.sql import requests, rounds, wire
+from exec_wrapper.protocol.sql import owners, requests, rounds, wire
 from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, IDLE, LATEST, NO_PIN, Reply, Request
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
@@ -64,6 +64,7 @@ class ModelCell:
         """The open transactions and the sequence, by the records since the base."""
         self._damaged: dict[bytes, bool] = {}
         """The members that a rebuild could not repeat, and whether they have lost their locks."""
+        self._owners = [owners.Owner() for _ in owners.SUBJECTS]
         self._canceled: set[bytes] = set()
         self._window_commits, self._busy_s = 0, 0.0
 
@@ -92,7 +93,21 @@ class ModelCell:
         self._loop.call_at((self._loop.time() + delay_s + self._chance.choice(self.delays_s)) // TICK_S * TICK_S, *call)
 
     def answer(self, request: Request) -> Reply:
+        if lost := owners.lost_subjects(request, self._owners):
+            return Reply(requests.NOT_OWNER, facts={"subjects": lost})
+        reply = self._carry_out(request)
+        return owners.with_terms(request, reply, self._owners, self._hand_over) if "uses" in reply.facts else reply
+
+    def _hand_over(self, subjects: list[int], proxy: bytes) -> list[owners.Owner]:
+        for subject in subjects:
+            term, former = self._owners[subject]
+            self._owners[subject] = owners.Owner(term + (former != proxy), proxy)
+        return self._owners
+
+    def _carry_out(self, request: Request) -> Reply:
         match request.action:
+            case requests.CHECK_TERMS:
+                pass
             case requests.VERIFIER:
                 revision = self.replicas.revision
                 return Reply(facts={"schemas": [], "role": min(revision, 1), "revision": max(revision, 1)})
@@ -105,6 +120,8 @@ class ModelCell:
                 self.staged.pop(request.key, None)
             case _ if HOLD in self.staged and self.staged[HOLD][0] != request.attempt:
                 return Reply(requests.BUSY, facts={"progress": str(self.staged[HOLD])})
+            case requests.CLAIM:
+                return Reply(facts={"uses": list(request.tail)})
             case requests.PIN:
                 self.events.add("stored pin")
                 pins = {request.pin: self.state} | self.pins
@@ -246,7 +263,7 @@ class ModelCell:
             if reply.status == IDLE:
                 state = members.pop(step.key).applied_to(state)
         self._keep(request, records, members, counter, state)
-        return Reply(requests.EXECUTED_ROUND, rounds.join_replies(replies))
+        return rounds.round_reply(replies)
 
     def _refuse_at_once(self, step: RoundStep, replies: list[Reply]) -> Reply | None:
         if step.may_commit and sum(one.status == IDLE for one in replies) >= self.replicas.round_commits_max:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from exec_wrapper.protocol.sql import extras, requests, tables, wire
+from exec_wrapper.protocol.sql import extras, owners, requests, tables, wire
 from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import ABORTED, IDLE, IN_BLOCK, Reply, Request, Timeouts
 from exec_wrapper.protocol.sql.wire import SqlError, message
@@ -125,11 +125,19 @@ class Transaction:
             facts["timeouts"] = Timeouts() if self.status == IDLE else self.effects.timeouts
         if request.sharing == requests.IN_ROUND and counter != place.counter:
             facts["drawn"] = drawn(counter, place.counter)
+        if place.revision > 1 and (uses := self._uses(before)):
+            facts["uses"] = uses
         hidden = self.effects.writes[len(before.writes) :], self.effects.extras[len(before.extras) :]
         if place.revision < 2:
             hidden, facts = (), {name: one for name, one in facts.items() if name not in ("xact_locks", "portals")}
         digest = hashlib.blake2b(output + repr(hidden).encode(), digest_size=requests.DIGEST_BYTES).digest()
         return Reply(self.status, output, digest, facts)
+
+    def _uses(self, before: Effects) -> list[int]:
+        locks = any("unlock" not in call for call in self._facts.get("locks", ()))
+        locks |= any(tables.mode_of(one) > tables.ACCESS_SHARE for one in self._facts.get("tables", ()))
+        locks |= any(one.is_explicit and one[0] in _TABLES for one in self.effects.locks[len(before.locks) :])
+        return [owners.LOCKS] * locks + [owners.CHANNELS] * ("extras" in self._facts)
 
     @property
     def _is_strict(self) -> bool:

@@ -50,6 +50,7 @@ static void warn_of_lost_notification(void) {
     static bool has_warned;
     if (!has_warned) RAISE(WARNING_LEVEL, WARNING_CODE, "the notifications of a management command reach no listener");
     has_warned = true;
+    note_use_by_command(CHANNELS_SUBJECT);
 }
 
 static void add_pending(char kind, const char *channel, const char *payload) {

@@ -100,8 +100,16 @@ static void release_all_advisory_locks(int event) {
     if (event == XACT_EVENT_COMMIT || event == XACT_EVENT_ABORT) release_advisory_locks(SUBXACT_EVENT_ABORT, 1);
 }
 
+/* LOCK TABLE in a writer or in a management command. A reader reports its tables instead. */
+static void note_lock_command(long statement) {
+    if (((struct lock_statement *)utility_of(statement)->statement)->mode == ACCESS_SHARE_LOCK) return;
+    note_use_by_command(LOCKS_SUBJECT);
+    if (self.lane_page && page->revision >= 2) put_message('N', "!O", 2);
+}
+
 /* spare_note_lock(must_wait) */
 static long note_advisory_lock(void *arguments) {
+    note_use_by_command(LOCKS_SUBJECT);
     if (page->sharing == IN_ROUND && page->forbids_locks) stop_step(POSTPONED);
     if (page->sharing == IN_ROUND && ((struct function_call *)arguments)->first) stop_step(LOCKED);
     uint32_t subtransaction = SERVER(uint32_t (*)(void), "GetCurrentSubTransactionId")();

@@ -13,6 +13,7 @@ enum effect {
     CHANGED_SESSION = 1, COMMITTED = 2, READ_CONTEXT = 4, MARKED_TEMPORARY = 8, DREW_VALUE = 16, SET_VALUE = 32,
     MET_NOWAIT = 64, READ_SEQUENCE = 128
 };
+enum subject { LOCKS_SUBJECT, CHANNELS_SUBJECT }; /* see protocol/sql/owners.py */
 enum { ERROR_LEVEL = 21, FEATURE_NOT_SUPPORTED = ('A' - '0') << 6 };
 
 #define SERVER(type, name) ({ \
@@ -30,6 +31,7 @@ static void define_objects(EIGHT_WORDS);
 static void mark_temporary(void);
 static void observe_client(void);
 static void share_database(void);
+static void note_lock_command(long statement);
 static void observe_table_locks(void);
 static void protect_store(void);
 static void confine_clients(void);
@@ -43,6 +45,10 @@ static long on_executor_start(EIGHT_WORDS);
 static void refuse_write(const char *what) {
     *SERVER(bool *, "XactReadOnly") = true;
     SERVER(void (*)(const char *), "PreventCommandIfReadOnly")(what);
+}
+
+static void note_use_by_command(enum subject subject) {
+    if (!self.lane_page && page->revision >= 2) page->command_uses |= 1 << subject;
 }
 
 static bool is_listed(const char *tag, const char *list) {
@@ -86,6 +92,7 @@ static long on_utility(EIGHT_WORDS) {
     page->is_irreversible |= is_listed(tag, "|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|");
     /* The server allows it in a read, whose lock the store's own vacuum would then wait for. */
     if (page->revision >= 2 && is_restricted() && is_listed(tag, "|ANALYZE|")) refuse_write(tag);
+    if (is_listed(tag, "|LOCK TABLE|")) note_lock_command(a);
     bool drops_temporary = is_listed(tag, "|DISCARD ALL|DISCARD TEMP|") && temporary_schema() >= FIRST_AGREED_OID;
     if (defines || drops_temporary || is_listed(tag, "|TRUNCATE TABLE|VACUUM|REINDEX|")) {
         if (is_restricted()) refuse_write(tag);
