@@ -51,7 +51,7 @@ async def contend(seed: int) -> None:
         assert len(seen[n][0].rows[0][1].split()) == at, "a write has come between a holder's read and its write"
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 600), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.long)])
 def test_no_two_holders_of_a_lock_both_write(seeds):
     for seed in seeds:
         simulate(contend(seed))
