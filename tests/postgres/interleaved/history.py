@@ -83,6 +83,7 @@ class History:
         for session in self._sessions:
             if session.alone.status != "IDLE":
                 self._step(session, "COMMIT")
+            session.must("SELECT pg_advisory_unlock_all()")  # A lock through the other proxy would end it (C12).
         staged = _STAGED | _STAGED_WRITERS
         episode = (lambda stage: staged[name](stage, count)) if name in staged else partial(run_script, name=name)
         stage = Stage(self._subject, self._alone, self._schema, self._random, self._log)

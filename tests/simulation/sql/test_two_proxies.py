@@ -46,7 +46,8 @@ async def contend(seed: int) -> None:
 
     await asyncio.gather(*map(work, proxies * 2))
     await work(proxies[0])
-    assert len(written := cell.state["a0"]) >= 3
+    written = cell.state["a0"]
+    assert len(written) >= 3
     for at, n in enumerate(written):
         assert len(seen[n][0].rows[0][1].split()) == at, "a write has come between a holder's read and its write"
 
