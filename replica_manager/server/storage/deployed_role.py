@@ -3,12 +3,16 @@
 The host's records may have missed the promotion, so they must also admit every state that stems from the standby.
 """
 
-from agreement.pbft.membership import Pairing
+from typing import TYPE_CHECKING
+
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.records.standby_pair import StandbyError, deployed_records, role_file
 from replica_manager.server.storage.clean_stop import LOG
 from replica_manager.system.durable_files import replace_file
+
+if TYPE_CHECKING:  # A server of the default mode must not load PBFT.
+    from agreement.pbft.membership import Pairing
 
 ORIGIN_FILE = "promoted-from"
 
@@ -29,7 +33,7 @@ def require_promoted(config: Config, server: int) -> None:
         _require_origin(config, file.read_text(errors="replace") if file.exists() else "")
 
 
-def require_source(config: Config, first: Pairing) -> None:
+def require_source(config: Config, first: "Pairing") -> None:
     """With `pbft` and `rebft`, raise `StandbyError` if the first membership contradicts the host's records."""
     _require_origin(config, first.source.start.chain.hex() if first.source else "")
 
