@@ -77,8 +77,11 @@ def answer(step: str, question: bytes) -> Any:
         if request.action != "stop":
             # With `pbft` and `rebft`, a standby's creation runs the role again after the bootstrap, without the file.
             pair = as_standby(local) if hosts_may_lie and request.action == "deploy" else None
-            is_created = pair is not None and pair.phase == "creating"
-            require_may_start(local, fresh=request.discard_state or bool(request.state_file) or is_created)
+            is_replaced = request.discard_state or bool(request.state_file)
+            if pair and pair.phase == "creating" and not is_replaced:
+                require_may_start(local, fresh=True, digest=pair.state_digest)
+            else:
+                require_may_start(local, fresh=is_replaced, digest=request.state_digest)
             require_durable_pair(local)
         workstation.find_package(request)
         hosts = {name: layout_of(survey.config, request, name) for name in survey.hosts}

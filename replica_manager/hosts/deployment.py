@@ -61,7 +61,7 @@ def deploy(
     """
     state = {"state_file": str(imported.path.resolve()), "state_digest": imported.digest} if imported else {}
     state |= {"standby": imported.standby} if imported else {}
-    require_may_start(config, fresh=discard_state or imported is not None)
+    require_may_start(config, fresh=discard_state or imported is not None, digest=imported.digest if imported else "")
     warn_of_lost_records(config, report)
     if (pair := as_standby(config)) and pair.phase == "creating" and imported is None:
         hint = f"run `spare standby create` again in the directory of {pair.primary}, or `spare standby detach`"

@@ -149,7 +149,7 @@ def start_locked(
     """Start the cell unless it is running. The caller holds the lock, so only the supervisor can interfere."""
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
-    require_may_start(config, fresh=fresh or import_file is not None)
+    require_may_start(config, fresh=fresh or import_file is not None, digest=digest)
     warn_of_lost_records(config, operator.note)
     if not operator.dry_run:
         settle(config, operator.progress())  # first, because the members of a killed restore keep running

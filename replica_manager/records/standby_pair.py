@@ -71,6 +71,8 @@ class Pair(msgspec.Struct, frozen=True):
     """Whether a planned switch has stopped the primary's writes at `last_position`."""
     may_differ: bool = False
     """Whether the primary answered at the promotion, but could not show that it has the standby's history."""
+    state_digest: str = ""
+    """The content digest of the backup from which the standby begins."""
 
     @property
     def is_chosen(self) -> bool:
@@ -143,15 +145,17 @@ class Records(NamedTuple):
             step = "promoted" if kept.is_promoted else "detached" if kept.is_chosen else "created again"
             raise StandbyError(f"the records are outdated: the standby {kept.standby} has been {step}", hint)
 
-    def require_may_start(self, *, fresh: bool, waits: bool | None = None, is_standby: bool | None = None) -> None:
+    def require_may_start(
+        self, *, fresh: bool, waits: bool | None = None, is_standby: bool | None = None, digest: str = ""
+    ) -> None:
         """Raise `StandbyError` if a start would give the cell a role that it no longer has, or break up its pair.
 
         `waits` and `is_standby` say whether the cell's state waits for a standby, and whether it began as the standby
-        in `followed`. They are None if that is unknown.
+        in `followed`. They are None if that is unknown. `digest` is that of the state which the cell must import.
         """
         own, followed = self
         if fresh:
-            if not (followed and followed.phase == "creating"):
+            if not (followed and followed.phase == "creating" and digest and digest == followed.state_digest):
                 self.require_unpaired()
         elif own and own.is_promoted:
             hint = f"make it a standby with `spare standby create` in the directory of {own.standby}"
@@ -178,6 +182,10 @@ class Records(NamedTuple):
         if followed and followed.phase == "following":
             hint = f"run `spare standby promote` or `spare standby detach` in the directory of {followed.primary} first"
             raise StandbyError(f"cell {followed.standby} is the standby of {followed.primary}", hint)
+        if followed and followed.phase == "creating" and followed.primary_id:
+            # Its next membership would certify whatever state it gets as the primary's.
+            hint = f"run `spare standby detach` or `spare standby create` in the directory of {followed.primary}"
+            raise StandbyError(f"the creation of the standby {followed.standby} has not finished", hint)
 
 
 def _progress(pair: Pair) -> tuple[str, int, bool, bool]:
@@ -334,7 +342,7 @@ def trusted_pairing(config: Config) -> "Pairing | None":
     return (handovers[-1].state.membership if handovers else first).pairing
 
 
-def require_may_start(config: Config, *, fresh: bool, notes: Sequence[str] = ()) -> None:
+def require_may_start(config: Config, *, fresh: bool, notes: Sequence[str] = (), digest: str = "") -> None:
     """See `Records.require_may_start`. On hosts, `notes` are the `standby_notes` of each server that has a state."""
     own, followed = records = records_of(config)
     pairing = trusted_pairing(config) if any(one and one.primary_id for one in (own, followed)) else None
@@ -347,7 +355,7 @@ def require_may_start(config: Config, *, fresh: bool, notes: Sequence[str] = ())
             notes = [_text_of(paths.standby_notes(one.id)) for one in config.server]
     if notes and followed and not followed.primary_id:
         is_standby = any(followed.history in one for one in (_text_of(cut_record(config)), *notes))
-    records.require_may_start(fresh=fresh, waits=waits, is_standby=is_standby)
+    records.require_may_start(fresh=fresh, waits=waits, is_standby=is_standby, digest=digest)
 
 
 def require_unpaired(config: Config) -> None:

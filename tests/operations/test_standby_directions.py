@@ -43,3 +43,16 @@ def test_an_interrupted_creation_does_not_replace_a_state_unasked(make_cell: Mak
     create = ("standby", "create", str(b.directory), "--yes")
     assert "already has a state" in a.spare(*create)[2]
     a.ok(*create, "--fresh")
+
+
+def test_only_its_creation_gives_a_standby_a_state(make_cell: MakeCell, tmp_path) -> None:
+    a, b, _ = pair(make_cell, "pbft")
+    append(a, "1")
+    a.ok("state", "export", file := str(tmp_path / "other.state"), "--no-load")
+    write_pair(replace(as_primary(a.config), phase="creating"), a.config, b.config)
+    b.down()
+    for command in (("state", "import"), ("restore",)):
+        assert "has not finished" in refusal(b, *command, file, "--fresh", "--yes")
+    a.ok("standby", "detach", "--yes", "--force")
+    b.ok("state", "import", file, "--fresh", "--yes")
+    assert b.send(encode_get(b"list"))[0].endswith(b"before the backup1")

@@ -16,7 +16,7 @@ from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.key_files import MEMBERSHIP
 from replica_manager.config.schema import Config
-from replica_manager.records.standby_pair import as_standby, clients_of
+from replica_manager.records.standby_pair import clients_of, records_of
 
 
 def create_key(directory: Path, name: str) -> bytes:
@@ -57,7 +57,7 @@ def membership_of(config: Config, keys: Mapping[str, bytes], origin: bytes = b""
 
 def _paired(config: Config, directory: Path, first: Membership) -> Membership:
     """Return the first membership of a standby, if `spare standby create` is making the cell one."""
-    if (pair := as_standby(config)) is None or pair.phase != "creating":
+    if (pair := records_of(config).followed) is None or pair.phase != "creating":
         return first
     key = ensure_key(directory, FOLLOWER)
     ensure_client_certificate(directory, config.cell.name, FOLLOWER)

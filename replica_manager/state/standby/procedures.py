@@ -328,6 +328,7 @@ class NewCells(Cells):
                 require_fit(state := file.verify(), "the primary's state", for_standby(self.standby), 0)
             head, self._backups[pair.history] = state.head, ImportedState(path, state.content_digest.hex())
             pair = replace(pair, service=head.service, position=head.point - 1, time_us=head.service_time_us)
+            pair = replace(pair, state_digest=state.content_digest.hex())
             for server, run in runs.items():
                 anchor = Progress(pair.history, pair.standby, "", *pair.base, (run,))
                 servers.call(server, NoneType, "follow_report", **asdict(anchor))

@@ -75,7 +75,7 @@ class SimulatedSites:
         self._effect()
         cell.change(note=cell.files.note._replace(link=cell.link(cell.position)))
         cell.is_checked = True
-        return replace(pair, position=cell.position)
+        return replace(pair, position=cell.position, state_digest=pair.history)
 
     def start_standby(self, pair: Pair) -> Pair:
         self._world.start(self._standby, self._primary.files.writes[: pair.position], fresh=True, source=pair.history)

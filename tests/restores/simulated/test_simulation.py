@@ -75,6 +75,15 @@ def test_a_resumed_promotion_says_only_what_it_knows(mode: str, steps: str) -> N
         simulate(0, mode, f"{first}; {steps.format(point)}; a: standby promote OTHER".split("; "))
 
 
+@pytest.mark.parametrize("mode", ["spare", "pbft"])
+@pytest.mark.parametrize("step", ["state import FILE --fresh", "restore FILE --fresh", "cell up; b: service upgrade"])
+def test_an_unfinished_standby_gets_no_other_state(mode: str, step: str) -> None:
+    first = "b: cell up; b: write; b: state export FILE; b: cell down; a: cell up; a: write"
+    last = f"b: {step}; a: cell down; a: standby promote OTHER --accept-loss"
+    for point in range(1, 16):
+        simulate(0, mode, f"{first}; a: standby create OTHER --fresh @{point}; {last}".split("; "))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(300), long(range(300, 10_000))], ids=["few", "many"])
 def test_no_sequence_breaks_a_rule(seeds: range) -> None:

@@ -164,11 +164,11 @@ class SimulatedWorld:
         if files.kind is Disks.STATE and not (self.on_hosts and cell.is_byzantine):
             began_as = (files.source, cell.cut_record[0])
             known = {"waits": files.waits, "is_standby": records.followed and records.followed.history in began_as}
-        records.require_may_start(fresh=fresh or state is not None, **known)
+        records.require_may_start(fresh=fresh or state is not None, digest=source, **known)
         if warning := records.loss_warning(cell.name, cell.kept):
             self.say(warning)
         if self._decide(cell, fresh=fresh, imports=state is not None) is not Start.RESTART:
-            if cell.is_byzantine and (pair := cell.records.followed) and pair.phase == "creating":
+            if cell.is_byzantine and (pair := records.followed) and pair.phase == "creating":
                 source = pair.history
             self._begin(cell, state, source)
         elif self.on_hosts and files.membership != cell.trusted.membership:
