@@ -209,12 +209,9 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     if standby.role == "following":
         pair = _prepare(sites, pair, primary, standby, accepts_loss)
     elif not pair.is_promoted:
-        if not (primary.is_stopped or accepts_loss):
-            message = f"cell {pair.standby} is already promoted, but {pair.primary} may have served since then"
-            raise StandbyError(message, f"{OUTDATED}, or add --accept-loss to lose the writes of that time")
-        pair = replace(pair, is_lossless=False)
+        pair = _after_both_served(pair, may_lose=primary.is_stopped or accepts_loss)
     elif primary.state == "serving" and not primary.waits:
-        pair = replace(pair, is_lossless=False)
+        pair = _after_both_served(pair, may_lose=is_repeated or accepts_loss or not pair.is_lossless)
     pair = _store(sites, choose(pair, "promoting"))
     with _after_recording("promotion"):
         cut = sites.promote_standby(replace(pair, last_position=0) if accepts_loss else pair)
@@ -238,6 +235,13 @@ def promote(sites: Sites, *, accepts_loss: bool) -> str:
     if pair.is_lossless:  # Files that were put back may have overwritten writes earlier, without leaving a trace.
         loss += f" by the promotion{unless}"
     return f"cell {pair.standby} serves, with the state of {pair.primary} up to sequence {cut}; {loss}"
+
+
+def _after_both_served(pair: Pair, *, may_lose: bool) -> Pair:
+    if not may_lose:
+        message = f"cell {pair.standby} is already promoted, but {pair.primary} may have served since then"
+        raise StandbyError(message, f"{OUTDATED}, or add --accept-loss to lose the writes of that time")
+    return replace(pair, is_lossless=False)
 
 
 def _prepare(sites: Sites, pair: Pair, primary: SeenPrimary, standby: SeenStandby, accepts_loss: bool) -> Pair:

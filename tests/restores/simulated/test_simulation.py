@@ -67,6 +67,8 @@ def test_a_mishap_breaks_no_rule(name: str) -> None:
     [
         ("pbft", "a: stop_majority; a: standby promote OTHER --accept-loss @{}"),
         ("spare", "a: standby promote OTHER @{}; b: put_back; b: cell up"),
+        ("spare", "a: standby promote OTHER @{}; a: lose_records; a: cell down; a: cell up --fresh; a: write"),
+        ("spare", "a: standby promote OTHER @{}; b: standby create OTHER --fresh; b: write; b: standby promote OTHER"),
     ],
 )
 def test_a_resumed_promotion_says_only_what_it_knows(mode: str, steps: str) -> None:
