@@ -80,9 +80,14 @@ class Checker:
     def _check_state(self, cell: str, state: Names) -> None:
         own, other = self.cells[cell], self.cells[OTHER[cell]]
         if own.role == "standby" and own.may_be_promoted:
-            own.lost = other.due - state
+            # Before this first reply, the other cell may have become a separate one, or this cell's standby.
+            own.role = ""
+            reply = self._write(OTHER[cell]) if other.has_left_pair else None
+            served_apart = reply.state if reply and reply.cell != cell else NOTHING
+            own.lost = other.due - state - served_apart
             assert own.is_loss_accepted or not own.lost, f"O1: a promotion has lost {sorted(own.lost)} unasked"
-            own.role, other.role = "", "" if own.is_loss_accepted else "former_primary"
+            if other.role != "standby" and not served_apart:
+                other.role = "" if own.is_loss_accepted else "former_primary"
         assert state or NOTHING in own.states, f"O5: cell {cell} has started empty"
         assert not own.role, f"O2: cell {cell} serves, but is a {own.role}"
         assert any(one <= state for one in own.states), f"O1: cell {cell} serves without {sorted(own.owed - state)}"
@@ -261,7 +266,8 @@ class Checker:
             other.lost = NOTHING
             _replace(other, own.states, is_done=is_done, may_have_more=True)
         if is_done:
-            other.may_be_promoted = other.is_loss_accepted = other.may_wait = False
+            other.role, other.may_be_promoted = "standby", False
+            other.is_loss_accepted = other.may_wait = False
             lacking = sorted(own.owed - self._world.on_disks(OTHER[step.cell]))
             assert not lacking, f"O2: the new standby lacks {lacking}"
         own.may_wait |= step.has("--wait")
