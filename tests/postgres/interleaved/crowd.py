@@ -18,7 +18,8 @@ from tests.simulation.sql.rules import Conditions, Judge
 from tests.simulation.sql.statements import SCHEMA
 from tests.simulation.sql.workload import Plan, Workload, draw_topics
 
-_SESSIONS = "SELECT count(*) FROM pg_stat_activity WHERE pid = ANY ('{%s}')"
+_SESSIONS = "SELECT pid FROM pg_stat_activity"
+"""It must stay below the smallest `copy_bytes_max`, because a large statement cannot read sessions."""
 
 
 class _Connection:
@@ -88,11 +89,15 @@ class Crowd:
             """The statement of a client that has left may still commit. The first connection is the listener."""
             self._is_over.set()
             await replacing
-            query = _SESSIONS % ",".join(map(str, self._process_ids[1:]))
-            while self._stage.witness.cell.ask(query).results != [[[b"0"]]]:
+            while self._open_sessions().intersection(self._process_ids[1:]):
                 await asyncio.sleep(0.05)
 
         await workload.run(end_faults)
+
+    def _open_sessions(self) -> set[int]:
+        answer = (witness := self._stage.witness.cell).ask(_SESSIONS)
+        assert not answer.error, witness.message
+        return {int(pid) for (pid,) in answer.results[0]}
 
     async def _connect(self) -> _Connection:
         client = await asyncio.to_thread(Client, self._stage.front, options=f"-c search_path={self._schema}")
