@@ -12,6 +12,7 @@ from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.tables import (
     ACCESS_SHARE,
     BY_NAME,
+    CHECK,
     SHARE,
     TableView,
     conflicting,
@@ -185,7 +186,8 @@ class Route:
             if not own.renew_step(self._step.data):
                 state.tables = shown
                 unseen = set(others).difference(shown.others)
-                if any(self._demand.lock_mode or mode_of(one) > ACCESS_SHARE for one in unseen):
+                is_unreported = duty not in (CHECK, shown.duty)  # The proxy could not hold its locks.
+                if is_unreported or any(self._demand.lock_mode or mode_of(one) > ACCESS_SHARE for one in unseen):
                     raise CONFLICT()
 
     async def _may_take_tables(self, reply: Reply) -> bool:

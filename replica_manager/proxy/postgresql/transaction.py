@@ -233,9 +233,13 @@ class Transaction:
     @property
     def can_pass_turn(self) -> bool:
         """Whether it gives the turn up as soon as it is slow."""
+        return self._is_reader and not self.keeps_turn and (self.known.has_locks or not self.is_patient)
+
+    @property
+    def _is_reader(self) -> bool:
+        """The holder of a table lock may have the turn without a pin."""
         known = self.known
-        is_reader = known.phase is Phase.ON_PIN or (known.phase is Phase.UNPLACED and known.has_table_locks)
-        return is_reader and not self.keeps_turn and (known.has_locks or not self.is_patient)
+        return known.phase is Phase.ON_PIN or (known.phase is Phase.UNPLACED and known.has_table_locks)
 
     @property
     def is_patient(self) -> bool:
@@ -291,7 +295,7 @@ class Transaction:
                 return True
         elif self._hindered_s < (limit_s := self.shared.limits.locked_idle_factor * limit_s):
             pass
-        elif self.pin and known.has_table_locks:  # The proxy keeps its locks.
+        elif self._is_reader and known.has_table_locks:  # The proxy keeps its locks.
             self.step_aside()
         elif self.awaited_lock:
             self.cancel_step(ASSUMED_DEADLOCK())

@@ -270,6 +270,7 @@ class Waiter:
         has_other_state = (
             own.pin or own.known.cursors_at is not None or (own.transcript.writes and own.transcript.has_begun)
         )
+        may_stage &= own.transcript.size <= self._limits.copy_bytes_max  # The step will need another context.
         if has_other_state or (own.transcript.needs_staging and not may_stage):
             await self._probe_apart()
             return None

@@ -53,6 +53,14 @@ def test_a_cancellation_releases_the_locks_since_the_last_savepoint():
     run_seed(4679, topics=["migrations", "the turn", "savepoints", "truncation", "cancellations", "row locks"])
 
 
+def test_the_idle_holder_of_a_table_lock_steps_aside_even_without_a_pin():
+    run_seed(2879430049)
+
+
+def test_a_large_step_reports_its_table_locks_after_a_probe():
+    run_seed(1448)
+
+
 def test_a_conflict_after_a_timeout_reaches_the_client():
     run_seed(
         11175, topics=["migrations", "payloads", "cursors", "savepoints", "row locks", "cancellations", "timeouts"]
