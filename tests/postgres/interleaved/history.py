@@ -45,6 +45,8 @@ class History:
         self._random, self._subject, self._alone, self._log = random.Random(seed), subject, alone, log
         self._schema, self._password = f"h{secrets.token_hex(4)}", secrets.token_hex(16)
         self._choose, self._value_count = self._random.choice, 0
+        self._needed_turn: dict[str, bool] = {}
+        """By session: whether its last transaction above READ COMMITTED has written or locked."""
 
     def run(self, episodes: list[str] | None = None, statement_count: int = 25) -> None:
         """Run that many statements before each of `EPISODES`; the others grow with that number. Raises `Difference`."""
@@ -139,7 +141,7 @@ class History:
             time.sleep(1.2 * subject.idle_s)  # Only then does a reader see the latest state, as in PostgreSQL.
         is_aborted = session.alone.status == "INERROR"
         session.marks = had - {"passed"} | set(marks.split())
-        if "snapshot" in session.marks and ("writes" in session.marks or "locks" in marks.split()):
+        if self._takes_turn(session, marks.split()):
             self._mark_open("lost the turn", "writes")
             self._mark_open("lost the turn", "cursor")
         protocol = self._choose(["simple", "simple", "extended"])
@@ -153,6 +155,14 @@ class History:
                 self._mark_open("overtaken", "cursor")  # A replay cannot check the rows that are still unread.
             session.marks.clear()
         return answer
+
+    def _takes_turn(self, session: Twin, marks: list[str]) -> bool:
+        """All transactions above READ COMMITTED begin with one query, so each is expected to repeat the last (C9)."""
+        if "snapshot" in marks:
+            return self._needed_turn.pop(session.name, False)
+        if needs_turn := "snapshot" in session.marks and ("writes" in session.marks or "locks" in marks):
+            self._needed_turn[session.name] = True
+        return needs_turn
 
     def _may_conflict(self, before: set[str], after: set[str]) -> bool:
         """A conflict is permitted only if another session has committed a write since this one has read (T3)."""
