@@ -470,6 +470,11 @@ class ByzantineCore:
         """The membership of the newest known epoch."""
         return self.context.agreement.membership
 
+    @property
+    def delivered_membership(self) -> Membership:
+        """The membership after the last delivered slot. A handover can make a later one known."""
+        return self.context.agreement.history.ledger.membership
+
     def handover(self, epoch: int) -> Handover | None:
         """Return the handover that has ended an epoch; None if this server knows of none."""
         return self.epochs.handovers[epoch] if epoch < len(self.epochs.handovers) else None

@@ -173,6 +173,9 @@ class Records(NamedTuple):
     def require_unpaired(self) -> None:
         """Raise `StandbyError` if the cell must not begin a new history, as in a restore, an import or an upgrade."""
         own, followed = self
+        if own and own.phase == "promoting":
+            message = f"the promotion of {own.standby}, the standby of cell {own.primary}, has not finished"
+            raise StandbyError(message, "repeat `spare standby promote`")
         if own and own.is_promoted:
             hint = "to use it as a separate cell, delete *.standby.json and *.primary.json beside its cell file"
             raise StandbyError(f"cell {own.primary} has been replaced by its standby {own.standby}", hint)

@@ -71,6 +71,10 @@ MISHAPS = {
             f"a: write; a: write; {_PROMOTE}"
         ),
     ),
+    "promoted_cell_put_back": (
+        "pbft",
+        f"{_PAIR}; b: copy_files; b: cell up; {_PROMOTE}; b: put_back; b: cell up; b: write; b: status",
+    ),
     "primary_emptied": ("pbft", f"{_WAITING}; a: lose_disks; a: cell up; a: write; {_PROMOTE}"),
     "standby_emptied": ("spare", f"{_PAIR}; b: lose_disks; b: cell up; {_PROMOTE}; a: hint 0"),
     "standby_without_majority": ("spare", f"{_PAIR}; b: stop_majority; {_PROMOTE}"),

@@ -181,7 +181,8 @@ class Checker:
         awaited = set(re.findall(r"waiting for (server \d)", last))
         if awaited - self._world.members(cell):
             return self.cells[cell].is_harmed
-        return self.cells[cell].has_lost_files and "learning" in last.splitlines() and not self._write(cell)
+        lacks_files = self.cells[cell].has_lost_files or self.cells[cell].is_put_back
+        return lacks_files and bool(re.search("^learning", last, re.MULTILINE)) and not self._write(cell)
 
     def _must_start(self, step: Step) -> bool:
         own, other = self.cells[step.cell], self.cells[OTHER[step.cell]]

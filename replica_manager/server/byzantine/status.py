@@ -125,6 +125,8 @@ class StatusSource:
         if self._needs_key():
             text = f"must not vote; run `spare keys refresh {self._own}`"
             return Health("learning", 0, (self._lack(Kind.LEFT_CELL, text),))
+        if self._core.delivered_membership.pairing.role is Role.STANDBY is not membership.pairing.role:
+            return Health("learning")  # It has been told of a promotion that its log lacks.
         if not (status.has_state and is_booted) and status.stuck_sequence is None:
             return Health("learning" if status.recovery.reason else "starting")
         if stops := tuple(Condition(Effect.NOT_SERVING, *one) for one in self._stops(status, following)):
