@@ -69,6 +69,8 @@ class Known:
     has_plain_query: bool = False
     """A replay may lack a query that has taken a snapshot."""
     has_changed_session: bool = False
+    has_prepared: bool = False
+    """It has run PREPARE or DEALLOCATE, which outlast a rollback."""
     keeps_queries: bool = False
     """An image of release 0.3.0 reports only the first call of a function that changes the session."""
     is_strict: bool = False
@@ -166,7 +168,9 @@ class Known:
         """Take the reply to a step that leaves the transaction open."""
         facts, statements = reply.facts, step.executed
         self.is_in_block |= reply.status in (IN_BLOCK, ABORTED) or any(one.begins for one in statements)
-        self.has_changed_session |= "is_stateful" in facts
+        if "is_stateful" in facts:
+            self.has_changed_session = True
+            self.has_prepared |= any(one.head[0] in (b"prepare", b"deallocate") for one in statements)
         if "timeouts" in facts:
             self.timeouts = Timeouts(*facts["timeouts"])
             self.has_locks = facts["has_locks"]

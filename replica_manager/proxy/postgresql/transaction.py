@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from exec_wrapper.protocol.sql import requests
@@ -20,6 +21,10 @@ from replica_manager.proxy.postgresql.steps import Step
 from replica_manager.proxy.postgresql.table_locks import TableLocks
 from replica_manager.proxy.postgresql.transcript import Transcript
 from replica_manager.proxy.postgresql.waiting import ASSUMED_DEADLOCK, AdvisoryLocks, Rollback, Turn, Waits
+
+_LOST_STATEMENTS = partial(
+    SqlError, "57P01", "terminating connection because a conflict has undone its PREPARE or DEALLOCATE"
+)
 
 
 class Shared(NamedTuple):
@@ -377,25 +382,32 @@ class Transaction:
 
         async def send() -> Reply:
             reply, _ = await self.shared.pins.execute(request)
+            if reply.status == requests.NEEDS_TURN:  # It has an advisory lock, which only a pin admits.
+                reply, _ = await self.shared.pins.execute(transcript.without_queries(request)._replace(pin=Pin().name))
             if drawn := reply.facts.get("drawn"):
                 transcript.reservations.append((start, end, drawn))
             return reply
 
-        self._roll_back(send(), holder)
+        self._roll_back(send(), holder, must_succeed=self.known.has_prepared)
 
-    def _roll_back(self, sent: Awaitable[Reply], holder: Rollback | None) -> None:
+    def _roll_back(self, sent: Awaitable[Reply], holder: Rollback | None, *, must_succeed: bool = False) -> None:
+        """After a failure, only a transaction that goes on can repeat its PREPARE and DEALLOCATE."""
         known, done = self.known, asyncio.Event()
         self._rolled_back = done
 
         async def finish() -> None:
             try:
                 reply = await sent
+                if must_succeed and reply.status != IDLE and known is not self.known:
+                    raise _LOST_STATEMENTS()
                 if reply.facts.get("is_lost"):
                     known.lose()
                 self._left_by_rollback = reply.facts if reply.status == IDLE else {}
             except SqlError as error:
                 if error.code != "40001":  # The transaction itself gets that error.
                     self._end_session(error)
+                elif must_succeed and known is not self.known:
+                    self._end_session(_LOST_STATEMENTS())
             finally:
                 done.set()
                 if holder is not None:

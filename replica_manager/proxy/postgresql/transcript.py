@@ -191,6 +191,14 @@ class Transcript:
             self._reserved_bytes,
         )
 
+    def without_queries(self, rollback: Request) -> Request:
+        """Return another attempt at a request of `take_rollback`, if possible with only the essential steps."""
+        if self.essential is not None:
+            rollback = rollback._replace(
+                staged_bytes=0, tail=bytes(self.essential) + new_step() + _ROLLBACK_IN_ANY_STATE
+            )
+        return rollback._replace(attempt=os.urandom(8))
+
     def forget_answered(self) -> None:
         """The transaction needs no rollback."""
         self._answered = None

@@ -45,6 +45,10 @@ _READERS = {
     "prepare_survives_conflict": """A: PREPARE p AS SELECT 1 | A isolates | A: {rows} | B: SELECT bump(1)
         A: DEALLOCATE p | A: PREPARE q AS SELECT 2 | A conflicts: SELECT bump(1) | A: EXECUTE q
         A: PREPARE p AS SELECT 3""",
+    "prepare_survives_lock": """A: PREPARE p AS SELECT 1 | A: BEGIN | A: DEALLOCATE p | A: PREPARE p AS SELECT 2
+        A: SELECT pg_try_advisory_xact_lock(100) | A: SELECT 1 / 0 | A: ROLLBACK | A: EXECUTE p
+        A: BEGIN | A: PREPARE q AS SELECT 3 | A: SELECT pg_advisory_xact_lock(100) | A: {rows} | B: SELECT bump(1)
+        A: ROLLBACK | A: EXECUTE q""",
     "error_releases_advisory_locks": """A: BEGIN | A: SELECT pg_advisory_xact_lock(101) | A: SAVEPOINT s
         A: SELECT pg_advisory_xact_lock(102) | A: RELEASE missing
         B: SELECT pg_try_advisory_xact_lock(101), pg_try_advisory_xact_lock(102) | A: ROLLBACK TO s | A: RELEASE s
