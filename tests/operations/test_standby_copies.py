@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from exec_wrapper.examples.key_value_commands import encode_append, encode_get
+from replica_manager.lab.up import bring_up
 from replica_manager.records.standby_pair import as_primary, standby_record, write_pair
 from tests.operations.test_point_in_time import BACKUP, append
 from tests.operations.test_standby_commands import copied, following, refusal, two_cells
@@ -87,7 +88,7 @@ def test_a_refused_promotion_changes_nothing(make_cell, loss):
         b.kill("witness 0")
     else:
         b.down(purge=True)
-        b.up()  # without the checks of `spare cell up`
+        bring_up(b.config, b.network, print, is_checked=True)  # Release 0.4.0 would start it empty.
     with following(a, b):
         for flags in ((), ("--accept-loss",)):
             assert {"majority": "no majority", "state": "is no standby"}[loss] in refusal(a, *promote, *flags)

@@ -22,15 +22,17 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 DATA, USER = bytes(range(256)) * (TRANSFER_BYTES_MAX // 256), Credentials(1000, 1000)
 CLIENTS, CALLS = 56, 6
+FIRST_XID = 1 << 28
+"""Like the random ids of Linux, it is neither small nor the time."""
 
 
-def statuses(port: int, client: int, procedure: int, arguments: bytes, count: int) -> list[int]:
+def statuses(port: int, client: int, procedure: int, arguments: bytes, xids: range) -> list[int]:
     """Send all calls before reading a reply."""
     source = (f"127.0.0.{client + 1}", 0)
     with socket.create_connection(("127.0.0.1", port), 300, source) as link, link.makefile("rb") as stream:
-        for xid in range(count):
-            link.sendall(marked(encode_call(xid, NFS_PROGRAM, 3, procedure, USER, arguments)))
-        replies = (stream.read(int.from_bytes(stream.read(4)) - LAST_FRAGMENT) for _ in range(count))
+        for xid in xids:
+            link.sendall(marked(encode_call(FIRST_XID + xid, NFS_PROGRAM, 3, procedure, USER, arguments)))
+        replies = (stream.read(int.from_bytes(stream.read(4)) - LAST_FRAGMENT) for _ in xids)
         return [decode_reply(reply)[1].uint32() for reply in replies]
 
 
@@ -43,15 +45,16 @@ def test_a_burst_takes_little_memory_and_a_repeated_call_outlasts_the_front(tmp_
             client.write_file("removed", b"x")
             remove = (server.port, 0, Procedure.REMOVE, opaque(client.resolve("")) + opaque(b"removed"))
         with ThreadPoolExecutor(CLIENTS) as threads:
-            for call in ((Procedure.WRITE, read + uint32(0) + opaque(DATA)), (Procedure.READ, read)):
-                jobs = [threads.submit(statuses, server.port, number, *call, CALLS) for number in range(CLIENTS)]
+            write = Procedure.WRITE, read + uint32(0) + opaque(DATA), range(-2 * CALLS, -CALLS)
+            for call in (write, (Procedure.READ, read, range(-CALLS, 0))):
+                jobs = [threads.submit(statuses, server.port, number, *call) for number in range(CLIENTS)]
                 assert [job.result() for job in jobs] == [[Status.OK] * CALLS] * CLIENTS
         print(f"the front's peak: {(peak_mib := peak_memory_bytes(server.pid) >> 20)} MiB")
         assert peak_mib < 100
         assert "is already imported" not in server.log.read_text(), "the proxy could not load its compiled modules"
-        assert statuses(*remove, 1) == [Status.OK]
+        assert statuses(*remove, range(1)) == [Status.OK]
         server.restart_front()
-        assert sorted(statuses(*remove, 2)) == [Status.OK, Status.NOENT]
+        assert sorted(statuses(*remove, range(2))) == [Status.OK, Status.NOENT]
         with over_tcp("127.0.0.1", server.port) as exchange:
             assert NfsClient(exchange).read_file("kept") == DATA
 
@@ -61,11 +64,12 @@ def test_a_repeated_change_runs_once_although_the_connection_begins_with_fsinfo(
     with replicated(tmp_path, "spare", stall_start_ms=20_000) as server, over_tcp("127.0.0.1", server.port) as exchange:
         client = NfsClient(exchange)
         client.write_file("f", b"old")
-        remove = encode_call(1, NFS_PROGRAM, 3, Procedure.REMOVE, USER, opaque(client.root) + opaque(b"f"))
-        reply = exchange(remove)
+        remove = encode_call(FIRST_XID, NFS_PROGRAM, 3, Procedure.REMOVE, USER, opaque(client.root) + opaque(b"f"))
+        with over_tcp("127.0.0.1", server.port) as broken:
+            reply = broken(remove)
         client.write_file("f", b"new")
         with over_tcp("127.0.0.1", server.port) as reconnected:
-            reconnected(encode_call(2, NFS_PROGRAM, 3, Procedure.FSINFO, USER, opaque(client.root)))
+            reconnected(encode_call(FIRST_XID + 1, NFS_PROGRAM, 3, Procedure.FSINFO, USER, opaque(client.root)))
             assert (reconnected(remove), client.read_file("f")) == (reply, b"new")
 
 
