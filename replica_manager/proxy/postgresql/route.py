@@ -113,6 +113,8 @@ class Route:
             if "tables" in reply.facts and not await self._may_take_tables(reply):
                 reply, output = _AGAIN
             if reply.status in rounds.EXECUTED or reply.status in (requests.UNSYNCED, requests.COPYING):
+                if self._wait.interruption:  # It came too late, and the replicas must not apply it to a later step.
+                    own.transcript.attempt = os.urandom(8)
                 self._check_locks(reply)
                 return reply, output
             if self._wait.interruption:

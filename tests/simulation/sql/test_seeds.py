@@ -61,6 +61,10 @@ def test_a_large_step_reports_its_table_locks_after_a_probe():
     run_seed(1448)
 
 
+def test_a_late_cancellation_ends_no_later_statement():
+    run_seed(8224029203)
+
+
 def test_a_conflict_after_a_timeout_reaches_the_client():
     run_seed(
         11175, topics=["migrations", "payloads", "cursors", "savepoints", "row locks", "cancellations", "timeouts"]
