@@ -1,5 +1,7 @@
 """A replay or a rebuild reproduces what a transaction has done, or fails that transaction alone."""
 
+from contextlib import closing, suppress
+
 import psycopg
 import pytest
 
@@ -312,3 +314,34 @@ def test_copies_and_pipelines_keep_their_rows_in_a_replay_or_fail(replicas, sess
     replicas.do(replicas.rotate)
     run(saver, "ANALYZE notes", "COMMIT")
     assert rows(other, "TABLE saved ORDER BY id") == [(number, 1) for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [long("DEALLOCATE p; PREPARE p AS SELECT 'new'"), "DO $$ BEGIN DEALLOCATE p; PREPARE p AS SELECT 'new'; END $$"],
+    ids=["directly", "in a function"],
+)
+@pytest.mark.parametrize("is_early", [long(False), True], ids=["saved at the end", "saved before"])
+@pytest.mark.parametrize("ending", ["ROLLBACK", long("COMMIT")])
+@pytest.mark.parametrize("concurrent_writers", [long(False), True], ids=["serial", "concurrent"])
+def test_a_conflict_that_undoes_prepare_ends_the_session(
+    replicas, sessions, prepare, is_early, ending, concurrent_writers
+):
+    (saver,), (other,) = sessions(1, 0.1, concurrent_writers), sessions(1)  # Neither proxy holds the other back.
+    run(saver, "PREPARE p AS SELECT 'old'", "BEGIN", f"INSERT INTO notes SELECT {FIRST}", prepare)
+    other.execute(BUMP(1))
+    if is_early:
+        with closing(replicas.connect(port=saver.info.port)) as neighbor:
+            neighbor.execute(BUMP(2))
+    with suppress(psycopg.errors.SerializationFailure):
+        saver.execute(ending)
+    assert sqlstate(saver, "EXECUTE p") in ("57P01", None)  # libpq reports no code if it first notices the close.
+    assert saver.closed
+
+
+def test_a_rollback_is_answered_although_the_replicas_have_lost_its_transaction(sessions):
+    (saver,), (other,) = sessions(1), sessions(1)
+    run(saver, "BEGIN", f"INSERT INTO notes SELECT {FIRST}")
+    other.execute(BUMP(1))
+    assert saver.execute("ROLLBACK").statusmessage == "ROLLBACK"
+    assert rows(saver, "TABLE notes") == []

@@ -104,6 +104,7 @@ class SqlFields(ctypes.Structure):
         ("is_irreversible", c_uint8),
         ("has_moved_cursors", c_uint8),
         ("command_uses", c_uint8),
+        ("has_prepared", c_uint8),
     )
 
     def begin_transaction(self) -> None:

@@ -124,6 +124,7 @@ class Transaction:
         assert self.writes or not options.reservations, "T5: only a transaction that writes has drawn values"
         sequences.prepare_step(store, options.reservations, offset)
         earlier_effects, fields.effects, fields.has_read = fields.effects, fields.effects & SqlFields.COMMITTED, False
+        fields.has_prepared = False
         had_cursors, limit_ms = fields.cursor_count, fields.timeouts_ms[0]
         fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
         fields.is_probe = is_probe and offset >= request.staged_bytes + start_of_last_step(request)
@@ -158,6 +159,8 @@ class Transaction:
             result.report_locks()
         if self.step_effects & SqlFields.CHANGED_SESSION:
             result.facts["is_stateful"] = True
+        if backend.revision >= 2 and fields.has_prepared and result.status != IDLE:
+            result.facts["has_prepared"] = True
         if result.status != IDLE and not self.writes:
             assert request.sharing or not fields.first_lock, "T2: a transaction that only reads has no explicit lock"
             result.facts["is_strict"] = fields.isolation > _READ_COMMITTED

@@ -230,6 +230,7 @@ class Reply(NamedTuple):
     subjects    with `NOT_OWNER`: those whose terms have ended
     is_strict   the transaction's isolation level is above READ COMMITTED
     is_stateful the step has changed its session
+    has_prepared  from revision 2: it has run PREPARE or DEALLOCATE, and the transaction is still open
     has_locks   the transaction holds a lock of LOCK TABLE, or of a clause such as FOR UPDATE
     has_cursors a cursor was open before or after the step; at revision 1, not for a writer with the turn
     has_closed  the step has closed the last cursor

@@ -70,7 +70,7 @@ class Known:
     """A replay may lack a query that has taken a snapshot."""
     has_changed_session: bool = False
     has_prepared: bool = False
-    """It has run PREPARE or DEALLOCATE, which outlast a rollback."""
+    """It has run PREPARE or DEALLOCATE, which outlast a rollback, and the cell has not yet reported their result."""
     keeps_queries: bool = False
     """An image of release 0.3.0 reports only the first call of a function that changes the session."""
     is_strict: bool = False
@@ -170,7 +170,8 @@ class Known:
         self.is_in_block |= reply.status in (IN_BLOCK, ABORTED) or any(one.begins for one in statements)
         if "is_stateful" in facts:
             self.has_changed_session = True
-            self.has_prepared |= any(one.head[0] in (b"prepare", b"deallocate") for one in statements)
+            names_it = any(one.head[0] in (b"prepare", b"deallocate") for one in statements)  # for revision 1
+            self.has_prepared |= names_it or "has_prepared" in facts
         if "timeouts" in facts:
             self.timeouts = Timeouts(*facts["timeouts"])
             self.has_locks = facts["has_locks"]
@@ -227,10 +228,14 @@ class Known:
         """Every replay now has a query that takes a snapshot."""
         self.has_plain_query = False
 
+    def note_saved(self, reply: Reply) -> None:
+        """Take a reply that ends the transaction. It lacks the session if the replicas have lost the transaction."""
+        self.has_prepared &= "setup" not in reply.facts
+
     def release_locks(self) -> None:
         """The transaction has ended, or only a rollback can follow."""
         self.has_locks = self.has_table_locks = False
 
     def forget_session(self) -> None:
         """The client has left, so no change of its session needs saving."""
-        self.has_changed_session = False
+        self.has_changed_session = self.has_prepared = False

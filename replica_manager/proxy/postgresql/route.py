@@ -400,6 +400,9 @@ class Route:
             raise self._wait.interruption or decode_error(reply.output[HEAD.size :])
         if reply.status == requests.STALE:
             await self._lose_place()
+        elif reply.status == IDLE and self._rolls_back and not reply.output:
+            self._known.end_membership()
+            raise CONFLICT()  # The replicas have lost the transaction, so the proxy answers its ROLLBACK.
         return reply, None
 
     async def _leave_rounds(self) -> Result:

@@ -306,6 +306,7 @@ class Session:
             self._discard([one.head for one in step.executed if not one.is_query])
         if reply.status == IDLE:
             self._state.record(facts)
+            self.transaction.known.note_saved(reply)
             self.transaction.note_end()
             self._end_transaction()
         else:

@@ -388,9 +388,9 @@ class Transaction:
                 transcript.reservations.append((start, end, drawn))
             return reply
 
-        self._roll_back(send(), holder, must_succeed=self.known.has_prepared)
+        self._roll_back(send(), holder)
 
-    def _roll_back(self, sent: Awaitable[Reply], holder: Rollback | None, *, must_succeed: bool = False) -> None:
+    def _roll_back(self, sent: Awaitable[Reply], holder: Rollback | None) -> None:
         """After a failure, only a transaction that goes on can repeat its PREPARE and DEALLOCATE."""
         known, done = self.known, asyncio.Event()
         self._rolled_back = done
@@ -398,17 +398,17 @@ class Transaction:
         async def finish() -> None:
             try:
                 reply = await sent
-                if must_succeed and reply.status != IDLE and known is not self.known:
-                    raise _LOST_STATEMENTS()
                 if reply.facts.get("is_lost"):
                     known.lose()
-                self._left_by_rollback = reply.facts if reply.status == IDLE else {}
+                if reply.status == IDLE:
+                    self._left_by_rollback = reply.facts
+                    known.note_saved(reply)
             except SqlError as error:
                 if error.code != "40001":  # The transaction itself gets that error.
                     self._end_session(error)
-                elif must_succeed and known is not self.known:
-                    self._end_session(_LOST_STATEMENTS())
             finally:
+                if known.has_prepared and known is not self.known:
+                    self._end_session(_LOST_STATEMENTS())
                 done.set()
                 if holder is not None:
                     self.shared.turn.release(holder)
@@ -444,6 +444,8 @@ class Transaction:
             self._writing_forms = [one for one in self._writing_forms if one != self._form]
         self.release_locks()
         self.release()
+        if self.known.has_prepared and (self._rolled_back is None or self._rolled_back.is_set()):
+            self._roll_back(asyncio.sleep(0, Reply(requests.STALE)), None)  # Nothing is left that could save it.
         self.unpin()
         self.restart()
         self.status, self.known = IDLE, Known()

@@ -122,6 +122,7 @@ struct shared_page {
     uint8_t is_irreversible;     /* it has changed its session in a way that survives a rollback */
     uint8_t has_moved_cursors;   /* they are not as they were at the last hidden savepoint */
     uint8_t command_uses;        /* a bit for each `enum subject` that a management command has used */
+    uint8_t has_prepared;        /* the step has run PREPARE or DEALLOCATE, perhaps in a function */
 };
 
 static struct shared_page *process_page;

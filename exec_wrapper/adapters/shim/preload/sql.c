@@ -89,7 +89,7 @@ static long on_utility(EIGHT_WORDS) {
     defines |= is_listed(tag, "|REINDEX|") && strcasestr((const char *)b, "concurrently");
     if (is_listed(tag, "|SET|RESET|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|DECLARE CURSOR|LISTEN|"))
         page->effects |= CHANGED_SESSION;
-    page->is_irreversible |= is_listed(tag, "|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|");
+    if (is_listed(tag, "|PREPARE|DEALLOCATE|DEALLOCATE ALL|DISCARD ALL|")) page->is_irreversible = page->has_prepared = true;
     /* The server allows it in a read, whose lock the store's own vacuum would then wait for. */
     if (page->revision >= 2 && is_restricted() && is_listed(tag, "|ANALYZE|")) refuse_write(tag);
     if (is_listed(tag, "|LOCK TABLE|")) note_lock_command(a);
