@@ -345,3 +345,10 @@ def test_a_rollback_is_answered_although_the_replicas_have_lost_its_transaction(
     other.execute(BUMP(1))
     assert saver.execute("ROLLBACK").statusmessage == "ROLLBACK"
     assert rows(saver, "TABLE notes") == []
+
+
+def test_a_cursor_survives_a_replay_after_a_commit_that_has_written_nothing(sessions):
+    reader, other = sessions(2, idle_s=0.1)
+    run(reader, "BEGIN", f"{CURSOR} ORDER BY id", "FETCH c")
+    run(other, "BEGIN", CURSOR, "COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE", BUMP(1), "ROLLBACK")
+    assert rows(reader, "FETCH c") == [(2,)]

@@ -104,6 +104,8 @@ class Route:
                     raise
                 (reply, output), demand.reorders = _AGAIN, True
             except SqlError as error:
+                if error.code == "40001":
+                    own.note_conflict(self._step, only_ends=demand.only_ends)
                 if error.code != "40001" or not self._drop_outdated_reads():
                     raise
                 reply, output = _AGAIN

@@ -191,9 +191,15 @@ class Transaction:
 
     def check_replay(self, step: Step, *, only_ends: bool) -> None:
         """Call this before a step on a pin or with the turn. Raises `SqlError` if it could change unchecked rows."""
+        known = self.known
+        is_left_to_replicas = self._commits_at_cursor and known.unchecked_writes_at is None  # They count only writes.
+        if not (is_left_to_replicas or known.can_replay(step, self._commit_count, only_ends=only_ends)):
+            raise CONFLICT()
+
+    def note_conflict(self, step: Step, *, only_ends: bool) -> None:
+        """If a member could not be replayed after a commit, its retry keeps the turn from the start."""
         if not self.known.can_replay(step, self._commit_count, only_ends=only_ends):
             self._retries_with_turn = self.transcript.round_bytes > 0
-            raise CONFLICT()
 
     def expected_commits(self, step: Step, *, only_ends: bool) -> int:
         """Return `Request.commits`. Only the replicas know of the commits of commands and of other proxies."""
