@@ -1,0 +1,180 @@
+"""The program that gives a service a virtual clock (`supervisor.c`, `parts/`), and the adapter's side of it.
+
+In:     where the clock is to move, and which other processes must be idle first.
+Out:    when the supervised threads are idle, and when the next of their waits is due.
+Owns:   the supervisor's process and its socket. The supervised processes end with it.
+"""
+
+import ctypes
+import os
+import select
+import socket
+import struct
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Callable, Iterator, List, NamedTuple, Optional, Sequence, Tuple
+
+from exec_wrapper.adapters.errors import RequestFailed, StartFailed
+
+SOURCE = Path(__file__).with_name("supervisor.c")
+NAME = "spare-supervisor"
+SECOND_NS, NEVER = 10**9, 2**63 - 1
+START_NS = 1000 * SECOND_NS
+"""As in parts/clock.c."""
+IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
+"""The states of a `Report`; see parts/turns.c for points and polls."""
+
+_ATTACH, _WATCH, _PACE, _RUN, _ASK = range(5)
+_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("5q")
+_RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
+_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
+_CLONE_NEWPID = 0x20000000
+_CHECK_MS = 100
+_libc = ctypes.CDLL(None, use_errno=True)
+_prctl = _libc.prctl
+_prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+
+
+class Report(NamedTuple):
+    """The supervised threads are blocked or held, and the watched processes are idle."""
+
+    state: int
+    now_ns: int
+    due_ns: int
+    """When the next wait expires; `NEVER` if none will."""
+    point_count: int
+
+
+def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
+    """Return the command that builds the supervisor."""
+    return ["gcc", "-O2", "-o", output, source]
+
+
+def path_beside(shim_path: str) -> str:
+    """Return where an image has the supervisor."""
+    return str(Path(shim_path).with_name(NAME))
+
+
+class Supervisor:
+    """One virtual clock, and the processes that run on it. The clock stands still unless a method moves it."""
+
+    def __init__(self, program: str, clocks: Tuple[str, int, int], takes_turns: bool) -> None:
+        """Start it. `clocks` are a file, and the offsets in it of the monotonic clock and of the wall clock.
+
+        Raises:
+            StartFailed: the image lacks the program.
+        """
+        self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with other:
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+            command = [program, str(other.fileno()), *map(str, clocks), "turns" if takes_turns else "free"]
+            try:
+                self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
+            except OSError as error:
+                self._socket.close()
+                raise StartFailed("cannot start %s: %s; rebuild the image" % (program, error.strerror)) from error
+        self.takes_turns = takes_turns
+        self.now_ns = START_NS
+        """The monotonic clock as of the last report or `skip_to`."""
+        self._number = 0
+        self._watched: Sequence[int] = ()
+        self._replies = select.poll()
+        self._replies.register(self._socket, select.POLLIN)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether its process exists."""
+        return self._process.poll() is None
+
+    def close(self) -> None:
+        """Kill it, and all that it supervises."""
+        self._process.kill()
+        self._process.wait()
+        self._socket.close()
+
+    # ── starting a process ──
+
+    @contextmanager
+    def namespace(self) -> Iterator[None]:
+        """With turns, the processes that this thread starts during the block get their ids from the supervisor."""
+        if not self.takes_turns:
+            yield
+            return
+        self.due_ns()  # The namespace exists once it answers.
+        with open("/proc/thread-self/ns/pid", "rb") as own:
+            with open("/proc/%d/ns/pid_for_children" % self._process.pid, "rb") as wanted:
+                _check(_libc.setns(wanted.fileno(), _CLONE_NEWPID))
+            try:
+                yield
+            finally:
+                _check(_libc.setns(own.fileno(), _CLONE_NEWPID))
+
+    def attach(self) -> None:
+        """Put the calling process under the supervisor. Call this between fork and exec, before giving up root."""
+        self._socket.send(_COMMAND.pack(_ATTACH, 0, 0, 0))
+        while len(rules := self._socket.recv(_FILTER_BYTES_MAX)) == _REPLY.size:  # That of an abandoned command.
+            pass
+        code = ctypes.create_string_buffer(rules)
+        header = ctypes.create_string_buffer(struct.pack("HP", len(rules) // _RULE_BYTES, ctypes.addressof(code)))
+        if os.geteuid():
+            _check(_prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+        _check(_prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(header), 0, 0))
+
+    # ── the clock ──
+
+    def watch(self, process_ids: Sequence[int]) -> None:
+        """Move the clock only while these processes and their descendants are idle too."""
+        if process_ids != self._watched:
+            self._watched = process_ids
+            for one in (0, *process_ids):
+                self._send(_WATCH, one)
+
+    def skip_to(self, time_ns: int) -> None:
+        """Move the clock with the next command. The waits that are due by then expire late."""
+        self.now_ns = max(self.now_ns, time_ns)
+
+    def pace(self) -> None:
+        """Until the next command, let a wait expire when everything has been idle for its real length."""
+        self._send(_PACE, self.now_ns)
+
+    def run(self, on_wait: Callable[[], None], point_limit: int = NEVER) -> Report:
+        """Return when everything is idle and no wait is due, or before the first point beyond the limit.
+
+        Raises:
+            RequestFailed: the supervisor has exited, or `on_wait` has raised it.
+        """
+        self._send(_RUN, self.now_ns, point_limit)
+        report = self._receive(on_wait)
+        self.now_ns = report.now_ns
+        return report
+
+    def due_ns(self, process_id: int = 0) -> int:
+        """Return when the next wait of a process expires, or by default that of any."""
+        self._send(_ASK, process_id)
+        return self._receive(lambda: None).due_ns
+
+    def _send(self, operation: int, value: int, point_limit: int = NEVER) -> None:
+        self._number += 1
+        try:
+            self._socket.send(_COMMAND.pack(operation, self._number, value, point_limit))
+        except OSError as error:
+            raise RequestFailed("the supervisor has exited") from error
+
+    def _receive(self, on_wait: Callable[[], None]) -> Report:
+        report: Optional[Report] = None
+        while report is None:
+            if not self._replies.poll(_CHECK_MS):
+                on_wait()
+                continue
+            try:
+                number, *fields = _REPLY.unpack(self._socket.recv(_REPLY.size))
+            except (OSError, struct.error) as error:
+                raise RequestFailed("the supervisor has exited") from error
+            report = Report(*fields) if number == self._number else None
+        return report
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,0 +1,79 @@
+/* The virtual clocks. The adapter sets the wall clock, and the supervisor advances both. */
+
+#define LENGTH_S_MAX 4000000000LL /* A longer wait never ends. */
+
+static int64_t now_ns = 1000 * SECOND_NS;
+static volatile int64_t *shown_monotonic_ns, *shown_wall_us;
+
+static int64_t wall_ns(void) { return (uint64_t)*shown_wall_us * 1000; }
+
+/* A server's wall clock shows only whole seconds of its waits, as it does without a supervisor. */
+static void move_clocks(int64_t to_ns) {
+    int64_t grain_ns = takes_turns ? 1000 : SECOND_NS;
+    if (to_ns > now_ns) {
+        *shown_wall_us += (to_ns / grain_ns - now_ns / grain_ns) * (grain_ns / 1000);
+        now_ns = to_ns;
+    }
+    *shown_monotonic_ns = now_ns;
+}
+
+/* `time` has seconds and a fraction. Returns NEVER if it is too large, and -1 if it is invalid. */
+static int64_t to_ns(const int64_t time[2], int64_t unit_ns) {
+    if (time[0] < 0 || time[1] < 0 || time[1] > LENGTH_S_MAX) return -1;
+    return time[0] > LENGTH_S_MAX ? NEVER : time[0] * SECOND_NS + time[1] * unit_ns;
+}
+
+static void from_ns(int64_t ns, int64_t time[2], int64_t unit_ns) {
+    time[0] = ns / SECOND_NS, time[1] = ns % SECOND_NS / unit_ns;
+}
+
+static bool is_wall_clock(int clock) {
+    return clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE || clock == CLOCK_TAI;
+}
+
+static bool is_cpu_clock(int clock) {
+    return clock < 0 || clock == CLOCK_PROCESS_CPUTIME_ID || clock == CLOCK_THREAD_CPUTIME_ID;
+}
+
+/* Returns how long it is until an absolute time. */
+static int64_t until(int64_t time_ns, bool is_wall) {
+    int64_t clock_ns = is_wall ? wall_ns() : now_ns;
+    return time_ns == NEVER ? NEVER : time_ns > clock_ns ? time_ns - clock_ns : 0;
+}
+
+static int64_t after(int64_t length_ns) { return length_ns >= NEVER - now_ns ? NEVER : now_ns + length_ns; }
+
+/* Gives a system call its result, so that the kernel skips it. */
+static bool answer(struct user_regs_struct *call, long result) { return call->rax = result, call->orig_rax = -1, true; }
+
+/* Returns whether the call was answered. */
+static bool read_clock(struct thread *one, struct user_regs_struct *call) {
+    int64_t time[2];
+    switch (call->orig_rax) {
+    case SYS_clock_gettime:
+        if (is_cpu_clock(call->rdi)) return false;
+        from_ns(is_wall_clock(call->rdi) ? wall_ns() : now_ns, time, 1);
+        return answer(call, write_memory(one, call->rsi, time, sizeof time));
+    case SYS_gettimeofday:
+        from_ns(wall_ns(), time, 1000);
+        write_memory(one, call->rsi, &(struct timezone){0}, sizeof(struct timezone));
+        return answer(call, write_memory(one, call->rdi, time, sizeof time));
+    case SYS_time:
+        from_ns(wall_ns(), time, 1);
+        return answer(call, write_memory(one, call->rdi, time, sizeof *time) ?: *time);
+    }
+    return false;
+}
+
+/* Without the address of the vDSO, a new program reads its clocks with system calls. */
+static void hide_vdso(struct thread *one) {
+    enum { CODE_SEGMENT_64 = 0x33 };
+    struct user_regs_struct start;
+    if (ptrace(PTRACE_GETREGS, one->id, 0, &start) || start.cs != CODE_SEGMENT_64) return;
+    uint64_t word = 0, at = start.rsp;
+    read_memory(one, at, &word, sizeof word);
+    at += (word + 2) * sizeof word; /* after the arguments */
+    while (read_memory(one, at, &word, sizeof word) && word) at += sizeof word; /* the environment */
+    for (at += sizeof word; read_memory(one, at, &word, sizeof word) && word != AT_NULL; at += 2 * sizeof word)
+        if (word == AT_SYSINFO_EHDR) write_memory(one, at, &(uint64_t){AT_IGNORE}, sizeof word);
+}

@@ -1,0 +1,168 @@
+/* The threads that the supervisor traces or only watches, and whether they are idle. */
+
+#define SECOND_NS 1000000000LL
+#define NEVER INT64_MAX
+#define ROOTS_MAX 64
+
+struct thread {
+    pid_t id, process, inner_id; /* the last is its id in its own namespace */
+    int status_file;
+    bool is_traced;
+    bool is_hot;          /* it may have run since the last scan */
+    long switch_count;
+    bool is_in_call;      /* the end of its system call will be reported */
+    bool is_waiting, is_expiring, is_restarting;
+    bool is_held;         /* it waits for its turn */
+    bool is_suspended;    /* by a stop signal, or by vfork() */
+    int signal;           /* it gets this when it continues */
+    int64_t deadline_ns, length_ns, result;
+    struct user_regs_struct entry;
+    bool has_slept;       /* see turns.c */
+    uint64_t poll_mark;
+    struct thread *next;
+};
+
+static struct thread *threads; /* the oldest is first */
+static bool takes_turns;
+static pid_t roots[ROOTS_MAX], listed_at_id;
+static int root_count;
+static int64_t active_ns; /* the real time at which a traced thread was last seen to run */
+
+static void fail(const char *what) {
+    fprintf(stderr, "spare-supervisor: %s: %s\n", what, strerror(errno));
+    exit(1);
+}
+
+static int64_t real_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * SECOND_NS + now.tv_nsec;
+}
+
+static int open_of(pid_t id, const char *name) {
+    char path[64];
+    sprintf(path, "/proc/%d/task/%d/%s", id, id, name);
+    int file = open(path, O_RDONLY | O_CLOEXEC);
+    if (file < 0 && errno != ENOENT && errno != ESRCH) fail(path);
+    return file;
+}
+
+/* Returns an empty text if the file's thread is gone. The next call overwrites it. */
+static const char *text_of(int file) {
+    static char text[1 << 16];
+    ssize_t size = pread(file, text, sizeof text - 1, 0);
+    text[size < 0 ? 0 : size] = 0;
+    return text;
+}
+
+/* Returns the last number in the line of `name`. */
+static long number_in(const char *text, const char *name) {
+    long number = 0;
+    char *rest = strstr(text, name);
+    for (rest = rest ? rest + strlen(name) : ""; *rest == '\t';) number = strtol(rest, &rest, 10);
+    return number;
+}
+
+static struct thread *find_thread(pid_t id) {
+    struct thread *one = threads;
+    while (one && one->id != id) one = one->next;
+    return one;
+}
+
+/* Returns NULL if the thread is gone. */
+static struct thread *thread_of(pid_t id, bool is_traced) {
+    struct thread **place = &threads;
+    while (*place && (*place)->id != id) place = &(*place)->next;
+    if (*place) return (*place)->is_traced |= is_traced, *place;
+    int file = open_of(id, "status");
+    if (file < 0) return NULL;
+    if (!(*place = malloc(sizeof **place))) fail("malloc");
+    const char *status = text_of(file);
+    **place = (struct thread){id, number_in(status, "\nTgid:"), number_in(status, "\nNSpid:"), file, is_traced, true};
+    return *place;
+}
+
+static void forget_thread(struct thread *one) {
+    struct thread **place = &threads;
+    while (*place != one) place = &(*place)->next;
+    *place = one->next;
+    close(one->status_file), free(one);
+}
+
+static bool read_memory(const struct thread *one, uint64_t address, void *data, size_t size) {
+    struct iovec own = {data, size}, other = {(void *)address, size};
+    return process_vm_readv(one->id, &own, 1, &other, 1, 0) == (ssize_t)size;
+}
+
+/* A null address means that the caller does not want the value. Returns the result for its system call. */
+static long write_memory(const struct thread *one, uint64_t address, const void *data, size_t size) {
+    struct iovec own = {(void *)data, size}, other = {(void *)address, size};
+    return !address || process_vm_writev(one->id, &own, 1, &other, 1, 0) == (ssize_t)size ? 0 : -EFAULT;
+}
+
+/* Returns the inode of a descriptor that is a socket, or else 0. */
+static ino_t socket_of(const struct thread *one, int descriptor) {
+    char path[64];
+    struct stat status;
+    sprintf(path, "/proc/%d/task/%d/fd/%d", one->id, one->id, descriptor);
+    return !stat(path, &status) && S_ISSOCK(status.st_mode) ? status.st_ino : 0;
+}
+
+/* ---- Idleness ---- */
+
+static void watch_tree(pid_t process) {
+    char path[32];
+    sprintf(path, "/proc/%d/task", process);
+    DIR *tasks = opendir(path);
+    for (struct dirent *task; tasks && (task = readdir(tasks));) {
+        pid_t id = atoi(task->d_name);
+        int file = id && thread_of(id, false) ? open_of(id, "children") : -1;
+        if (file < 0) continue;
+        char *children = strdup(text_of(file)), *rest = children ?: "";
+        close(file);
+        for (pid_t child; (child = strtol(rest, &rest, 10));) watch_tree(child);
+        free(children);
+    }
+    if (tasks) closedir(tasks);
+}
+
+/* A database starts a thread or a process for each connection. */
+static void watch_new_threads(void) {
+    static int load_file;
+    if (!root_count) return;
+    if (!load_file && (load_file = open("/proc/loadavg", O_RDONLY | O_CLOEXEC)) < 0) fail("/proc/loadavg");
+    pid_t last_id = atoi(strrchr(text_of(load_file), ' ') ?: "0");
+    for (int at = 0; at < root_count && last_id != listed_at_id; at++) watch_tree(roots[at]);
+    listed_at_id = last_id;
+}
+
+/* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
+static bool is_blocked(struct thread *one) {
+    const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
+    if (!state) return forget_thread(one), false;
+    long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");
+    const char *states = one->is_suspended ? "DSZt" : one->is_held ? "t" : one->is_traced ? "SZ" : "ISTZ";
+    bool blocked = strchr(states, state[strlen("\nState:\t")]) && !one->is_expiring;
+    one->is_hot = !blocked || switch_count != one->switch_count;
+    one->switch_count = switch_count;
+    if (one->is_hot && one->is_traced) active_ns = real_ns();
+    return blocked;
+}
+
+/* One pass could miss a thread that wakes an earlier one and then blocks. So all must be unchanged since their last
+ * scan. Those that have probably run are scanned once more before that pass. */
+static bool are_idle(bool includes_traced) {
+    for (int attempt = 0; attempt < 4; attempt++) {
+        bool has_changed = false;
+        for (struct thread *one = threads; one; one = one->next)
+            if (one->is_hot && (includes_traced || !one->is_traced) && !is_blocked(one)) return false;
+        watch_new_threads();
+        for (struct thread *one = threads; one; one = one->next) {
+            if (one->is_traced && !includes_traced) continue;
+            if (!is_blocked(one)) return false;
+            has_changed |= one->is_hot;
+        }
+        if (!has_changed) return true;
+    }
+    return false;
+}

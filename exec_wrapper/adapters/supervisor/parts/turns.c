@@ -1,0 +1,85 @@
+/* Turns make a daemon's threads run in the same order on all replicas.
+ *
+ * Only the thread with the turn runs. One that starts or wakes up is held. When all threads and the databases are
+ * blocked or held, the next one by age gets the turn. A thread that has sent something continues only when the databases
+ * are idle, so a reply has always arrived when the thread looks for it.
+ *
+ * A *point* is a call that may begin a change of a store. The adapter counts points, and can end a run before one.
+ */
+
+#define MARK_BYTES_MAX 256
+
+static pid_t turn, last_turn;
+static bool has_sent;
+static int64_t point_count, point_limit = NEVER;
+static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;
+
+static void resume(struct thread *one) {
+    ptrace(one->is_in_call ? PTRACE_SYSCALL : PTRACE_CONT, one->id, 0, one->signal);
+    one->signal = one->is_held = false;
+    one->is_hot = true;
+}
+
+static void give_turn(struct thread *one) {
+    turn = last_turn = one->id;
+    resume(one);
+}
+
+/* Returns the held thread that follows the last one with the turn. */
+static struct thread *next_held(void) {
+    struct thread *last = find_thread(last_turn), *first = last && last->next ? last->next : threads, *one = first;
+    while (one && !one->is_held)
+        if ((one = one->next ?: threads) == first) return NULL;
+    return one;
+}
+
+/* A thread that polls in a loop, as Node.js does for its pool, would otherwise keep the turn. */
+static bool has_yielded(const struct thread *one, long result) {
+    switch (one->entry.orig_rax) {
+    case SYS_sched_yield: case SYS_nanosleep: case SYS_clock_nanosleep: case SYS_wait4: case SYS_waitid:
+    case SYS_epoll_wait: case SYS_epoll_pwait: case SYS_epoll_pwait2:
+    case SYS_poll: case SYS_ppoll: case SYS_select: case SYS_pselect6:
+        return result == 0;
+    }
+    return false;
+}
+
+static void await_databases(void) {
+    int64_t end_ns = real_ns() + SECOND_NS; /* The supervisor must go on handling commands. */
+    for (long pause_ns = 10000; has_sent && !are_idle(false) && real_ns() < end_ns; pause_ns += pause_ns / 8)
+        nanosleep(&(struct timespec){0, pause_ns < 2000000 ? pause_ns : 2000000}, NULL);
+    has_sent = false;
+}
+
+/* Returns 0 unless the call is a point. Otherwise the result is the same whenever a loop makes that call again. */
+static uint64_t mark_of(struct thread *one) {
+    const struct user_regs_struct *call = &one->entry;
+    struct flock lock;
+    unsigned char data[MARK_BYTES_MAX];
+    uint64_t mark = 1, size = call->rdx < sizeof data ? call->rdx : sizeof data;
+    switch (call->orig_rax) {
+    case SYS_fcntl:
+        return read_memory(one, call->rdx, &lock, sizeof lock) && lock.l_type != F_UNLCK ? call->rsp : 0;
+    case SYS_rename: case SYS_renameat: case SYS_renameat2: case SYS_unlink: case SYS_unlinkat:
+        return call->rsp;
+    case SYS_writev: case SYS_sendmsg:
+        return socket_of(one, call->rdi) ? has_sent = true : 0;
+    case SYS_write: case SYS_sendto:
+        if (!socket_of(one, call->rdi) || !read_memory(one, call->rsi, data, size)) return 0;
+        for (unsigned at = 0; at < size; at++) /* Times and lengths vary. */
+            if (data[at] >= 'A') mark = mark * 1099511628211 + data[at];
+        return has_sent = true, mark | 1;
+    }
+    return 0;
+}
+
+/* Counts a point, and returns whether the thread must stop before it.
+ *
+ * What a thread does first after a sleep is taken for its *poll*. When a worker polls again, it has no job in hand. */
+static bool stops_at_point(struct thread *one) {
+    uint64_t mark = mark_of(one);
+    if (!mark) return false;
+    if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
+    if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
+    return stopped_at;
+}

@@ -1,0 +1,131 @@
+/* System calls with a timeout. */
+
+#ifndef SYS_epoll_pwait2
+#define SYS_epoll_pwait2 441
+#endif
+#define SHORT_WAIT_NS 10000000 /* Python waits 5 ms at a time for its interpreter lock. */
+#define SOCKETS_MAX 256
+#define DESCRIPTORS_MAX 65536
+enum { RESTART_FIRST = -516, RESTART_UNLESS_HANDLED = -514, RESTART_LAST = -512 }; /* the kernel's ERESTART values */
+
+/* The values of SO_RCVTIMEO. Only with turns does the supervisor see the calls to which they apply. */
+static struct { ino_t inode; int64_t length_ns; } sockets[SOCKETS_MAX];
+static unsigned socket_count;
+
+static int64_t *timeout_of_socket(ino_t inode) {
+    for (unsigned at = 0; inode && at < socket_count && at < SOCKETS_MAX; at++)
+        if (sockets[at].inode == inode) return &sockets[at].length_ns;
+    return NULL;
+}
+
+static bool set_socket_timeout(struct thread *one, struct user_regs_struct *call) {
+    int64_t time[2];
+    if (call->orig_rax != SYS_setsockopt || (int)call->rsi != SOL_SOCKET || (int)call->rdx != SO_RCVTIMEO) return false;
+    ino_t inode = socket_of(one, call->rdi);
+    if (!inode || !read_memory(one, call->r10, time, sizeof time) || to_ns(time, 1000) < 0) return false;
+    if (!timeout_of_socket(inode)) sockets[socket_count++ % SOCKETS_MAX].inode = inode;
+    *timeout_of_socket(inode) = to_ns(time, 1000) ?: NEVER;
+    return answer(call, 0);
+}
+
+/* Removes the timeout from `call`, and returns its length. Returns -1 if the call has none, or does not wait. */
+static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
+    unsigned long long *place;
+    int64_t unit_ns = 1, time[2], *known;
+    bool is_absolute = false, is_wall = false, is_sleep = false;
+    one->result = 0;
+    switch (call->orig_rax) {
+    case SYS_epoll_wait: case SYS_epoll_pwait: case SYS_poll:
+        place = call->orig_rax == SYS_poll ? &call->rdx : &call->r10;
+        int length_ms = *place;
+        return length_ms <= 0 ? -1 : (*place = -1, length_ms * 1000000LL);
+    case SYS_read: case SYS_readv: case SYS_recvfrom: case SYS_recvmsg: case SYS_accept: case SYS_accept4:
+        known = socket_count ? timeout_of_socket(socket_of(one, call->rdi)) : NULL;
+        return one->result = -EAGAIN, known ? *known : -1;
+    case SYS_nanosleep: place = &call->rdi, is_sleep = true; break;
+    case SYS_clock_nanosleep:
+        if (is_cpu_clock(call->rdi)) return -1;
+        place = &call->rdx, is_sleep = true, is_absolute = call->rsi & TIMER_ABSTIME, is_wall = is_wall_clock(call->rdi);
+        break;
+    case SYS_futex:
+        is_absolute = (call->rsi & FUTEX_CMD_MASK) == FUTEX_WAIT_BITSET, is_wall = call->rsi & FUTEX_CLOCK_REALTIME;
+        if (!is_absolute && (call->rsi & FUTEX_CMD_MASK) != FUTEX_WAIT) return -1;
+        place = &call->r10, one->result = -ETIMEDOUT;
+        break;
+    case SYS_epoll_pwait2: place = &call->r10; break;
+    case SYS_ppoll: place = &call->rdx; break;
+    case SYS_select: place = &call->r8, unit_ns = 1000; break;
+    case SYS_pselect6: place = &call->r8; break;
+    case SYS_rt_sigtimedwait: place = &call->rdx, one->result = -EAGAIN; break;
+    case SYS_semtimedop: place = &call->r10, one->result = -EAGAIN; break;
+    default: return -1;
+    }
+    if (!*place || !read_memory(one, *place, time, sizeof time)) return -1;
+    int64_t length_ns = to_ns(time, unit_ns);
+    if (length_ns < 0 || (!length_ns && !is_absolute)) return -1;
+    *place = 0;
+    if (is_sleep) call->orig_rax = SYS_pause;
+    return is_absolute ? until(length_ns, is_wall) : length_ns;
+}
+
+/* Returns whether the call was changed. One that the kernel repeats after a signal keeps its deadline. */
+static bool begin_wait(struct thread *one, struct user_regs_struct *call, bool is_repeated) {
+    int64_t length_ns = take_timeout(one, call);
+    if (length_ns < 0) return false;
+    if (!is_repeated) one->deadline_ns = after(length_ns), one->length_ns = length_ns;
+    return one->is_waiting = true;
+}
+
+/* Some calls report how much of their timeout is left. */
+static void report_rest(struct thread *one, bool has_expired) {
+    const struct user_regs_struct *call = &one->entry;
+    bool is_select = call->orig_rax == SYS_select || call->orig_rax == SYS_pselect6;
+    bool is_relative = call->orig_rax == SYS_clock_nanosleep && !(call->rsi & TIMER_ABSTIME);
+    uint64_t address = is_select ? call->r8 : has_expired ? 0 : call->orig_rax == SYS_nanosleep ? call->rsi : is_relative ? call->r10 : 0;
+    int64_t time[2];
+    from_ns(has_expired ? 0 : until(one->deadline_ns, false), time, call->orig_rax == SYS_select ? 1000 : 1);
+    write_memory(one, address, time, sizeof time);
+    static const char no_descriptors[DESCRIPTORS_MAX / 8];
+    uint64_t sets[] = {call->rsi, call->rdx, call->r10}, size = ((uint32_t)call->rdi + 63ULL) / 64 * 8;
+    for (int at = 0; at < 3 && is_select && has_expired && size <= sizeof no_descriptors; at++)
+        write_memory(one, sets[at], no_descriptors, size);
+}
+
+/* Restores the call's arguments. If the supervisor has interrupted it, it gets the result of a timeout. */
+static void end_wait(struct thread *one, long result) {
+    struct user_regs_struct call = one->entry;
+    bool restarts = RESTART_FIRST <= result && result <= RESTART_LAST;
+    bool has_expired = one->is_expiring && (restarts || result == -EINTR);
+    report_rest(one, has_expired);
+    /* The first of these would have the kernel continue the wait itself, unseen by the filter. */
+    call.rax = has_expired ? one->result : result == RESTART_FIRST ? RESTART_UNLESS_HANDLED : result;
+    one->is_restarting = restarts && !has_expired;
+    one->has_slept |= has_expired && one->length_ns > SHORT_WAIT_NS;
+    one->is_waiting = one->is_expiring = false;
+    ptrace(PTRACE_SETREGS, one->id, 0, &call);
+}
+
+static void expire(struct thread *one) {
+    one->is_expiring = one->is_hot = true;
+    ptrace(PTRACE_INTERRUPT, one->id, 0, 0);
+}
+
+struct due { int64_t at_ns; struct thread *thread; struct timer *timer; };
+
+/* Returns what expires next in a process, or with 0 in any. Among equal deadlines, the oldest thread is first. */
+static struct due next_due(pid_t process) {
+    struct due first = {NEVER};
+    for (struct thread *one = threads; one; one = one->next)
+        if (one->is_waiting && !one->is_held && one->deadline_ns < first.at_ns && (!process || one->process == process))
+            first = (struct due){one->deadline_ns, one};
+    for (struct timer *one = timers; one; one = one->next)
+        if (one->deadline_ns < first.at_ns && (!process || one->process == process))
+            first = (struct due){one->deadline_ns, NULL, one};
+    return first;
+}
+
+/* A thread that keeps running may wait for one that asks for a lock at short intervals. The clock stays where it is. */
+static void expire_short_waits(void) {
+    for (struct thread *one = threads; one; one = one->next)
+        if (one->is_waiting && !one->is_held && !one->is_expiring && one->length_ns <= SHORT_WAIT_NS) expire(one);
+}

@@ -1,0 +1,58 @@
+/* The supervisor gives programs a virtual clock. It uses ptrace and seccomp, so it needs nothing from their C library.
+ *
+ *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE
+ *
+ * CONTROL is the descriptor of a socket for commands; see __init__.py. The two clocks are words in the file PAGE, where
+ * the shim reads them. Any other program reads them with a system call, because its vDSO is hidden.
+ *
+ * The timeout of a wait is removed and remembered. A wait therefore expires only when the supervisor moves the clock,
+ * which it does only while all threads are idle, including those of the databases.
+ *
+ * In the MODE `turns`, which is for daemons, one thread runs at a time, and none runs between two commands.
+ *
+ * The parts form one translation unit. For x86-64. Source: ptrace(2), seccomp(2), proc(5).
+ */
+#undef _FORTIFY_SOURCE
+#define _GNU_SOURCE
+#include <dirent.h>
+#include <elf.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <linux/audit.h>
+#include <linux/filter.h>
+#include <linux/futex.h>
+#include <linux/seccomp.h>
+#include <poll.h>
+#include <sched.h>
+#include <signal.h>
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/ptrace.h>
+#include <sys/resource.h>
+#include <sys/signalfd.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <sys/time.h>
+#include <sys/timerfd.h>
+#include <sys/uio.h>
+#include <sys/user.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "parts/threads.c"
+#include "parts/clock.c"
+#include "parts/timers.c"
+#include "parts/waits.c"
+#include "parts/turns.c"
+#include "parts/filter.c"
+#include "parts/events.c"
+#include "parts/commands.c"
