@@ -71,6 +71,8 @@ class Process:
     caches_only_files: bool = False
     """With `replace_workers`: its workers keep no rows between requests, so a lane's survive a write to a database."""
     root: str = ""
+    secret_environment: Dict[str, str] = field(default_factory=dict)
+    """Like that of the description. These variables and `environment` override all shared ones."""
 
 
 @dataclass(frozen=True)
@@ -273,6 +275,8 @@ class Description:
     """The application and the commands run without address randomization."""
     agreed_monotonic_clock: bool = False
     """The application's monotonic clock is set from the agreed time of each request."""
+    daemons: List[Process] = field(default_factory=list)
+    """Lasting background processes, which run only inside ordered requests. None has an address to wait for."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

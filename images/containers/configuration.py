@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
-from images.services.schema import Account, Argument, Container, GuestPath, ServiceDescription
+from images.services.schema import Account, Argument, Container, Daemon, GuestPath, ServiceDescription
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _TLS_PORTS: Final = (443, 8443)
@@ -133,7 +133,18 @@ def resolve(service: ServiceDescription, config: Configuration) -> ServiceDescri
         container=replace(container, volumes=[one for one in service.state_exclude if one not in excluded]),
         environment={"PATH": DEFAULT_PATH, **inherited, **service.environment},
         state=state,
+        daemon=[_daemon(one, container, config) for one in service.daemon],
     )
+
+
+def _daemon(daemon: Daemon, container: Container, config: Configuration) -> Daemon:
+    if not daemon.entrypoint:
+        return daemon
+    entrypoint, default = command_line(Container() if daemon.entrypoint == "image" else container, config)
+    line = [*entrypoint, *(daemon.command or default)]
+    if not any(line[:1]):
+        raise RecipeInvalid(f"The daemon {daemon.name} has no command.", "Set `command` under its [[daemon]].")
+    return replace(daemon, command=line, entrypoint=False)
 
 
 def signal_name(text: str) -> str | None:

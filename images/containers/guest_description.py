@@ -7,12 +7,12 @@ from msgspec import structs
 
 from exec_wrapper.protocol import description as guest
 from exec_wrapper.protocol.description import CONTAINER_ROOT
-from images.services.schema import Command, Container, Process, ServiceDescription, Worker
+from images.services.schema import Command, Container, Daemon, Process, ServiceDescription, Worker
 
 PROCESS_NAME: Final = "container"
 STAGED_FILES: Final = f"{CONTAINER_ROOT}.files"
 """Where the build puts each `[[file]]`. The set-up moves it into the tree, whose links only it can resolve safely."""
-_Program = TypeVar("_Program", Command, Process, Worker)
+_Program = TypeVar("_Program", Command, Daemon, Process, Worker)
 
 
 def application(container: Container) -> guest.Process:
@@ -45,6 +45,7 @@ def with_container_defaults(service: ServiceDescription, container: Container) -
         process=list(map(completed, service.process)),
         command=list(map(completed, service.command)),
         worker=list(map(completed, service.worker)),
+        daemon=list(map(completed, service.daemon)),
         step=[structs.replace(one, user=one.user or container.user) for one in service.step],
     )
 
@@ -78,6 +79,7 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
         processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],
         workers=[replace(one, command=replace(one.command, root=root)) for one in compiled.workers],
+        daemons=[replace(one, root=root) for one in compiled.daemons],
         stores=[_volume(one) if one.kind == "files" else one for one in compiled.stores],
         steps_before_start=steps(compiled.steps_before_start),
         steps_after_start=steps(compiled.steps_after_start),

@@ -40,7 +40,7 @@ from images.services.schema import (
 )
 from images.services.secrets import SALT, ensure_secrets
 from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
-from images.services.worker_presets import guest_workers, runner_files
+from images.services.worker_presets import guest_daemons, guest_workers, runner_files
 
 READ_METHODS: Final = ("GET", "HEAD")
 _SCRATCH: Final = ("/tmp", "/var/tmp")  # noqa: S108 - in the guest
@@ -123,11 +123,12 @@ def define_service(
     """
     if service.nfs is not None:
         return define_nfs(service, service.nfs, directory, secrets_directory)
-    for variable, name in service.secret_environment.items():
+    variables = [pair for one in service.variable_owners.values() for pair in one.secret_environment.items()]
+    for variable, name in variables:
         if name not in service.secrets and not (secrets_directory / name).is_file():
             message = f"{secrets_directory} lacks the file that `secret_environment` names for {variable}."
             raise RecipeInvalid(message, "Create it, or list its name in `secrets` to have it generated.")
-    secrets = ensure_secrets(secrets_directory, [*service.secrets, *service.secret_environment.values()])
+    secrets = ensure_secrets(secrets_directory, [*service.secrets, *(name for _, name in variables)])
     if service.served_database:
         secrets[PUBLIC_KEY] = public_half(secrets.pop(FRONT_KEY))
     keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")
@@ -267,6 +268,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         has_own_network=True,
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),
+        daemons=list(guest_daemons(service)),
         outside=[guest_rule(rule) for rule in single_kind_rules(service.outside)],
         gateway_keys=list(gateway_keys),
         outside_address=outside.ADDRESS if service.outside else guest.Description.outside_address,

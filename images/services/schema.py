@@ -372,6 +372,25 @@ class Worker(Struct, frozen=True):
         return self.queues or ["celery" if self.preset == "celery" else "default"]
 
 
+class Daemon(Struct, frozen=True):
+    """A lasting background process, such as a queue worker or a scheduler. It runs only inside ordered requests."""
+
+    name: ImageName
+    command: list[Argument] = []
+    """The whole command line, or with `entrypoint` its arguments."""
+    entrypoint: bool | Literal["image"] = False
+    """If True, the container's entry point precedes `command`, and the container's command is the default. With
+    "image", both are those of the image, whatever `[container]` overrides."""
+    user: Account | None = None
+    """If None, it is `SERVICE_USER`, or the user of `[container]`."""
+    directory: GuestDirectory | None = None
+    environment: dict[VariableName, str] = {}
+    secret_environment: dict[VariableName, Identifier] = {}
+    """These variables and `environment` override those that all programs share."""
+    stop_signal: Line | None = None
+    """If None, it is that of `[container]`, or else SIGTERM."""
+
+
 class Mail(Struct, frozen=True):
     """How the gateway delivers the service's mail. None of these keys enters the image."""
 
@@ -479,6 +498,12 @@ class ServiceDescription(Struct, frozen=True):
     """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
     java: Java | None = None
     nfs: Nfs | None = None
+    daemon: list[Daemon] = []
+
+    @property
+    def variable_owners(self) -> "dict[tuple[str | int, ...], ServiceDescription | Daemon]":
+        """The sections that have `environment` and `secret_environment`, by their place in the file."""
+        return {(): self, **{("daemon", index): one for index, one in enumerate(self.daemon)}}
 
     @property
     def served_database(self) -> str | None:
@@ -488,7 +513,7 @@ class ServiceDescription(Struct, frozen=True):
     @property
     def has_rules(self) -> bool:
         """Whether the service needs a gateway."""
-        return self.mail is not None or bool(self.outside) or bool(self.worker)
+        return self.mail is not None or bool(self.outside or self.worker or self.daemon)
 
 
 # -- the shipped descriptions --------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
-"""Compiles `[[worker]]`. A preset adds a *runner* to the image: a program that runs the job on its standard input.
+"""Compiles `[[worker]]` and `[[daemon]]`.
 
-A runner executes as the service, with the service's own copy of the library.
+A worker's preset adds a *runner* to the image: a program that runs the job on its standard input. A runner executes as
+the service, with the service's own copy of the library.
 """
 
 from collections.abc import Iterator
@@ -8,6 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.protocol import description as guest
+from images.containers.configuration import signal_name
+from images.overlay import WHEELS_ROOT
 from images.services.schema import SERVICE_USER, ServiceDescription
 
 RUNNERS: Final = Path(__file__).with_name("job_runners")
@@ -33,10 +36,9 @@ def runner_files(service: ServiceDescription) -> dict[str, str]:
 
 def guest_workers(service: ServiceDescription) -> Iterator[guest.Worker]:
     """Yield the workers of a checked description."""
-    web = service.gunicorn or service.asgi or service.psgi or service.mojolicious or service.rack or service.node
     for one in service.worker:
         line = runner_command(one.preset, one.app) if one.preset else one.command
-        directory = one.directory or (web.directory if web else "/")
+        directory = one.directory or _application_directory(service)
         variables = {"SPARE_QUEUE_DATABASE": str(one.database)} if one.preset == "rq" and one.database else {}
         command = guest.Command(
             one.name, line, one.user or SERVICE_USER, variables, directory, service.request_timeout_s * 1000
@@ -44,3 +46,29 @@ def guest_workers(service: ServiceDescription) -> Iterator[guest.Worker]:
         yield guest.Worker(
             command, one.preset or "", one.queue_names, one.take_from, one.attempts_max, one.retry_s, one.database
         )
+
+
+def guest_daemons(service: ServiceDescription) -> Iterator[guest.Process]:
+    """Yield the daemons of a checked description. One with `[container]` must have been resolved."""
+    shared_signal = service.container.stop_signal if service.container else None
+    for one in service.daemon:
+        assert not one.entrypoint, "the description is not resolved"
+        stop_signal = signal_name(one.stop_signal or shared_signal or "SIGTERM")
+        assert stop_signal is not None, "the description is not checked"
+        environment = dict(one.environment)
+        if service.requirements is not None and "PYTHONPATH" in environment:
+            environment["PYTHONPATH"] = ":".join(filter(None, (environment["PYTHONPATH"], WHEELS_ROOT)))
+        yield guest.Process(
+            name=one.name,
+            command=one.command,
+            user=one.user or SERVICE_USER,
+            environment=environment,
+            secret_environment=one.secret_environment,
+            working_directory=one.directory or _application_directory(service),
+            stop_signal=stop_signal,
+        )
+
+
+def _application_directory(service: ServiceDescription) -> str:
+    web = service.gunicorn or service.asgi or service.psgi or service.mojolicious or service.rack or service.node
+    return web.directory if web else "/"

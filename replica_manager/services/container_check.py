@@ -10,6 +10,7 @@ from images.errors import RecipeInvalid
 from images.services.schema import FRONT_KEY, Container, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.config.findings import Report
+from replica_manager.config.positions import KeyPath
 
 
 def check_container(service: ServiceDescription, directory: Path, report: Report) -> None:
@@ -19,8 +20,7 @@ def check_container(service: ServiceDescription, directory: Path, report: Report
         _check_user_names(service, report)
         return
     _check_source(container, directory, report)
-    if container.stop_signal is not None and signal_name(container.stop_signal) is None:
-        report.error(("container", "stop_signal"), "there is no such signal", 'write "SIGTERM", for example')
+    check_signal(container.stop_signal, ("container", "stop_signal"), report)
     for index, line in enumerate(container.migrate):
         if not line:
             report.error(("container", "migrate", index), "the command is empty", 'write [["PROGRAM", "ARGUMENT"]]')
@@ -35,6 +35,12 @@ def check_container(service: ServiceDescription, directory: Path, report: Report
     for index, process in enumerate(service.process):
         if not process.ready.startswith(("127.0.0.1:", "/run/")):
             report.error(("process", index, "ready"), "a container's socket must be in /run", "move it, or use TCP")
+
+
+def check_signal(text: str | None, path: KeyPath, report: Report) -> None:
+    """Report a value of `stop_signal` that names no signal."""
+    if text is not None and signal_name(text) is None:
+        report.error(path, "there is no such signal", 'write "SIGTERM", for example')
 
 
 def _check_source(container: Container, directory: Path, report: Report) -> None:
@@ -58,23 +64,24 @@ def _check_source(container: Container, directory: Path, report: Report) -> None
 
 
 def _check_user_names(service: ServiceDescription, report: Report) -> None:
-    for key in ("process", "step", "command", "worker"):
+    for key in ("process", "step", "command", "worker", "daemon"):
         for index, one in enumerate(getattr(service, key)):
             if one.user and (one.user.isdigit() or ":" in one.user):
                 report.error((key, index, "user"), "ids and groups are allowed only with [container]", "write a name")
 
 
 def _check_secret_environment(service: ServiceDescription, directory: Path, report: Report) -> None:
-    for variable, name in service.secret_environment.items():
-        path, file = ("secret_environment", variable), directory / SECRETS_DIRECTORY_NAME / name
-        if variable in service.environment:
-            report.error(path, f"{variable} is in `environment` too", "remove it there")
-        elif name == FRONT_KEY and service.served_database:
-            report.error(path, f"{FRONT_KEY} never enters the image", "name another secret")
-        elif name not in service.secrets and not os.path.isfile(file):
-            # The name is not shown, because the operator may have written the secret itself.
-            hint = "create the file before the next build, or list its name in `secrets` to have it generated"
-            report.warning(path, f"the value names no file in {file.parent}", hint)
+    for place, owner in service.variable_owners.items():
+        for variable, name in owner.secret_environment.items():
+            path, file = (*place, "secret_environment", variable), directory / SECRETS_DIRECTORY_NAME / name
+            if variable in owner.environment:
+                report.error(path, f"{variable} is in `environment` too", "remove it there")
+            elif name == FRONT_KEY and service.served_database:
+                report.error(path, f"{FRONT_KEY} never enters the image", "name another secret")
+            elif name not in service.secrets and not os.path.isfile(file):
+                # The name is not shown, because the operator may have written the secret itself.
+                hint = "create the file before the next build, or list its name in `secrets` to have it generated"
+                report.warning(path, f"the value names no file in {file.parent}", hint)
 
 
 def _as_clause(sentence: str) -> str:

@@ -28,7 +28,17 @@ from images.services.compiler import (
 )
 from images.services.databases import tcp_port
 from images.services.nfs_image import disk_mib_min
-from images.services.schema import DESCRIPTION_FILE, FRONT_KEY, OWNER_PASSWORD, Database, File, Nfs, ServiceDescription
+from images.services.schema import (
+    DESCRIPTION_FILE,
+    FRONT_KEY,
+    OWNER_PASSWORD,
+    Daemon,
+    Database,
+    File,
+    Nfs,
+    Process,
+    ServiceDescription,
+)
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from images.services.web_presets import NGINX_SECTIONS, WEB_SECTIONS, web_tier
 from images.typed_text import decode_text
@@ -37,7 +47,7 @@ from replica_manager.config.findings import ConfigError, Finding, Report, did_yo
 from replica_manager.config.loader import read_text
 from replica_manager.config.positions import KeyPath, find_positions
 from replica_manager.config.syntax import parse
-from replica_manager.services.container_check import check_container
+from replica_manager.services.container_check import check_container, check_signal
 from replica_manager.services.database_check import check_database_access
 from replica_manager.services.java_check import check_java
 from replica_manager.services.outside_check import check_outside
@@ -66,7 +76,7 @@ _DATABASE_FILES: Final = {"/var/lib/mysql": "mariadb", "/var/lib/postgresql": "p
 _SHARED_BY_LANES: Final = ("/run/spare", "/run/mysqld", "/run/postgresql")
 _NOT_WITH_SERVE: Final = (
     *WEB_SECTIONS,
-    *("mariadb", "redis", "process", "worker", "mail", "outside", "replies"),
+    *("mariadb", "redis", "process", "worker", "daemon", "mail", "outside", "replies"),
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
     *("fixed_addresses", "agreed_monotonic_clock"),
 )
@@ -125,6 +135,7 @@ def _check_wrapped(service: ServiceDescription, path: Path, report: Report) -> N
         rule(service, report)
     _check_redis(service, report)
     _check_workers(service, report)
+    _check_daemons(service, report)
     _check_files(service, path.parent, report)
     _check_programs(service, path.parent, report)
     check_database_access(service, path.parent, report)
@@ -296,12 +307,13 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
         "process": [process.name for process in service.process],
         "command": [command.name for command in service.command],
         "worker": [worker.name for worker in service.worker],
+        "daemon": [daemon.name for daemon in service.daemon],
     }
     for key, names in lists.items():
         for index in _repeated(names):
             report.error((key, index) if key == "secrets" else (key, index, "name"), f"`{names[index]}` is used twice")
     for index, process in enumerate(service.process):
-        if any(getattr(service, section) is not None for section in _PRESET_PROCESSES.get(process.name, ())):
+        if _has_preset_process(service, process.name):
             report.error(
                 ("process", index, "name"), f"a preset already has a process `{process.name}`", "choose another name"
             )
@@ -310,11 +322,16 @@ def _check_names(service: ServiceDescription, report: Report) -> None:
             report.error(
                 ("secrets", index), f"build steps already have a variable {name.upper()}", "choose another name"
             )
-    for name, value in service.environment.items():
-        if name in _ADAPTER_VARIABLES and not (service.container and name == "LD_PRELOAD"):
-            report.error(("environment", name), "the adapter sets this variable")
-        if "\0" in value:
-            report.error(("environment", name), "a variable cannot contain a NUL character")
+    for place, owner in service.variable_owners.items():
+        for name, value in owner.environment.items():
+            if name in _ADAPTER_VARIABLES and not (service.container and name == "LD_PRELOAD"):
+                report.error((*place, "environment", name), "the adapter sets this variable")
+            if "\0" in value:
+                report.error((*place, "environment", name), "a variable cannot contain a NUL character")
+
+
+def _has_preset_process(service: ServiceDescription, name: str) -> bool:
+    return any(getattr(service, section) is not None for section in _PRESET_PROCESSES.get(name, ()))
 
 
 def _repeated(names: list[str]) -> Iterator[int]:
@@ -358,6 +375,22 @@ def _check_workers(service: ServiceDescription, report: Report) -> None:
             if (worker.preset, worker.database, queue) in watched:
                 report.error(path, f"the queue `{queue}` is listed twice", "give each queue to one worker", uses=uses)
             watched.add((worker.preset, worker.database, queue))
+
+
+def _check_daemons(service: ServiceDescription, report: Report) -> None:
+    taken = {one.name: "a [[process]]" for one in service.process}
+    taken |= {one.name: "a [[worker]]" for one in service.worker}
+    taken |= {name: "a preset's process" for name in _PRESET_PROCESSES if _has_preset_process(service, name)}
+    for index, daemon in enumerate(service.daemon):
+        path: KeyPath = ("daemon", index)
+        if daemon.name in taken:
+            report.error((*path, "name"), f"{taken[daemon.name]} has the name `{daemon.name}`", "choose another name")
+        if daemon.entrypoint and service.container is None and not report.is_partial:
+            report.error((*path, "entrypoint"), "only a [container] has an entry point", "remove it")
+        elif not daemon.entrypoint and not any(daemon.command[:1]):
+            uses = ((*path, "command"), (*path, "entrypoint"))
+            report.error(path, "needs a `command`", 'write command = ["PROGRAM", "ARGUMENT"]', uses=uses)
+        check_signal(daemon.stop_signal, (*path, "stop_signal"), report)
 
 
 def _check_reads(service: ServiceDescription, report: Report) -> None:
@@ -406,14 +439,16 @@ def _check_files(service: ServiceDescription, directory: Path, report: Report) -
 
 def _check_programs(service: ServiceDescription, directory: Path, report: Report) -> None:
     """Examine the programs that come from a [[file]]. The build examines those from packages."""
-    for index, process in enumerate(service.process):
-        program = PurePosixPath(process.directory or "/", *process.command[:1])
-        for file in service.file if process.preload else ():
+    programs: dict[KeyPath, Process | Daemon] = {("daemon", at): one for at, one in enumerate(service.daemon)}
+    programs |= {("process", at): one for at, one in enumerate(service.process) if one.preload}
+    for path, one in programs.items():
+        program = PurePosixPath(one.directory or "/", *one.command[:1])
+        for file in service.file:
             source = directory / (file.source or "") / os.path.relpath(program, file.path)
             if file.source and program.is_relative_to(file.path) and shim.is_unsupported(str(source)):
-                is_server = service.http is not None and process.ready == service.http.socket
+                is_server = isinstance(one, Process) and service.http is not None and one.ready == service.http.socket
                 complain = report.error if is_server else report.warning
-                complain(("process", index, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
+                complain((*path, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
 
 
 def _check_file(file: File, path: KeyPath, directory: Path, report: Report, is_in_container: bool) -> None:

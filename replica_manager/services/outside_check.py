@@ -210,8 +210,9 @@ def _image_inputs(service: ServiceDescription, directory: Path) -> Iterator[tupl
     """Yield the files and texts in which an operator might put an API key."""
     for index, name in enumerate(service.secrets):
         yield ("secrets", index), directory / SECRETS_DIRECTORY_NAME / name
-    for name, value in service.environment.items():
-        yield ("environment", name), value
+    for place, owner in service.variable_owners.items():
+        for name, value in owner.environment.items():
+            yield (*place, "environment", name), value
     for index, step in enumerate(service.step):
         yield ("step", index, "run"), step.run
     for index, rule in enumerate(service.outside):

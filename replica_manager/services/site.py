@@ -87,7 +87,7 @@ class Site:
             RecipeInvalid: the description has no rules, or a secret is missing or unusable.
         """
         if not self.description.has_rules:
-            hint = "Add [mail], [[outside]] or [[worker]] to the description, and build its image again."
+            hint = "Add [mail], [[outside]], [[worker]] or [[daemon]] to the description, and build its image again."
             raise RecipeInvalid(f"The service {self.description.name} has no rules for a gateway.", hint)
         return gateway_settings(self.description, self.directory, self.secrets_directory)
 

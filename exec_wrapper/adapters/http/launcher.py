@@ -38,13 +38,13 @@ class Launcher:
         """Return the variables of a program, except those that follow from its user."""
         description, container = self._description, self._container_of(spec)
         is_database = isinstance(spec, Process) and spec.is_database
-        secrets = {} if is_database else description.secret_environment
         plain = {
             **(_CONTAINER_ENVIRONMENT if container else _GUEST_ENVIRONMENT),
             **description.environment,
             **(container.spec.environment if container else {}),
-            **{name: _read_secret(Path(description.secrets_directory, file)) for name, file in secrets.items()},
+            **self._secrets({} if is_database else description.secret_environment),
             **spec.environment,
+            **self._secrets(spec.secret_environment if isinstance(spec, Process) else {}),
         }
         if not preload:
             return plain
@@ -118,6 +118,9 @@ class Launcher:
         enter, output = self.container.entrance(launch.account, launch.directory, False), self.container.output
         options = {"executable": launch.program, "env": {**launch.environment, **own}}
         return _start(launch.command, enter, tag, signal.SIGKILL, stdout=output, stderr=output, **options)
+
+    def _secrets(self, files: Dict[str, str]) -> Dict[str, str]:
+        return {name: _read_secret(Path(self._description.secrets_directory, file)) for name, file in files.items()}
 
     def _confinement_of(self, spec: Spec) -> Optional[Callable[[Account], None]]:
         if self.container is None:

@@ -19,6 +19,7 @@ NODE = '[node]\ndirectory = "/srv"\nscript = "a.js"\n'
 READS = TOP + 'reads = ["/"]\n'
 PROCESS = '[[process]]\nname = "a"\ncommand = ["a"]\n'
 WORKER = TOP + PHP + '[redis]\n[[worker]]\nname = "a"\n'
+DAEMON = '[[daemon]]\nname = "a"\ncommand = ["a"]\n'
 SECRETS, SERVED = 'name = "a"\nsecrets = ["password", "front_key"]\n', '[postgresql]\ndatabase = "a"\nserve = true\n'
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-description.md"
 
@@ -97,6 +98,20 @@ def written(directory: Path, text: str) -> Path:
         (WORKER + 'command = ["a"]', 6, "needs `queues`"),
         (WORKER + 'preset = "rq"\ntake_from = "right"', 9, "no effect with `preset`"),
         (WORKER + 'preset = "rq"\n[[worker]]\nname = "b"\npreset = "rq"', 9, "`default` is listed twice"),
+        (SECRETS + SERVED + DAEMON, 6, "does not apply with serve = true"),
+        ('name = "a"\nsecrets = ["front_key"]\ndisk_mib = 9999\n[nfs]\n' + DAEMON, 5, "does not apply with [nfs]"),
+        (TOP + PHP + DAEMON * 2, 9, "`a` is used twice"),
+        (TOP + PHP + DAEMON + PROCESS + 'ready = "/run/a/a"', 6, "a [[process]] has the name `a`"),
+        (WORKER + 'preset = "rq"\n' + DAEMON, 10, "a [[worker]] has the name `a`"),
+        (TOP + PHP + DAEMON.replace('"a"', '"nginx"'), 6, "a preset's process"),
+        (TOP + PHP + '[[daemon]]\nname = "a"', 5, "needs a `command`"),
+        (TOP + PHP + '[[daemon]]\nname = "a"\ncommand = "a b"', 7, 'write ["a", "b"]'),
+        (TOP + PHP + DAEMON + "entrypoint = true", 8, "only a [container]"),
+        (TOP + PHP + DAEMON + 'entrypoint = ["/entry"]', 8, "true or false"),
+        (TOP + PHP + DAEMON + 'user = "33:33"', 8, "only with [container]"),
+        (TOP + PHP + DAEMON + 'stop_signal = "END"', 8, "no such signal"),
+        (TOP + PHP + DAEMON + 'environment = { LD_PRELOAD = "x" }', 8, "the adapter sets"),
+        (TOP + PHP + DAEMON + 'environment = { A = "" }\nsecret_environment = { A = "a" }', 9, "`environment` too"),
         (TOP + "memory_mib =\N{NO-BREAK SPACE}512\n" + PHP, 3, "no-break space"),
     ],
 )
