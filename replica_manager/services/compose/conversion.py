@@ -9,20 +9,35 @@ import tomlkit
 
 from images.services.schema import Account, GuestDirectory, Line, VariableName
 from images.services.secrets import SECRETS_DIRECTORY_NAME
-from replica_manager.services.compose.draft import Draft, checked, option_values, simple_commands
-from replica_manager.services.compose.forms import command_of, mapping, text
-from replica_manager.services.compose.jobs import convert_migrations, convert_worker, share_environment
+from replica_manager.services.compose.draft import Draft, checked, option_values, program_name, simple_commands
+from replica_manager.services.compose.forms import Service, command_of, mapping, text
+from replica_manager.services.compose.jobs import convert_migrations, convert_worker, share_environment, unfit_workers
 from replica_manager.services.compose.mounts import convert_mounts
 from replica_manager.services.compose.network import convert_health_check, convert_hosts, convert_ports, convert_proxy
 from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.passwords import Passwords
 from replica_manager.services.compose.project import Project
-from replica_manager.services.compose.roles import AS_DATABASE, assign_roles, dockerfile_of, image_of, is_written_in_go
+from replica_manager.services.compose.roles import (
+    AS_DATABASE,
+    assign_roles,
+    dockerfile_of,
+    image_of,
+    is_scheduler,
+    is_written_in_go,
+)
 from replica_manager.services.compose.stores import convert_stores
 
 _MEMORY_MIB: Final = 1024
 _GUEST_MEMORY_MIB: Final = 512
 """What the wrapper, the databases and a job need in addition to the application's own limit."""
+_DAEMON_MEMORY_MIB: Final = 256
+"""For each daemon without a limit."""
+_DAEMON_CHECKS: Final = {
+    r"\bsupercronic\b": "supercronic is written in Go, so it ignores the agreed time; prefer cron or [[periodic]]",
+    r"\bcelery\b(?!.*Scheduler)(?!.* (-S|--scheduler)\b).* (beat|--beat|-B)\b": (
+        "Celery's default scheduler writes a file; use --schedule to put it into a directory of `state`"
+    ),
+}
 _BUILD_KEYS: Final = ("context", "dockerfile", "dockerfile_inline", "target", "args")
 _DROPPED_BUILD_KEYS: Final = re.compile(
     "cache_from|cache_to|no_cache|pull|tags|labels|platforms|network|shm_size|ulimits|isolation|provenance|sbom|x-.*"
@@ -59,8 +74,15 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     description = {"name": name, "container": {}}
     draft = Draft(project, application, site, notes, Passwords(project), description, dict(service["environment"]))
     stores: dict[str, str] = {one: role for one, role in roles.items() if role in ("postgresql", "mariadb", "redis")}
+    unpublished = [one for one in roles if roles[one] == "worker" and not project.services[one].get("ports")]
+    causes = unfit_workers(draft, unpublished, "redis" in stores.values())
+    roles |= dict.fromkeys(causes, "daemon")
+    for one in [one for one in roles if roles[one] == "daemon" and _is_switched_off(project.services[one])]:
+        notes.leave_out(one, "the project starts no container for it")
+        del roles[one]
     workers, once, proxies = ([one for one in roles if roles[one] == role] for role in ("worker", "once", "proxy"))
-    draft.writers.extend([application, *workers, *proxies])
+    draft.daemons.update({one: project.services[one]["environment"] for one in roles if roles[one] == "daemon"})
+    draft.writers.extend([application, *workers, *draft.daemons, *proxies])
     for job in (*workers, *once):
         share_environment(draft, job)
     _convert_application(draft, proxies, choices)
@@ -71,13 +93,14 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     for worker in workers:
         with notes.at(worker, "command"):
             convert_worker(draft, worker)
+    daemons = {one: _convert_daemon(draft, one, causes.get(one, "")) for one in draft.daemons}
     for proxy in proxies:
         with notes.at(proxy, "configuration"):
             convert_proxy(draft, proxy)
-    convert_mounts(draft, [application, *workers, *once])
+    convert_mounts(draft, [application, *workers, *once, *daemons])
     convert_hosts(draft, [application, *stores])
-    _convert_environment(draft)
-    for one in (application, *stores, *workers, *once):
+    _convert_environment(draft, daemons)
+    for one in (application, *stores, *workers, *once, *daemons):
         draft.report_unused(one)
     return draft
 
@@ -98,6 +121,10 @@ def render(description: dict[str, Any]) -> str:
     return re.sub(r"(?<!\\)((?:\\\\)*)\\e", r"\1\\u001b", tomlkit.dumps(document))  # TOML 1.0 has no \e.
 
 
+def _is_switched_off(service: Service) -> bool:
+    return str(service.get("scale", service.get("deploy", {}).get("replicas"))) == "0"
+
+
 def _convert_application(draft: Draft, proxies: list[str], choices: Choices) -> None:
     name, notes, container = draft.application, draft.notes, draft.description["container"]
     service, checked_port = draft.project.services[name], None
@@ -106,21 +133,14 @@ def _convert_application(draft: Draft, proxies: list[str], choices: Choices) -> 
         _convert_image(draft)
     with notes.at(name, "command"):
         _convert_command(draft)
-    with notes.at(name, "user"):
-        if user := draft.take(name, "user"):
-            container["user"] = checked(user, Account)
-    with notes.at(name, "working_dir"):
-        if directory := draft.take(name, "working_dir"):
-            container["directory"] = checked(posixpath.normpath(directory), GuestDirectory)
-    with notes.at(name, "stop_signal"):
-        if signal := draft.take(name, "stop_signal"):
-            container["stop_signal"] = checked(signal, Line)
+    _convert_process_keys(draft, name, container)
     with notes.at(name, "healthcheck"):
         checked_port = convert_health_check(draft)
     with notes.at(name, "ports"):
         convert_ports(draft, proxies, choices.port, checked_port)
-    with notes.at(name, "mem_limit" if "mem_limit" in service else "deploy"):
-        _convert_resources(draft)
+    memory_mib = max(_MEMORY_MIB, _memory_limit_mib(draft, name) + _GUEST_MEMORY_MIB)
+    memory_mib += sum(_memory_limit_mib(draft, one) or _DAEMON_MEMORY_MIB for one in draft.daemons)
+    draft.description["memory_mib"] = min(memory_mib, 65536)
     if not re.fullmatch(r"linux(/(amd64|x86_64)(/v\d)?)?", service.get("platform") or "linux"):
         notes.add("refused", name, "platform", "a cell runs linux/amd64; remove the key if the image exists for that")
 
@@ -167,14 +187,8 @@ def _convert_command(draft: Draft) -> None:
     words = _WORKER_COUNT.sub(r"\g<1>1", "\0".join(given)).split("\0") if given else []
     if words != given:
         draft.notes.add("converted", name, "command", _ONE_WORKER)
-    hidden = draft.passwords.hide_in_command(words)
-    if hidden[:-1] != words[:-1]:  # A shell now starts the whole command.
-        if words[0].startswith("-"):
-            raise Refusal("has a password, which only a shell can pass from a secret; add the image's `entrypoint`")
-        split = 0
-        if "entrypoint" not in service:
-            advice = "now runs through `sh -c`, to read a password; the image's entry point, if any, must accept that"
-            draft.notes.add("check", name, "command", advice)
+    hidden, has_new_shell = _hide_passwords(draft, name, words)
+    split = 0 if has_new_shell else split
     if "entrypoint" in service:
         container["entrypoint"] = hidden[:split]
     if hidden[split:]:
@@ -187,21 +201,105 @@ def _convert_command(draft: Draft) -> None:
         draft.notes.add("check", name, "command", "starts a development server; prefer the command for production")
 
 
-def _convert_resources(draft: Draft) -> None:
-    resources = mapping(draft.project.services[draft.application].get("deploy", {}).get("resources"))
-    if mapping(resources.get("reservations")).get("devices"):
-        raise Refusal("a domain cannot use the host's devices; remove them if the application runs without")
-    limit = draft.take(draft.application, "mem_limit") or mapping(resources.get("limits")).get("memory") or "0"
-    if not (found := re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?([kmgt]?)i?b?", text(limit).lower())):
-        raise Refusal("the memory limit is not a size; write it as in 512m or 2g")
-    limit_mib = int(float(found[1]) * 1024 ** " kmgt".index(found[2] or " ")) >> 20
-    draft.description["memory_mib"] = min(max(_MEMORY_MIB, limit_mib + _GUEST_MEMORY_MIB), 65536)
+def _hide_passwords(draft: Draft, name: str, words: list[str]) -> tuple[list[str], bool]:
+    """Return a service's command line without its passwords, and whether a shell now starts the whole of it."""
+    hidden = draft.passwords.hide_in_command(words)
+    has_new_shell = hidden[:-1] != words[:-1]
+    if has_new_shell and words[0].startswith("-"):
+        raise Refusal("has a password, which only a shell can pass from a secret; add the image's `entrypoint`")
+    if has_new_shell and "entrypoint" not in draft.project.services[name]:
+        advice = "now runs through `sh -c`, to read a password; the image's entry point, if any, must accept that"
+        draft.notes.add("check", name, "command", advice)
+    return hidden, has_new_shell
 
 
-def _convert_environment(draft: Draft) -> None:
-    for key, value in draft.environment.items():
-        # What follows a blank or a colon in a malformed name may be a password.
-        place = (draft.application, "environment." + re.split(r"[\s:=]", key)[0])
+def _convert_process_keys(draft: Draft, name: str, section: dict[str, Any]) -> None:
+    with draft.notes.at(name, "user"):
+        if user := draft.take(name, "user"):
+            section["user"] = checked(user, Account)
+    with draft.notes.at(name, "working_dir"):
+        if directory := draft.take(name, "working_dir"):
+            section["directory"] = checked(posixpath.normpath(directory), GuestDirectory)
+    with draft.notes.at(name, "stop_signal"):
+        if signal := draft.take(name, "stop_signal"):
+            section["stop_signal"] = checked(signal, Line)
+
+
+def _memory_limit_mib(draft: Draft, name: str) -> int:
+    """Return 0 if the service has none."""
+    service = draft.project.services[name]
+    with draft.notes.at(name, "mem_limit" if "mem_limit" in service else "deploy"):
+        resources = mapping(service.get("deploy", {}).get("resources"))
+        if mapping(resources.get("reservations")).get("devices"):
+            raise Refusal("a domain cannot use the host's devices; remove them if the application runs without")
+        limit = draft.take(name, "mem_limit") or mapping(resources.get("limits")).get("memory") or "0"
+        if not (found := re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?([kmgt]?)i?b?", text(limit).lower())):
+            raise Refusal("the memory limit is not a size; write it as in 512m or 2g")
+        return int(float(found[1]) * 1024 ** " kmgt".index(found[2] or " ")) >> 20
+    return 0
+
+
+def _convert_daemon(draft: Draft, name: str, cause: str) -> dict[str, Any]:
+    """Add a `[[daemon]]` without its variables, and return it. `cause` says why a worker's preset does not fit."""
+    service, application = draft.project.services[name], draft.project.services[draft.application]
+    daemon: dict[str, Any] = {"name": program_name(name)}
+    draft.description.setdefault("daemon", []).append(daemon)
+    draft.take(name, "build")
+    draft.notes.add(
+        "converted", name, "", "[[daemon]]" + (f", since [[worker]] does not fit: {cause}" if cause else "")
+    )
+    with draft.notes.at(name, "command"):
+        if command_of(service) == command_of(application) and service["environment"] == application["environment"]:
+            raise Refusal(f"is a second copy of {draft.application}, which a cell does not need; add --without {name}")
+        if "entrypoint" in service and not command_of(service):
+            raise Refusal("is missing, and an empty `entrypoint` drops the image's; add one")
+        if words := _hide_passwords(draft, name, command_of(service))[0]:
+            daemon["command"] = words
+        if "entrypoint" not in service:
+            overridden = draft.description["container"].keys() & (
+                {"entrypoint"} if words else {"entrypoint", "command"}
+            )
+            daemon["entrypoint"] = "image" if overridden else True
+    _convert_process_keys(draft, name, daemon)
+    for key in ("user", "working_dir", "stop_signal"):
+        if application.get(key) and not service.get(key):
+            advice = f"is now that of {draft.application}; if it needs the image's, set that in its [[daemon]]"
+            draft.notes.add("check", name, key, advice)
+    if service.get("expose"):
+        draft.notes.add("check", name, "expose", "a daemon is frozen between its runs, so it cannot serve connections")
+    for pattern, advice in _DAEMON_CHECKS.items():
+        if re.search(pattern, " ".join(command_of(service))):
+            draft.notes.add("check", name, "command", advice)
+    if not (cause or is_scheduler(service) or service.get("restart") in ("always", "unless-stopped")):
+        advice = "is taken to keep running; if it runs only once, move it from [[daemon]] to `migrate` or [[command]]"
+        draft.notes.add("check", name, "restart", advice)
+    return daemon
+
+
+def _convert_environment(draft: Draft, daemons: dict[str, dict[str, Any]]) -> None:
+    """Call this after all commands are converted, since their passwords become variables too."""
+    shared = draft.environment
+    if draft.passwords.variables:
+        draft.description["secret_environment"] = draft.passwords.variables
+    _convert_variables(draft, draft.application, shared, draft.description)
+    for key in (one for one in shared if shared[one] and re.search("(?i)(^|_)cron(_|$)", one) and not daemons):
+        advice = "if this is for a scheduler, run that as a [[daemon]], or add a [[periodic]] for each job"
+        draft.notes.add("check", draft.application, _variable_key(key), advice)
+    for name, section in daemons.items():
+        own = draft.daemons[name]
+        _convert_variables(draft, name, {key: value for key, value in own.items() if shared.get(key) != value}, section)
+        if added := [key for key in shared if key not in own and _variable_key(key).endswith(key)]:
+            draft.notes.add("check", name, "environment", f"now also gets {', '.join(added)}")
+
+
+def _variable_key(name: str) -> str:
+    """What follows a blank or a colon in a malformed name may be a password."""
+    return "environment." + re.split(r"[\s:=]", name)[0]
+
+
+def _convert_variables(draft: Draft, name: str, variables: dict[str, str], section: dict[str, Any]) -> None:
+    for key, value in variables.items():
+        place = (name, _variable_key(key))
         with draft.notes.at(*place):
             checked(key, VariableName, "the name")
             if not key.isidentifier() and draft.passwords.has_added_shell:
@@ -209,13 +307,9 @@ def _convert_environment(draft: Draft) -> None:
             if key in ("LD_PRELOAD", "PYTHONHASHSEED"):
                 draft.notes.add("dropped", *place, "the cell sets this variable")
             elif draft.passwords.should_hide(key, value):
-                draft.passwords.add_variable(key, value)
+                section.setdefault("secret_environment", {})[key] = draft.passwords.add_value(key, value)
             else:
                 if key in _WORKER_VARIABLES and value not in ("", "0", "1"):
                     draft.notes.add("converted", *place, _ONE_WORKER)
                     value = "1"
-                draft.description.setdefault("environment", {})[key] = value
-            if re.search("(?i)(^|_)cron(_|$)", key) and value:
-                draft.notes.add("check", *place, "a cell runs no scheduler; add a [[periodic]] for each job")
-    if draft.passwords.variables:
-        draft.description["secret_environment"] = draft.passwords.variables
+                section.setdefault("environment", {})[key] = value

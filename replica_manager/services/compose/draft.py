@@ -74,6 +74,8 @@ class Draft:
     """The paths that may have existing files, each with a service that mounts it."""
     imports: list[str] = field(default_factory=list)
     """The options with which `spare service import` brings in existing data."""
+    daemons: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The services that become a `[[daemon]]`, each with its variables."""
     used: set[tuple[str, str]] = field(default_factory=set)
 
     def take(self, name: str, key: str, default: Any = None) -> Any:
@@ -115,6 +117,11 @@ class Draft:
                 self.notes.add("refused", name, key, _REFUSED.get(key) or unknown_key(key, known))
         for reason, keys in dropped.items():
             self.notes.add("dropped", name, ", ".join(keys), reason)
+
+
+def program_name(service: str) -> str:
+    """Return the name of a service as a worker or a daemon."""
+    return re.sub("[^a-z0-9]+", "-", service.lower()).strip("-")[:40]
 
 
 def checked(value: str, kind: Any, subject: str = "it") -> str:

@@ -3,11 +3,12 @@
 import graphlib
 import posixpath
 import re
+from dataclasses import replace
 from typing import Any, Final
 
 from exec_wrapper.stores.redis.server import DATABASES
 from replica_manager.services.compose.document import parse_documents
-from replica_manager.services.compose.draft import Draft, option_values, simple_commands
+from replica_manager.services.compose.draft import Draft, option_values, program_name, simple_commands
 from replica_manager.services.compose.forms import Service, command_of, mapping, sequence, texts
 from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.project import read_text
@@ -44,6 +45,22 @@ def share_environment(draft: Draft, name: str) -> None:
     if added := {key: value for key, value in own.items() if key not in shared}:
         draft.notes.add("check", name, "environment", f"{draft.application} now also gets {', '.join(added)}")
         shared.update(added)
+
+
+def unfit_workers(draft: Draft, names: list[str], has_redis: bool) -> dict[str, str]:
+    """Return the workers that cannot become a `[[worker]]`, each with the cause. The draft stays as it is."""
+    causes, shared = {}, draft.environment
+    for name in names:
+        description: dict[str, Any] = {"redis": {}} if has_redis else {}
+        trial = replace(draft, notes=Notes(), description=description, environment=dict(shared), used=set())
+        share_environment(trial, name)
+        with trial.notes.at(name, "command"):
+            convert_worker(trial, name)
+        if refusals := trial.notes.of("refused"):
+            causes[name] = refusals[0].text.partition(";")[0]
+        else:
+            shared = trial.environment
+    return causes
 
 
 def convert_migrations(draft: Draft, names: list[str]) -> None:
@@ -114,7 +131,7 @@ def convert_worker(draft: Draft, name: str) -> None:
     if not (queues := [queue for queue in wanted if all(queue not in one["queues"] for one in others)]):
         draft.notes.add("dropped", name, "", "another worker has its queues, and jobs run one at a time")
         return
-    worker: dict[str, Any] = {"name": re.sub("[^a-z0-9]+", "-", name.lower()).strip("-")[:40], "preset": preset}
+    worker: dict[str, Any] = {"name": program_name(name), "preset": preset}
     worker |= {"app": app, "queues": queues, "user": user, "directory": directory and posixpath.normpath(directory)}
     worker["database"] = database
     draft.append("worker", {key: value for key, value in worker.items() if value})
@@ -174,7 +191,7 @@ def _rq(draft: Draft, name: str, words: list[str]) -> tuple[str, list[str]]:
 
 def _celery(draft: Draft, name: str, words: list[str]) -> tuple[str, list[str]]:
     if "-B" in words or "--beat" in words:
-        raise Refusal("a cell runs no scheduler; remove --beat or -B, and then add a [[periodic]] for each of its jobs")
+        raise Refusal("also runs a scheduler; remove --beat or -B, and run `celery beat` as a service without `ports`")
     if not (app := [draft.environment.get("CELERY_APP", ""), *option_values(words, "-A", "--app")][-1]):
         raise Refusal("does not name Celery's application; add --app")
     for module in option_values(words, "--config"):

@@ -41,6 +41,7 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
                 draft.notes.add("refused", name, "volumes", problem)
             elif other["read_only"] and not mount["read_only"]:
                 mounts[mount["target"]] = name, mount
+    shared = {one["target"] for name in names if name not in draft.daemons for one in _mounts_of(draft, name)}
     kept: list[tuple[str, Mount]] = []
     for target, (name, mount) in sorted(mounts.items()):
         with draft.notes.at(name, f"volumes: {target}"):
@@ -50,6 +51,9 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
             if reason := _convert(draft, name, mount):
                 draft.notes.add("dropped", name, f"volumes: {target}", reason)
                 continue
+            if target not in shared:
+                problem = f"a daemon sees the files of {draft.application}, which lacks this mount; "
+                raise Refusal(problem + "give both the same mount at the same path, or remove it")
             kept.append((name, mount))
             if mount["type"] == "bind" and draft.project.files.is_directory(mount["source"]):
                 _hide_image_files(draft, name, target, [one for _, one in mounts.values()])

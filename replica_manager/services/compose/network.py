@@ -49,23 +49,26 @@ def convert_hosts(draft: Draft, inside: list[str]) -> None:
         hosts = [checked(one, HostName, f"the name {one}") for one in dict.fromkeys(names) if one not in inside[1:]]
         draft.description["container"]["hosts"] = hosts
     absent = {one: name for name in draft.project.services if name not in inside for one in host_names(draft, name)}
-    for key, value in draft.environment.items():
+    variables = {(draft.application, key): value for key, value in draft.environment.items()}
+    for name, own in draft.daemons.items():
+        variables |= {(name, key): value for key, value in own.items() if draft.environment.get(key) != value}
+    for (owner, key), value in variables.items():
         url, is_host = URL.search(value), re.search("(?i)(host|hostname|server|addr)$", key)
         host = url["host"] if url else value.partition(":")[0] if is_host else ""
         is_store = _STORE_SCHEMES.match(url["scheme"]) if url else re.search("(?i)db|database|sql|^pg|postg|redis", key)
-        place = (draft.application, f"environment.{key}")
+        place = (owner, f"environment.{key}")
         if host and re.search("(?i)smtp|mail", url["scheme"] if url else key):
             draft.notes.add("check", *place, "to send mail, use localhost:25 and add [mail]; see " + _CALLS)
         elif not host or host in names or host.startswith("/"):
             continue
         elif host in absent:
-            draft.notes.add("check", *place, f"names the service {absent[host]}, which is not in the cell")
+            draft.notes.add("check", *place, f"names the service {absent[host]}, which cannot be reached in the cell")
         elif is_store and (host not in LOOPBACK or len(inside) == 1):
             problem = (
                 "names a server outside the project, which a domain cannot reach; add it as a service, or unset this"
             )
             draft.notes.add("refused" if url and host not in LOOPBACK else "check", *place, problem)
-    if keys := [key for key, value in draft.environment.items() if value and _API_KEY.search(key)]:
+    if keys := sorted({key for (_, key), value in variables.items() if value and _API_KEY.search(key)}):
         advice = f"if the application calls other sites with {', '.join(keys)}, add [[outside]] rules; see {_CALLS}"
         draft.notes.add("check", draft.application, "environment", advice)
 

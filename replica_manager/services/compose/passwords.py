@@ -56,7 +56,7 @@ class Passwords:
     def __init__(self, project: Project) -> None:
         self.files: dict[str, bytes] = {}
         self.variables: dict[str, str] = {}
-        """The file of each secret variable."""
+        """The file of each secret variable that all programs share."""
         self.has_added_shell = False
         """Whether a command now starts through `sh`, which may drop variables with a dot or a hyphen."""
         pairs, names = set(project.substituted), [project.name, *project.services]
@@ -96,10 +96,11 @@ class Passwords:
         self.files[chosen] = content
         return chosen
 
-    def add_variable(self, name: str, value: str) -> None:
+    def add_value(self, name: str, value: str) -> str:
+        """Like `add_file`, for the value of a variable."""
         if not value.isprintable():
             raise Refusal("a secret variable must be one line of text; pass this one as a file, under `secrets`")
-        self.variables[name] = self.add_file(name, f"{value}\n".encode())
+        return self.add_file(name, f"{value}\n".encode())
 
     def hide_in_command(self, words: list[str]) -> list[str]:
         """Return a command with the same effect, in which a shell takes the passwords from secret variables."""
@@ -129,7 +130,7 @@ class Passwords:
 
     def _reference(self, value: str) -> str:
         name = f"COMMAND_SECRET_{sum(one.startswith('COMMAND_SECRET_') for one in self.variables) + 1}"
-        self.add_variable(name, value)
+        self.variables[name] = self.add_value(name, value)
         return f"${name}"
 
     def _spans(self, text: str) -> list[tuple[int, int]]:

@@ -11,7 +11,9 @@ from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.project import Project, read_text
 from replica_manager.services.compose.variables import interpolate
 
-Role = Literal["postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program"]
+Role = Literal[
+    "postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program", "daemon"
+]
 
 AS_DATABASE: Final = (
     "keep it in Docker, and give it a cell as its PostgreSQL: `spare init DIRECTORY --service postgresql`; "
@@ -108,6 +110,10 @@ def has_same_image(one: Service, other: Service) -> bool:
     return bool(one.get("image", "a").removesuffix(":latest") == other.get("image", "b").removesuffix(":latest"))
 
 
+def is_scheduler(service: Service) -> bool:
+    return bool(_SCHEDULER.search(" ".join(command_of(service))))
+
+
 def _role(project: Project, name: str) -> Role:
     service, product = project.services[name], image_of(project, project.services[name]).product
     waits = [other.get("depends_on", {}).get(name, {}).get("condition") for other in project.services.values()]
@@ -123,7 +129,7 @@ def _role(project: Project, name: str) -> Role:
         return "worker"
     if service.get("ports"):
         return "program"
-    return "schedule" if _SCHEDULER.search(command) else "once" if _MIGRATION.search(command) else "program"
+    return "schedule" if is_scheduler(service) else "once" if _MIGRATION.search(command) else "program"
 
 
 def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: Notes) -> tuple[str, dict[str, Role]]:
@@ -153,7 +159,10 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
             notes.add("refused", name, "image", problem)
         elif role in ("postgresql", "mariadb", "redis", "proxy") or (role in ("worker", "once") and is_own):
             continue
-        elif application or role in ("store", "schedule"):
+        elif role in ("schedule", "program") and is_own and not service.get("ports"):
+            roles[name] = "daemon"
+            continue
+        elif application or role == "store":
             key, problem = _obstacle(role, image_of(project, service).product, application, is_own)
             notes.add("refused", name, key, problem.replace("--without", f"--without {name}"))
         del roles[name]
@@ -164,15 +173,22 @@ def _application(project: Project, roles: dict[str, Role], notes: Notes) -> str:
     programs = [name for name in roles if roles[name] == "program"] or list(roles if len(roles) == 1 else ())
     programs = [name for name in programs if roles[name] in ("program", "proxy", "tool")]
     published = [name for name in programs if project.services[name].get("ports")]
-    candidates = published or [name for name in programs if project.services[name].get("expose")] or programs
+    exposed = [name for name in programs if project.services[name].get("expose")]
+    behind = {other for name in roles if roles[name] == "proxy" for other in _needs(project.services[name])}
+    candidates = published or exposed or [name for name in programs if name in behind] or programs
     if len(candidates) == 1 or (candidates and all(is_written_in_go(project, project.services[n]) for n in candidates)):
         return candidates[0]
     problem = "none is a web application; name it with --application. For a database alone, use --from postgresql"
     if candidates:
         problem = f"a cell runs one application, but there are {', '.join(programs)}; "
-        problem += "choose one with --application NAME, and leave out each other one with --without NAME"
+        problem += "choose one with --application NAME, and leave out each other one with --without NAME. "
+        problem += "One with the same image and without `ports` may stay, and becomes a [[daemon]]"
     notes.add("refused", "", "services", problem)
     return ""
+
+
+def _needs(service: Service) -> set[str]:
+    return {*service.get("depends_on", {}), *(link.partition(":")[0] for link in service.get("links", []))}
 
 
 def _obstacle(role: Role, product: str, application: str, is_own: bool) -> tuple[str, str]:
@@ -183,11 +199,12 @@ def _obstacle(role: Role, product: str, application: str, is_own: bool) -> tuple
             f"a cell has PostgreSQL, MariaDB, Redis and files, but no {product}; {instead}, and add --without",
         )
     if role == "schedule":
-        return "command", "a cell runs no scheduler; add --without, and then a [[periodic]] for each of its jobs"
+        problem = "a scheduler must have the application's image; give both the same one, "
+        return "image", problem + "or add --without, and then a [[periodic]] for each of its jobs"
     if role in ("worker", "once"):
         return "image", f"a job must have the image of {application}; give both the same one, or add --without"
     if is_own:
-        problem = "is not a migration or a worker of RQ, Celery or Sidekiq; if a script starts one, write its command "
-        return "command", problem + "here. Otherwise add --without, and describe any jobs as [[worker]] or [[periodic]]"
+        problem = f"a cell serves only the port of {application}; add --without. "
+        return "ports", problem + "If this service only works in the background, remove the key to make it a [[daemon]]"
     problem = f"a cell runs one application, here {application}; add --without. "
     return "image", problem + "If the application calls it over HTTP, run it elsewhere and add an [[outside]] rule"

@@ -115,7 +115,8 @@ class _Server:
             user = self._variable("MARIADB_USER", "MYSQL_USER") or "root"
             database = self._variable("MARIADB_DATABASE", "MYSQL_DATABASE")
             self._set_port(self._variable("MYSQL_TCP_PORT", "MARIADB_PORT_NUMBER"))
-        logins = list(self._logins())
+        environments = (self._draft.environment, *self._draft.daemons.values())
+        logins = [one for variables in environments for one in self._logins(variables)]
         for key, given in (("database", database), ("user", user)):
             used = {value: variable for what, value, variable in logins if what == key and value}
             if len(used) > 1:
@@ -137,9 +138,9 @@ class _Server:
             dump = shlex.join(["sh", "-c", script + shlex.join([program, "-u", user, "--routines", database])])
         self._add_import("--sql", f"exec -T {shlex.quote(self._name)} {dump} >", f"{self._kind}.sql")
 
-    def _logins(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the users and databases that the application's variables name for this server, with the variable."""
-        hosts, variables = host_names(self._draft, self._name), self._draft.environment
+    def _logins(self, variables: dict[str, str]) -> Iterator[tuple[str, str, str]]:
+        """Yield the users and databases that a program's variables name for this server, with the variable."""
+        hosts = host_names(self._draft, self._name)
         for key, value in variables.items():
             url = URL.search(value)
             if (url["host"] if url else value.partition(":")[0]) not in hosts or re.search("(?i)test|shadow", key):

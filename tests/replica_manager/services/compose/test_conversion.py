@@ -142,8 +142,8 @@ def test_all_refusals_come_at_once() -> None:
     variables = ["DB=mysql://a:$SHOP_PASSWORD@elsewhere/a", "KEY: $SHOP_PASSWORD="]
     project = web(ports=[1, 2], devices=["/dev/dri"], volumse=[], volumes=["/a.sock:/a"], environment=variables) | {
         "search": {"image": "elasticsearch:8"},
-        "beat": {"image": "shop", "command": "celery -A shop beat"},
-        "jobs": {"image": "shop", "command": "celery -A shop worker -b redis://cache/16", "environment": ["DB=b"]},
+        "beat": {"image": "other", "command": "celery -A shop beat"},
+        "jobs": {"image": "shop", "command": "rq worker -u redis://cache/16", "environment": ["DB=b"], "ports": [3]},
         "cache": {"image": "redis", "command": "--port 1"},
         "second": {"image": "valkey/valkey"},
         "db": {"image": "postgis/postgis"},
@@ -151,7 +151,7 @@ def test_all_refusals_come_at_once() -> None:
     }
     assert {" ".join(line.strip().split(": ")[:2]) for line in refusal(project).splitlines()[1:]} == {
         *("web ports", "web devices", "web volumse", "web volumes", "web environment.DB", "web environment.KEY"),
-        *("search image", "beat command", "jobs command", "jobs environment", "cache command", "second image"),
+        *("search image", "beat image", "jobs command", "jobs environment", "cache command", "second image"),
         *("db image", "front configuration"),
     }
 
