@@ -30,6 +30,8 @@ _PRODUCTS: Final[dict[Role, str]] = {
     "store": "mongo(db)?(-.*)?|elasticsearch.*|opensearch|meilisearch|typesense|solr|clickhouse.*|cassandra|couchdb"
     "|influxdb|neo4j|qdrant|memcached|rabbitmq|(cp-)?kafka|(cp-)?zookeeper|nats|minio|etcd|redis-stack.*|pgbouncer",
 }
+_OWN_PROXY: Final = re.compile(r"(?!.*(php|wsgi|auth)).+[-_](proxy|nginx)")
+"""With those words, the image has the application too, or restricts access."""
 _INSTEAD: Final = {
     "memcached": "use Redis as the cache",
     "rabbitmq": "use Redis as the broker",
@@ -141,6 +143,10 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
         has_data = project.services.get(name, {}).get("volumes")
         notes.leave_out(name, "left out by --without" + ("; its volumes stay where they are" if has_data else ""))
     roles = {name: _role(project, name) for name in project.services if name not in without}
+    for name in [one for one in roles if one != wanted and _is_own_proxy(project, one, roles)]:
+        roles[name] = "proxy"
+        advice = "is taken for a proxy; if it serves files or restricts access, keep it running in front of the cell. "
+        notes.add("check", "", name, advice + f"If it is the application, add --application {name}")
     application = wanted if wanted in roles else _application(project, roles, notes)
     roles.pop(application, None)
     for name, role in list(roles.items()):
@@ -164,9 +170,19 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
             continue
         elif application or role == "store":
             key, problem = _obstacle(role, image_of(project, service).product, application, is_own)
+            if role == "program" and not (wanted or is_own):
+                problem += f". If {application} is only a proxy, add --application {name} and leave that out instead"
             notes.add("refused", name, key, problem.replace("--without", f"--without {name}"))
         del roles[name]
     return application, roles
+
+
+def _is_own_proxy(project: Project, name: str, roles: dict[str, Role]) -> bool:
+    """The name alone does not show that, because an application's image may be named after its web server."""
+    service = project.services[name]
+    behind = [project.services[one] for one in _needs(service) if roles.get(one) == "program"]
+    is_named = roles[name] == "program" and _OWN_PROXY.fullmatch(_image(service.get("image", "")).product)
+    return bool(is_named and service.get("ports")) and any(not has_same_image(service, one) for one in behind)
 
 
 def _application(project: Project, roles: dict[str, Role], notes: Notes) -> str:

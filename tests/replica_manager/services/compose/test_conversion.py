@@ -348,3 +348,21 @@ def test_unsuitable_hosts_leave_no_files() -> None:
     result = CliRunner().invoke(new, ["sites/shop", "--from", "wordpress", "--hosts", "a,b,c"])
     assert "spare init --service wordpress" in result.output
     assert not Path("sites").exists()
+
+
+@pytest.mark.parametrize("image", ["example/shop-proxy:1", "shop_nginx"])
+def test_a_proxy_of_the_project_is_not_taken_for_the_application(image: str) -> None:
+    project = {"front": {"image": image, "ports": ["81:80"], "depends_on": ["api"]}, "api": {"image": "shop"}}
+    assert "--without api" in refusal(project, "--application", "front")
+    description, output = convert(project)
+    assert (description["container"]["image"], description["url"]) == ("shop", "http://127.0.0.1:81")
+    assert "front: is taken for a proxy; if it serves files or restricts access" in output.partition("Check:")[2]
+
+
+@pytest.mark.parametrize(
+    ("image", "needs"), [("php-nginx", ["api"]), ("oauth2-proxy", ["api"]), ("gate", ["api"]), ("shop-proxy", [])]
+)
+def test_a_service_that_may_be_a_proxy_is_refused_with_both_choices(image: str, needs: list[str]) -> None:
+    project = web(image=image, depends_on=needs) | {"api": {"image": "shop"}}
+    assert all(words in refusal(project) for words in ("--without api", "--application api"))
+    assert convert(project, "--without", "api")[0]["container"]["image"] == image
