@@ -128,7 +128,7 @@ def define_service(
         if name not in service.secrets and not (secrets_directory / name).is_file():
             message = f"{secrets_directory} lacks the file that `secret_environment` names for {variable}."
             raise RecipeInvalid(message, "Create it, or list its name in `secrets` to have it generated.")
-    secrets = ensure_secrets(secrets_directory, [*service.secrets, *(name for _, name in variables)])
+    secrets = ensure_secrets(secrets_directory, service.secrets, (name for _, name in variables))
     if service.served_database:
         secrets[PUBLIC_KEY] = public_half(secrets.pop(FRONT_KEY))
     keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")

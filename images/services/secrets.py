@@ -20,8 +20,10 @@ SALT: Final = ".salt"
 _SECRET_BYTES: Final = 32
 
 
-def ensure_secrets(directory: Path, names: Iterable[str]) -> dict[str, bytes]:
+def ensure_secrets(directory: Path, names: Iterable[str], variables: Iterable[str] = ()) -> dict[str, bytes]:
     """Return the secrets `names` and the salt, by name; generate those that do not exist yet.
+
+    The result also has the secrets `variables`, which must exist and may have several lines.
 
     Raises:
         RecipeInvalid: a secret is empty.
@@ -31,7 +33,18 @@ def ensure_secrets(directory: Path, names: Iterable[str]) -> dict[str, bytes]:
     for name in (*names, SALT):
         create_secret(directory, name)
         found[name] = read_secret(directory, name).encode()
+    for name in (one for one in variables if one not in found):
+        value = variable_value(_read_text(directory / name))
+        if not value or "\0" in value:
+            raise RecipeInvalid(f"The secret {directory / name} is empty or has a NUL character.", "Correct it.")
+        found[name] = value.encode()
     return found
+
+
+def variable_value(text: str) -> str:
+    """Return the value of a variable, given its file's text. One with several lines loses only the last newline."""
+    line = text.rstrip("\n")
+    return line if line.isprintable() else text.removesuffix("\n")
 
 
 def create_secret(directory: Path, name: str) -> None:
@@ -63,16 +76,20 @@ def read_secret(directory: Path, name: str, *, is_trimmed: bool = False) -> str:
         OSError: it does not exist or cannot be read.
     """
     path = directory / name
-    try:
-        value = decode_text(path.read_bytes()).rstrip("\n")
-    except NotText as error:
-        raise RecipeInvalid(f"The secret {path} {error}.", error.hint) from error
+    value = _read_text(path).rstrip("\n")
     value = value.strip() if is_trimmed else value
     if not value or not value.isprintable():
         raise RecipeInvalid(
             f"The secret {path} must be one non-empty line of text.", "Correct it, or delete it to have one generated."
         )
     return value
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return decode_text(path.read_bytes())
+    except NotText as error:
+        raise RecipeInvalid(f"The secret {path} {error}.", error.hint) from error
 
 
 def _create(path: Path, content: str) -> None:

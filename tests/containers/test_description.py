@@ -118,6 +118,11 @@ def test_the_digest_is_an_input_and_a_secret_variable_needs_its_file(tmp_path: P
     assert (one.recipe.disk_mib, one.service.secrets["key"]) == (5048, b"hunter2")
     assert "hunter2" not in repr(one)
     assert collect_inputs(one).digest != collect_inputs(other).digest
+    (tmp_path / "key").write_text("two\nlines\n")
+    assert define_service(service, tmp_path, tmp_path, layers[0]).service.secrets["key"] == b"two\nlines"
+    (tmp_path / "key").write_text("\n")
+    with pytest.raises(RecipeInvalid, match="is empty"):
+        define_service(service, tmp_path, tmp_path, layers[0])
 
 
 @pytest.mark.parametrize(

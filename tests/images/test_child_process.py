@@ -126,3 +126,10 @@ def test_output_cannot_control_the_terminal(tmp_path: Path) -> None:
 def test_a_discarded_mail_is_a_warning(tmp_path: Path) -> None:
     reports = _run("echo exec_wrapper.adapters.dumps: discarded a mail to a@home.test; echo more", tmp_path / "log")
     assert [report.detail for report in reports if report.is_warning] == ["discarded a mail to a@home.test"]
+
+
+def test_no_line_of_a_secret_reaches_the_log(tmp_path: Path) -> None:
+    secret, log = "{\n  first line\n\nsecond\n}", tmp_path / "log"
+    progress = open_progress("shop", 1, lambda _: None)
+    run(["sh", "-c", 'echo "$KEY"; echo $KEY'], progress, log, ENVIRONMENT | {"KEY": secret}, [secret])
+    assert log.read_text().endswith("{\n  [secret]\n\n[secret]\n}\n{ [secret] [secret] }\n")

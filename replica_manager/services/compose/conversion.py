@@ -8,7 +8,7 @@ from typing import Any, Final
 import tomlkit
 
 from images.services.schema import Account, GuestDirectory, Line, VariableName
-from images.services.secrets import SECRETS_DIRECTORY_NAME
+from images.services.secrets import SECRETS_DIRECTORY_NAME, variable_value
 from replica_manager.services.compose.draft import Draft, checked, option_values, program_name, simple_commands
 from replica_manager.services.compose.forms import Service, command_of, mapping, text
 from replica_manager.services.compose.jobs import convert_migrations, convert_worker, share_environment, unfit_workers
@@ -308,6 +308,9 @@ def _convert_variables(draft: Draft, name: str, variables: dict[str, str], secti
                 draft.notes.add("dropped", *place, "the cell sets this variable")
             elif draft.passwords.should_hide(key, value):
                 section.setdefault("secret_environment", {})[key] = draft.passwords.add_value(key, value)
+                if "\r" in value or variable_value(f"{value}\n") != value:
+                    advice = "its line ends change: CR LF becomes LF, and a single line loses its newline"
+                    draft.notes.add("check", *place, advice)
             else:
                 if key in _WORKER_VARIABLES and value not in ("", "0", "1"):
                     draft.notes.add("converted", *place, _ONE_WORKER)

@@ -98,8 +98,8 @@ class Passwords:
 
     def add_value(self, name: str, value: str) -> str:
         """Like `add_file`, for the value of a variable."""
-        if not value.isprintable():
-            raise Refusal("a secret variable must be one line of text; pass this one as a file, under `secrets`")
+        if re.search("[\0\ud800-\udfff]", value) or not value.strip("\r\n"):
+            raise Refusal("a secret variable must be text without NUL; pass this one as a file, under `secrets`")
         return self.add_file(name, f"{value}\n".encode())
 
     def hide_in_command(self, words: list[str]) -> list[str]:

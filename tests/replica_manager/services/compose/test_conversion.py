@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from images.services.secrets import read_secret
+from images.services.secrets import ensure_secrets, read_secret
 from replica_manager.cli.service_new import new
 from replica_manager.config.loader import load
 from replica_manager.hosts.errors import DeployError
@@ -366,3 +366,18 @@ def test_a_service_that_may_be_a_proxy_is_refused_with_both_choices(image: str, 
     project = web(image=image, depends_on=needs) | {"api": {"image": "shop"}}
     assert all(words in refusal(project) for words in ("--without api", "--application api"))
     assert convert(project, "--without", "api")[0]["container"]["image"] == image
+
+
+@pytest.mark.parametrize(
+    ("value", "passed"),
+    [
+        *((one, one) for one in (f"-----BEGIN\n{PASSWORD}\n-----END", f"a\n\n\t{PASSWORD}\n", f"a\t{PASSWORD}")),
+        (f"a\r\n{PASSWORD}", f"a\n{PASSWORD}"),
+        (f"{PASSWORD}\n", PASSWORD),
+    ],
+)
+def test_a_secret_with_several_lines_is_passed_whole_or_its_change_is_reported(value: str, passed: str) -> None:
+    description, output = convert(web(environment={"JWT_KEY": value}))
+    name = description["secret_environment"]["JWT_KEY"]
+    assert ensure_secrets(Path("sites/shop/secrets"), [], [name])[name] == passed.encode()
+    assert ("line ends change" in output) == (value != passed)
