@@ -170,6 +170,8 @@ class Step:
     environment: Dict[str, str] = field(default_factory=dict)
     working_directory: str = "/"
     root: str = ""
+    secret_environment: Dict[str, str] = field(default_factory=dict)
+    """As in `Process`."""
 
 
 @dataclass(frozen=True)

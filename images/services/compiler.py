@@ -123,12 +123,11 @@ def define_service(
     """
     if service.nfs is not None:
         return define_nfs(service, service.nfs, directory, secrets_directory)
-    variables = [pair for one in service.variable_owners.values() for pair in one.secret_environment.items()]
-    for variable, name in variables:
+    for (*_, key, variable), name in service.secret_variables.items():
         if name not in service.secrets and not (secrets_directory / name).is_file():
-            message = f"{secrets_directory} lacks the file that `secret_environment` names for {variable}."
+            message = f"{secrets_directory} lacks the file that `{key}` names for {variable}."
             raise RecipeInvalid(message, "Create it, or list its name in `secrets` to have it generated.")
-    secrets = ensure_secrets(secrets_directory, service.secrets, (name for _, name in variables))
+    secrets = ensure_secrets(secrets_directory, service.secrets, service.secret_variables.values())
     if service.served_database:
         secrets[PUBLIC_KEY] = public_half(secrets.pop(FRONT_KEY))
     keys, hosts = public_keys(secrets_directory) if service.has_rules else (), outside.hosts(service, "https")

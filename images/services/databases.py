@@ -62,14 +62,15 @@ def script_steps(service: ServiceDescription, directory: str = _SCRIPTS) -> Iter
             action = '. "$0"' if script.endswith(".sh") else load
             command = shlex.join(["bash", "-e", "-o", "pipefail", "-c", f"{client}; {action}", path])
             run = f"{command} || {{ echo {shlex.quote(_FAILURE.format(script=script))}; exit 1; }}"
-            yield guest.Step(f"running {script}", run, SERVICE_USER, _script_variables(kind, database))
+            variables, secrets = script_variables(kind, database), database.init_secret_environment
+            yield guest.Step(f"running {script}", run, SERVICE_USER, variables, secret_environment=secrets)
 
 
 def _script_path(directory: str, kind: str, index: int, script: str) -> str:
     return f"{directory}/{kind}-{index}{PurePosixPath(script).suffix}"
 
 
-def _script_variables(kind: str, database: Database) -> dict[str, str]:
+def script_variables(kind: str, database: Database) -> dict[str, str]:
     """Return the clients' defaults, and the variables that a script has in the databases' official images."""
     user, name, port = database.user or SERVICE_USER, database.database, str(tcp_port(kind, database))
     if kind == "postgresql":

@@ -250,6 +250,8 @@ class Database(Struct, frozen=True):
     """The port at `host`. If None, it is the server's usual one."""
     init: list[Line] = []
     """Scripts (.sql, .sql.gz or .sh), relative to the description, that run before the application first starts."""
+    init_secret_environment: dict[VariableName, Identifier] = {}
+    """Variables for those scripts, each with the name of its file in `secrets/`."""
 
 
 class Redis(Struct, frozen=True):
@@ -504,6 +506,14 @@ class ServiceDescription(Struct, frozen=True):
     def variable_owners(self) -> "dict[tuple[str | int, ...], ServiceDescription | Daemon]":
         """The sections that have `environment` and `secret_environment`, by their place in the file."""
         return {(): self, **{("daemon", index): one for index, one in enumerate(self.daemon)}}
+
+    @property
+    def secret_variables(self) -> dict[tuple[str | int, ...], str]:
+        """The file of each secret variable in any section, by its place. The last item of that is the variable."""
+        tables = {(*at, "secret_environment"): one.secret_environment for at, one in self.variable_owners.items()}
+        for kind, database in (("mariadb", self.mariadb), ("postgresql", self.postgresql)):
+            tables[kind, "init_secret_environment"] = database.init_secret_environment if database else {}
+        return {(*at, variable): name for at, table in tables.items() for variable, name in table.items()}
 
     @property
     def served_database(self) -> str | None:

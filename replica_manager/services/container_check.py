@@ -71,17 +71,17 @@ def _check_user_names(service: ServiceDescription, report: Report) -> None:
 
 
 def _check_secret_environment(service: ServiceDescription, directory: Path, report: Report) -> None:
-    for place, owner in service.variable_owners.items():
-        for variable, name in owner.secret_environment.items():
-            path, file = (*place, "secret_environment", variable), directory / SECRETS_DIRECTORY_NAME / name
-            if variable in owner.environment:
-                report.error(path, f"{variable} is in `environment` too", "remove it there")
-            elif name == FRONT_KEY and service.served_database:
-                report.error(path, f"{FRONT_KEY} never enters the image", "name another secret")
-            elif name not in service.secrets and not os.path.isfile(file):
-                # The name is not shown, because the operator may have written the secret itself.
-                hint = "create the file before the next build, or list its name in `secrets` to have it generated"
-                report.warning(path, f"the value names no file in {file.parent}", hint)
+    owners = service.variable_owners
+    for path, name in service.secret_variables.items():
+        variable, file = path[-1], directory / SECRETS_DIRECTORY_NAME / name
+        if path[:-2] in owners and variable in owners[path[:-2]].environment:
+            report.error(path, f"{variable} is in `environment` too", "remove it there")
+        elif name == FRONT_KEY and service.served_database:
+            report.error(path, f"{FRONT_KEY} never enters the image", "name another secret")
+        elif name not in service.secrets and not os.path.isfile(file):
+            # The name is not shown, because the operator may have written the secret itself.
+            hint = "create the file before the next build, or list its name in `secrets` to have it generated"
+            report.warning(path, f"the value names no file in {file.parent}", hint)
 
 
 def _as_clause(sentence: str) -> str:

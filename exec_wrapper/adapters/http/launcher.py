@@ -44,7 +44,7 @@ class Launcher:
             **(container.spec.environment if container else {}),
             **self._secrets({} if is_database else description.secret_environment),
             **spec.environment,
-            **self._secrets(spec.secret_environment if isinstance(spec, Process) else {}),
+            **self._secrets({} if isinstance(spec, Command) else spec.secret_environment),
         }
         if not preload:
             return plain

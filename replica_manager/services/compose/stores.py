@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from exec_wrapper.errors import UsageError
 from exec_wrapper.stores.sql_servers import locale_name
 from images.services.compiler import database_server
+from images.services.databases import script_variables
 from images.services.schema import Database, SqlName
 from replica_manager.services.compose.draft import Draft, checked, option_values, simple_commands
 from replica_manager.services.compose.forms import port_range, split_words
@@ -51,6 +52,7 @@ def convert_stores(draft: Draft, stores: dict[str, str]) -> None:
         ):
             with draft.notes.at(name, key):
                 convert()
+        server.report_unused()
 
 
 def _major(image: Image) -> int | None:
@@ -90,6 +92,8 @@ class _Server:
             self._convert_time_zone()
         if self._kind == "postgresql":
             self._convert_locale()
+
+    def report_unused(self) -> None:
         if self._unused:
             names = [key for key in self._unused if key not in self._draft.environment]
             shared = [f"those that {self._draft.application} has too"] * (len(names) < len(self._unused))
@@ -254,13 +258,20 @@ class _Server:
             if not path.endswith((".sh", ".sql", ".sql.gz")):
                 raise Refusal(f"{path} must end in .sh, .sql or .sql.gz; unpack or rename it")
             script = self._draft.project.files.read(path).decode(errors="replace") if path.endswith(".sh") else ""
-            wanted = set(re.findall(r"\$\{?(\w+)", script)) & self._unused.keys() - self._draft.environment.keys()
-            if own := sorted(one for one in wanted if not re.fullmatch("[A-Z]+(_ROOT)?_PASSWORD", one)):
-                problem = (
-                    f"{path} uses {', '.join(own)}, which the cell's server lacks; write the values into the script. "
-                )
-                raise Refusal(problem + "If it only creates the application's user or database, remove the mount")
+            with self._draft.notes.at(self._name, "environment"):
+                self._pass_variables(path, set(re.findall(r"\$\{?(\w+)", script)))
         self._section["init"] = [self._draft.relative(path) for path in paths]
+
+    def _pass_variables(self, path: str, names: set[str]) -> None:
+        """Give a script those of the server's own variables that it uses. Any of them may be a password."""
+        provided = script_variables(self._kind, Database("site"))
+        own = [name for name in self._unused if name in names and name not in provided and self._unused[name]]
+        for name in own:
+            file = self._draft.passwords.add_value(name, self._unused.pop(name))
+            self._section.setdefault("init_secret_environment", {})[name] = file
+        if own:
+            advice = f"{path} gets {', '.join(own)} from secrets/, but cannot create users or databases; "
+            self._warn("environment", advice + "if it only creates those of the application, remove it from `init`")
 
     def _add_import(self, option: str, command: str, file: str) -> None:
         self._draft.notes.add("data", self._name, "", f"{command} old-data/{file}")

@@ -1,16 +1,22 @@
 """A converted database answers as the project's server did."""
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pymysql
 import pytest
 
+from exec_wrapper.adapters.http.launcher import Launcher
+from exec_wrapper.protocol.description import Description
 from exec_wrapper.stores.sql_servers import mariadb_server
 from images.services import compiler
+from images.services.databases import script_steps
 from images.services.schema import Database
+from images.services.secrets import ensure_secrets
+from replica_manager.services.description_check import load_description
 from tests.exec_wrapper.database_servers import SERVERS, database_server
-from tests.replica_manager.services.compose.test_conversion import convert
+from tests.replica_manager.services.compose.test_conversion import PASSWORD, convert
 
 
 @pytest.fixture(autouse=True)
@@ -34,6 +40,22 @@ def test_a_time_zone_without_a_name_is_reported(keys: dict[str, Any]) -> None:
     settings, report = converted("mariadb:10", **keys)
     assert not settings
     assert "default_time_zone" in report.partition("Check")[2]
+
+
+def test_a_first_start_script_gets_the_variables_of_its_server_and_the_application_does_not(tmp_path: Path) -> None:
+    Path("postgresql-0.sh").write_text('echo "$SCHEMA ${ADMIN_PASSWORD} $SHARED $POSTGRES_USER $POSTGRES_PASSWORD"')
+    variables = {"SCHEMA": "a", "ADMIN_PASSWORD": PASSWORD, "SHARED": "b", "POSTGRES_PASSWORD": "c", "UNUSED": "d"}
+    server = {"image": "postgres", "environment": variables, "volumes": [".:/docker-entrypoint-initdb.d"]}
+    _, report = convert({"web": {"image": "shop", "ports": [80], "environment": {"SHARED": "own"}}, "db": server})
+    assert "db: environment: POSTGRES_PASSWORD, UNUSED: " in report
+    service = load_description(Path("sites/shop/service.toml"))
+    assert (service.environment, service.secret_environment) == ({"SHARED": "own"}, {})
+    for name, value in ensure_secrets(Path("sites/shop/secrets"), [], service.secret_variables.values()).items():
+        Path(name).write_bytes(value)
+    (step,) = script_steps(service, str(tmp_path))
+    environment = Launcher(Description("shop", "", secrets_directory="."), None, None).environment(step)
+    output = subprocess.check_output(["sh", "-ec", step.run], env=environment, text=True)
+    assert output == f"a {PASSWORD} b postgres unchecked\n"
 
 
 @pytest.mark.db
