@@ -217,7 +217,7 @@ class ProgressLine:
             return
         self._shown_ms = progress.elapsed_ms
         seconds = progress.elapsed_ms / 1000
-        detail = f": {progress.detail}" if progress.detail else ""
+        detail = f": {'warning: ' * progress.is_warning}{progress.detail}" if progress.detail else ""
         step = f"[{seconds:6.1f} s] {progress.step_index}/{progress.step_count} {progress.title}"
         line = f"{progress.image_name} {step}{detail}{' done' if progress.phase == 'finished' else ''}"
         if not self._is_terminal:

@@ -101,6 +101,11 @@ def test_a_log_file_gets_a_line_now_and_then_and_every_announcement(capsys: pyte
     assert details == ["", *(f": second {second}" for second in (10, 20, 30, 40)), ": installing", " done"]
 
 
+def test_a_warning_in_a_log_file_does_not_look_like_progress(capsys: pytest.CaptureFixture[str]) -> None:
+    ProgressLog("shop", 1, ProgressLine().show, _Clock()).announce("the container runs cron", is_warning=True)
+    assert capsys.readouterr().err.endswith(": warning: the container runs cron\n")
+
+
 def test_a_cached_shim_does_not_make_new_packages_look_cached(tmp_path: Path) -> None:
     """Both layers belong to one step."""
     log, reports, _ = _log(step_count=3)
