@@ -141,6 +141,8 @@ def _convert_application(draft: Draft, proxies: list[str], choices: Choices) -> 
     memory_mib = max(_MEMORY_MIB, _memory_limit_mib(draft, name) + _GUEST_MEMORY_MIB)
     memory_mib += sum(_memory_limit_mib(draft, one) or _DAEMON_MEMORY_MIB for one in draft.daemons)
     draft.description["memory_mib"] = min(memory_mib, 65536)
+    advice = "if you use `docker compose run` or `exec`, as to create an administrator, add a [[command]] before the "
+    notes.add("check", name, "", advice + "build; see docs/serve/compose.md#management-commands")
     if not re.fullmatch(r"linux(/(amd64|x86_64)(/v\d)?)?", service.get("platform") or "linux"):
         notes.add("refused", name, "platform", "a cell runs linux/amd64; remove the key if the image exists for that")
 

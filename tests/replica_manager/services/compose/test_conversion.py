@@ -125,6 +125,7 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
     assert (has_plain_proxy(cell), cell.gateway.address) == (True, "127.0.0.1:8090")
     for words in ("web: restart, depends_on:", "db: command: shared_buffers:", "front:", "--profile debug"):
         assert words in output.partition("Dropped:")[2]
+    assert "`docker compose run` or `exec`, as to create an administrator, add a [[command]]" in output
     assert "import --sql old-data/postgresql.sql --redis old-data/redis.rdb --files /app/media=old-data/" in output
 
 
