@@ -211,6 +211,12 @@ def _print_stderr(text: str) -> None:
 @click.option("--fix", is_flag=True, help="Write the settings that have helped into the description.")
 @click.option("--no-trials", is_flag=True, help="Only report the findings, and try no settings.")
 @click.option("--require-ready", is_flag=True, help="Exit with 1 unless the report ends with `ready`.")
+@click.option(
+    "--rarely-written",
+    multiple=True,
+    metavar="PATH",
+    help="Count the service as ready even if no request wrote to this state path. May be repeated.",
+)
 @directory_option
 @config_option
 @output_option
@@ -230,6 +236,7 @@ def rehearse(
     fix: bool = False,
     no_trials: bool = False,
     require_ready: bool = False,
+    rarely_written: tuple[str, ...] = (),
 ) -> int:
     """Test a service for nondeterminism.
 
@@ -297,6 +304,8 @@ def rehearse(
                 replace_content(file, content, encode_like(content, with_settings(text, search.best.settings)))
                 fixed_file = str(file)
         finally:  # Neither Ctrl-C nor a file that cannot be written may cost the report.
+            for one in (first, search.best.result):
+                one.excuse(rarely_written)
             if output == "json":
                 print_json(to_document(first, search, fixed_file))
             else:

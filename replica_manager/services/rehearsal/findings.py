@@ -320,7 +320,7 @@ class Result:
     record_count: int = 0
     """The number of fields in the final snapshot."""
     disposable_stores: list[str] = field(default_factory=list)
-    """The stores for logs and caches, which the traffic need not write to."""
+    """The stores that the traffic need not write to: those for logs and caches, and those that `excuse` has added."""
 
     @property
     def problems(self) -> list[Finding]:
@@ -352,7 +352,8 @@ class Result:
             "The replay got other statuses than the recorded session.": Cause.COVERAGE in causes,
             "No client's request succeeded.": self.is_complete and not has_succeeded,
             "The service refused every request for a change.": unsafe and not any(one.is_change for one in unsafe),
-            f"{unwritten}: use the service through --listen. A directory that is only read need not be replicated: "
+            f"{unwritten}: use the service through --listen, or name a directory that is seldom written with "
+            "--rarely-written. A directory that is only read need not be replicated: "
             "remove it from `state`, and name it in `state_exclude` if it is an image's volume.": self.unwritten_stores,
         }
         return [text for text, applies in doubts.items() if applies]
@@ -361,6 +362,10 @@ class Result:
     def is_ready(self) -> bool:
         """Whether the traffic has exercised the service, and nothing has diverged, failed or been lost."""
         return self.is_complete and not (self.divergences or self.doubts)
+
+    def excuse(self, paths: Iterable[str]) -> None:
+        """Do without a write to these file stores, which are given by their paths or their names."""
+        self.disposable_stores = [*self.disposable_stores, *(one.strip("/").replace("/", "-") for one in paths)]
 
     def record_status(self, status: int, request: str) -> None:
         """Count a reply of the warm instance."""

@@ -247,6 +247,17 @@ def test_readiness_needs_traffic_that_succeeds() -> None:
         assert not result_of(exchanges=[PAGE, (request, status, "", False)]).is_ready
 
 
+def test_readiness_needs_a_write_to_each_store_that_is_not_excused() -> None:
+    result = result_of()
+    result.store_writes = {"data": 1, "app-plugins": 0, "certificates": 0}
+    result.excuse(["/app/plugins/"])
+    (doubt,) = result.doubts
+    assert doubt.startswith("No request wrote to certificates.")
+    assert "--rarely-written" in doubt
+    result.excuse(["certificates"])
+    assert result.is_ready
+
+
 def test_a_repeated_session_uses_the_new_cookies_and_tokens(tmp_path: Path) -> None:
     def send(payload: bytes, *context: object) -> bytes:
         sent.append((payload, *context))
