@@ -11,7 +11,9 @@ from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.project import Project, read_text
 from replica_manager.services.compose.variables import interpolate
 
-Role = Literal["postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program"]
+Role = Literal[
+    "postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program", "daemon"
+]
 
 AS_DATABASE: Final = (
     "keep it in Docker, and give it a cell as its PostgreSQL: `spare init DIRECTORY --service postgresql`; "
@@ -28,6 +30,8 @@ _PRODUCTS: Final[dict[Role, str]] = {
     "store": "mongo(db)?(-.*)?|elasticsearch.*|opensearch|meilisearch|typesense|solr|clickhouse.*|cassandra|couchdb"
     "|influxdb|neo4j|qdrant|memcached|rabbitmq|(cp-)?kafka|(cp-)?zookeeper|nats|minio|etcd|redis-stack.*|pgbouncer",
 }
+_OWN_PROXY: Final = re.compile(r"(?!.*(php|wsgi|auth)).+[-_](proxy|nginx)")
+"""With those words, the image has the application too, or restricts access."""
 _INSTEAD: Final = {
     "memcached": "use Redis as the cache",
     "rabbitmq": "use Redis as the broker",
@@ -108,6 +112,10 @@ def has_same_image(one: Service, other: Service) -> bool:
     return bool(one.get("image", "a").removesuffix(":latest") == other.get("image", "b").removesuffix(":latest"))
 
 
+def is_scheduler(service: Service) -> bool:
+    return bool(_SCHEDULER.search(" ".join(command_of(service))))
+
+
 def _role(project: Project, name: str) -> Role:
     service, product = project.services[name], image_of(project, project.services[name]).product
     waits = [other.get("depends_on", {}).get(name, {}).get("condition") for other in project.services.values()]
@@ -123,7 +131,7 @@ def _role(project: Project, name: str) -> Role:
         return "worker"
     if service.get("ports"):
         return "program"
-    return "schedule" if _SCHEDULER.search(command) else "once" if _MIGRATION.search(command) else "program"
+    return "schedule" if is_scheduler(service) else "once" if _MIGRATION.search(command) else "program"
 
 
 def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: Notes) -> tuple[str, dict[str, Role]]:
@@ -135,6 +143,10 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
         has_data = project.services.get(name, {}).get("volumes")
         notes.leave_out(name, "left out by --without" + ("; its volumes stay where they are" if has_data else ""))
     roles = {name: _role(project, name) for name in project.services if name not in without}
+    for name in [one for one in roles if one != wanted and _is_own_proxy(project, one, roles)]:
+        roles[name] = "proxy"
+        advice = "is taken for a proxy; if it serves files or restricts access, keep it running in front of the cell. "
+        notes.add("check", "", name, advice + f"If it is the application, add --application {name}")
     application = wanted if wanted in roles else _application(project, roles, notes)
     roles.pop(application, None)
     for name, role in list(roles.items()):
@@ -153,26 +165,46 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
             notes.add("refused", name, "image", problem)
         elif role in ("postgresql", "mariadb", "redis", "proxy") or (role in ("worker", "once") and is_own):
             continue
-        elif application or role in ("store", "schedule"):
+        elif role in ("schedule", "program") and is_own and not service.get("ports"):
+            roles[name] = "daemon"
+            continue
+        elif application or role == "store":
             key, problem = _obstacle(role, image_of(project, service).product, application, is_own)
+            if role == "program" and not (wanted or is_own):
+                problem += f". If {application} is only a proxy, add --application {name} and leave that out instead"
             notes.add("refused", name, key, problem.replace("--without", f"--without {name}"))
         del roles[name]
     return application, roles
+
+
+def _is_own_proxy(project: Project, name: str, roles: dict[str, Role]) -> bool:
+    """The name alone does not show that, because an application's image may be named after its web server."""
+    service = project.services[name]
+    behind = [project.services[one] for one in _needs(service) if roles.get(one) == "program"]
+    is_named = roles[name] == "program" and _OWN_PROXY.fullmatch(_image(service.get("image", "")).product)
+    return bool(is_named and service.get("ports")) and any(not has_same_image(service, one) for one in behind)
 
 
 def _application(project: Project, roles: dict[str, Role], notes: Notes) -> str:
     programs = [name for name in roles if roles[name] == "program"] or list(roles if len(roles) == 1 else ())
     programs = [name for name in programs if roles[name] in ("program", "proxy", "tool")]
     published = [name for name in programs if project.services[name].get("ports")]
-    candidates = published or [name for name in programs if project.services[name].get("expose")] or programs
+    exposed = [name for name in programs if project.services[name].get("expose")]
+    behind = {other for name in roles if roles[name] == "proxy" for other in _needs(project.services[name])}
+    candidates = published or exposed or [name for name in programs if name in behind] or programs
     if len(candidates) == 1 or (candidates and all(is_written_in_go(project, project.services[n]) for n in candidates)):
         return candidates[0]
     problem = "none is a web application; name it with --application. For a database alone, use --from postgresql"
     if candidates:
         problem = f"a cell runs one application, but there are {', '.join(programs)}; "
-        problem += "choose one with --application NAME, and leave out each other one with --without NAME"
+        problem += "choose one with --application NAME, and leave out each other one with --without NAME. "
+        problem += "One with the same image and without `ports` may stay, and becomes a [[daemon]]"
     notes.add("refused", "", "services", problem)
     return ""
+
+
+def _needs(service: Service) -> set[str]:
+    return {*service.get("depends_on", {}), *(link.partition(":")[0] for link in service.get("links", []))}
 
 
 def _obstacle(role: Role, product: str, application: str, is_own: bool) -> tuple[str, str]:
@@ -183,11 +215,12 @@ def _obstacle(role: Role, product: str, application: str, is_own: bool) -> tuple
             f"a cell has PostgreSQL, MariaDB, Redis and files, but no {product}; {instead}, and add --without",
         )
     if role == "schedule":
-        return "command", "a cell runs no scheduler; add --without, and then a [[periodic]] for each of its jobs"
+        problem = "a scheduler must have the application's image; give both the same one, "
+        return "image", problem + "or add --without, and then a [[periodic]] for each of its jobs"
     if role in ("worker", "once"):
         return "image", f"a job must have the image of {application}; give both the same one, or add --without"
     if is_own:
-        problem = "is not a migration or a worker of RQ, Celery or Sidekiq; if a script starts one, write its command "
-        return "command", problem + "here. Otherwise add --without, and describe any jobs as [[worker]] or [[periodic]]"
+        problem = f"a cell serves only the port of {application}; add --without. "
+        return "ports", problem + "If this service only works in the background, remove the key to make it a [[daemon]]"
     problem = f"a cell runs one application, here {application}; add --without. "
     return "image", problem + "If the application calls it over HTTP, run it elsewhere and add an [[outside]] rule"

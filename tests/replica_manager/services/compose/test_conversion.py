@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from images.services.secrets import read_secret
+from images.services.secrets import ensure_secrets, read_secret
 from replica_manager.cli.service_new import new
 from replica_manager.config.loader import load
 from replica_manager.hosts.errors import DeployError
@@ -125,6 +125,7 @@ def test_an_ordinary_project_needs_nothing_else() -> None:
     assert (has_plain_proxy(cell), cell.gateway.address) == (True, "127.0.0.1:8090")
     for words in ("web: restart, depends_on:", "db: command: shared_buffers:", "front:", "--profile debug"):
         assert words in output.partition("Dropped:")[2]
+    assert "`docker compose run` or `exec`, as to create an administrator, add a [[command]]" in output
     assert "import --sql old-data/postgresql.sql --redis old-data/redis.rdb --files /app/media=old-data/" in output
 
 
@@ -142,8 +143,8 @@ def test_all_refusals_come_at_once() -> None:
     variables = ["DB=mysql://a:$SHOP_PASSWORD@elsewhere/a", "KEY: $SHOP_PASSWORD="]
     project = web(ports=[1, 2], devices=["/dev/dri"], volumse=[], volumes=["/a.sock:/a"], environment=variables) | {
         "search": {"image": "elasticsearch:8"},
-        "beat": {"image": "shop", "command": "celery -A shop beat"},
-        "jobs": {"image": "shop", "command": "celery -A shop worker -b redis://cache/16", "environment": ["DB=b"]},
+        "beat": {"image": "other", "command": "celery -A shop beat"},
+        "jobs": {"image": "shop", "command": "rq worker -u redis://cache/16", "environment": ["DB=b"], "ports": [3]},
         "cache": {"image": "redis", "command": "--port 1"},
         "second": {"image": "valkey/valkey"},
         "db": {"image": "postgis/postgis"},
@@ -151,7 +152,7 @@ def test_all_refusals_come_at_once() -> None:
     }
     assert {" ".join(line.strip().split(": ")[:2]) for line in refusal(project).splitlines()[1:]} == {
         *("web ports", "web devices", "web volumse", "web volumes", "web environment.DB", "web environment.KEY"),
-        *("search image", "beat command", "jobs command", "jobs environment", "cache command", "second image"),
+        *("search image", "beat image", "jobs command", "jobs environment", "cache command", "second image"),
         *("db image", "front configuration"),
     }
 
@@ -348,3 +349,36 @@ def test_unsuitable_hosts_leave_no_files() -> None:
     result = CliRunner().invoke(new, ["sites/shop", "--from", "wordpress", "--hosts", "a,b,c"])
     assert "spare init --service wordpress" in result.output
     assert not Path("sites").exists()
+
+
+@pytest.mark.parametrize("image", ["example/shop-proxy:1", "shop_nginx"])
+def test_a_proxy_of_the_project_is_not_taken_for_the_application(image: str) -> None:
+    project = {"front": {"image": image, "ports": ["81:80"], "depends_on": ["api"]}, "api": {"image": "shop"}}
+    assert "--without api" in refusal(project, "--application", "front")
+    description, output = convert(project)
+    assert (description["container"]["image"], description["url"]) == ("shop", "http://127.0.0.1:81")
+    assert "front: is taken for a proxy; if it serves files or restricts access" in output.partition("Check:")[2]
+
+
+@pytest.mark.parametrize(
+    ("image", "needs"), [("php-nginx", ["api"]), ("oauth2-proxy", ["api"]), ("gate", ["api"]), ("shop-proxy", [])]
+)
+def test_a_service_that_may_be_a_proxy_is_refused_with_both_choices(image: str, needs: list[str]) -> None:
+    project = web(image=image, depends_on=needs) | {"api": {"image": "shop"}}
+    assert all(words in refusal(project) for words in ("--without api", "--application api"))
+    assert convert(project, "--without", "api")[0]["container"]["image"] == image
+
+
+@pytest.mark.parametrize(
+    ("value", "passed"),
+    [
+        *((one, one) for one in (f"-----BEGIN\n{PASSWORD}\n-----END", f"a\n\n\t{PASSWORD}\n", f"a\t{PASSWORD}")),
+        (f"a\r\n{PASSWORD}", f"a\n{PASSWORD}"),
+        (f"{PASSWORD}\n", PASSWORD),
+    ],
+)
+def test_a_secret_with_several_lines_is_passed_whole_or_its_change_is_reported(value: str, passed: str) -> None:
+    description, output = convert(web(environment={"JWT_KEY": value}))
+    name = description["secret_environment"]["JWT_KEY"]
+    assert ensure_secrets(Path("sites/shop/secrets"), [], [name])[name] == passed.encode()
+    assert ("line ends change" in output) == (value != passed)
