@@ -46,6 +46,12 @@ SCRUB_RUNNING, SCRUB_CLEAN, SCRUB_DAMAGED, SCRUB_FAILED = "running", "clean", "d
 """The states of a check. A failed check could not be completed, and says nothing about the disk."""
 STRAY_CHANGE, WARM_UP_FAILED, REQUESTS_FAILING = "stray_change", "warm_up_failed", "requests_failing"
 """The kinds of `Notice` about the service itself."""
+UNSAVED_WORK = "unsaved_work"
+"""The kind of `Notice` about a discarded process that still owed a write. The text names the process and the place."""
+DAEMON_FAILING = "daemon_failing"
+"""The kind of `Notice` whose text says why a background process keeps failing or differing; empty when that is over."""
+BACKGROUND_SKIPPED = "background_skipped"
+"""The kind of `Notice` whose text says which background work could not run, and why."""
 UNREPLICATED_FILE = "unreplicated_file"
 """The kind of `Notice` whose text is the path of a file that a request has left outside the stores."""
 UNLISTED_CALL, EFFECT_ABANDONED, OUTBOX_FULL, JOB_DEAD = "unlisted_call", "effect_abandoned", "outbox_full", "job_dead"
@@ -320,8 +326,8 @@ class Tried(NamedTuple):
 class Notice(NamedTuple):
     """Tells the operator about the service. It is only the domain's claim, and is not voted on.
 
-    `STRAY_CHANGE` reports one change that was undone. `WARM_UP_FAILED` and `REQUESTS_FAILING` report a condition, which
-    an empty text ends. The remaining kinds concern mail, outside calls and jobs. A manager ignores unknown kinds.
+    `STRAY_CHANGE`, `UNSAVED_WORK` and `BACKGROUND_SKIPPED` report one event each. `WARM_UP_FAILED`, `REQUESTS_FAILING`
+    and `DAEMON_FAILING` report a condition, which an empty text ends. A manager ignores unknown kinds.
     """
 
     kind: str

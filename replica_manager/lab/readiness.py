@@ -122,6 +122,7 @@ def _is_waiting_useless(config: Config, answers: Collection[Mapping[str, Any]]) 
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
     kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
     lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING, Kind.REPLICAS_SPLIT}
+    lasting.add(Kind.DAEMON_FAILING)
     is_repairing = config.cell.repair == "immediate" or any(answer.get("repair") for answer in answers)
     if not is_repairing and any(map(_has_vacancy, answers)):
         lasting.add(Kind.REPLICA_MISSING)

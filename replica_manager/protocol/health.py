@@ -44,6 +44,7 @@ class Kind(enum.StrEnum):
     REPLICAS_SPLIT = "replicas_split"
     SCRUB_INCOMPLETE = "scrub_incomplete"
     REQUESTS_FAILING = "requests_failing"
+    DAEMON_FAILING = "daemon_failing"
     VERSION_HELD_BACK = "version_held_back"
     VERSION_DEFECTS = "version_defects"
     EMULATION = "emulation"

@@ -470,7 +470,8 @@ class ReplicaServer:
         warnings = self.service_watch.outbox_warnings(self.active_domains, is_retired=self.pause.is_retired)
         warnings += self.service_watch.store_warnings(self.active_domains)
         health = self._judged[1].with_warnings(warnings)
-        return self.service_watch.judge(health, self._filled_domains, self.core.cell.sequence, self.tally.split_count)
+        counts = (self.core.cell.sequence, self.tally.split_count)
+        return self.service_watch.judge(health, self._filled_domains, *counts, self.active_domains)
 
     @property
     def facts(self) -> Facts:

@@ -60,6 +60,9 @@ RULES: Sequence[AlarmRule] = (
     AlarmRule("update_not_applied", "update_not_applied"),
     # The service does not fit.
     AlarmRule("stray_change", "stray_change"),
+    AlarmRule("unsaved_work", "unsaved_work"),
+    AlarmRule("daemon_failing", "daemon_failing"),
+    AlarmRule("background_skipped", "background_skipped"),
     AlarmRule("unreplicated_file", "unreplicated_file"),
     AlarmRule("store_filling", "store_filling"),
     AlarmRule("store_full", "store_full"),

@@ -93,7 +93,7 @@ class StatusSource:
         health = self._judge(status).with_warnings(self._warnings(status))
         with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
         health = self._server.service_watch.judge(
-            health, with_state, status.executed_sequence, self._server.split_count
+            health, with_state, status.executed_sequence, self._server.split_count, _active_domains(status)
         )
         if not self._server.domains.has_unapplied_update(with_state):
             return health

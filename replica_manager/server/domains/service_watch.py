@@ -15,11 +15,14 @@ from typing import Any, Final
 
 from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    DAEMON_FAILING,
     REQUESTS_FAILING,
     SCRUB,
     STORE,
     STRAY_CHANGE,
     UNREPLICATED_FILE,
+    UNSAVED_WORK,
     WARM_UP_FAILED,
     Notice,
     ScrubReport,
@@ -36,9 +39,15 @@ MEMORY_S: Final = 300.0
 DISPUTES_MIN: Final = 5
 DISPUTED_SHARE_MIN: Final = 0.25
 STRAY_MEMORY_S: Final = 3600.0
-"""A stray change raises no alarm if one of its kind has done so within this time."""
-_STRAYS_MAX: Final = 16
+"""An incident, such as a stray change, raises no alarm if a similar one has done so within this time."""
+_INCIDENTS_MAX: Final = 16
+"""The most alarms of one kind within that time."""
 _DOMAINS_MAX: Final = 16
+_DAEMON_FAILING: Final = Condition(
+    Effect.DEGRADED,
+    Kind.DAEMON_FAILING,
+    "a background process of the service keeps failing or differing; see `spare events -k daemon_failing`",
+)
 
 
 @dataclass(slots=True)
@@ -49,6 +58,7 @@ class _Claims:
     warm_up_failure: str = ""
     failure: str = ""
     failure_s: float = 0.0
+    is_daemon_failing: bool = False
     scrub: str | None = None
     outbox: OutboxClaim = field(default_factory=OutboxClaim)
     store: StoreReport | None = None
@@ -72,7 +82,8 @@ class ServiceWatch:
         self._record = record
         self._clock = clock
         self._claims: OrderedDict[str, _Claims] = OrderedDict()
-        self._strays: dict[str, float] = {}
+        self._incidents: dict[str, dict[str, float]] = {}
+        """By kind of notice and by subject, when an event was last recorded."""
         self._samples: deque[tuple[float, int, int]] = deque()
         self._outbox = OutboxWatch(record, clock)
         self._store = StoreWatch(record, clock)
@@ -99,10 +110,20 @@ class ServiceWatch:
     def _on_notice(self, domain: str, claims: _Claims, notice: Notice) -> None:
         text = printable(notice.text)
         if notice.kind == STRAY_CHANGE:
-            if self._is_new(re.sub(r"\d+", "", text)):
+            if self._is_new(notice.kind, text):
                 self._record("stray_change", domain=domain, reason=text)
+        elif notice.kind == UNSAVED_WORK:
+            if self._is_new(notice.kind, text):
+                self._record("unsaved_work", domain=domain, reason=text)
+        elif notice.kind == BACKGROUND_SKIPPED:
+            if self._is_new(notice.kind, text):
+                self._record("background_skipped", domain=domain, reason=text)
+        elif notice.kind == DAEMON_FAILING:
+            claims.is_daemon_failing = bool(text)
+            if text and self._is_new(notice.kind, text):
+                self._record("daemon_failing", domain=domain, reason=text)
         elif notice.kind == UNREPLICATED_FILE:
-            if self._is_new(text.rpartition("/")[0]):
+            if self._is_new(notice.kind, text.rpartition("/")[0]):
                 self._record("unreplicated_file", domain=domain, path=text)
         elif notice.kind == STORE:
             if (report := parse_store_report(text)) is not None:
@@ -123,18 +144,28 @@ class ServiceWatch:
         else:
             self._outbox.on_notice(domain, claims.outbox, notice.kind, notice.text)
 
-    def _is_new(self, kind: str) -> bool:
-        now_s = self._clock()
-        self._strays = {known: at_s for known, at_s in self._strays.items() if now_s < at_s + STRAY_MEMORY_S}
-        if kind not in self._strays and len(self._strays) < _STRAYS_MAX:
-            self._strays[kind] = now_s
-            return True
-        return False
+    def _is_new(self, kind: str, text: str) -> bool:
+        """Return whether to record an event. Numbers, such as process ids, make no incident new, except in a path."""
+        now_s, subject = self._clock(), text if kind == UNREPLICATED_FILE else re.sub(r"\d+", "", text)
+        recent = {one: at_s for one, at_s in self._incidents.get(kind, {}).items() if now_s < at_s + STRAY_MEMORY_S}
+        self._incidents[kind] = recent
+        if subject in recent or len(recent) >= _INCIDENTS_MAX:
+            return False
+        recent[subject] = now_s
+        return True
 
-    def judge(self, health: Health, with_state: Collection[str], request_count: int, dispute_count: int) -> Health:
+    def judge(
+        self,
+        health: Health,
+        with_state: Collection[str],
+        request_count: int,
+        dispute_count: int,
+        active: Iterable[str] = (),
+    ) -> Health:
         """Add the service's conditions to a server's health.
 
-        `with_state` are the local domains that hold the state. The counts are totals that never decrease.
+        `with_state` are the local domains that hold the state. Only the `active` ones count for a condition that a
+        suspended domain could not end. The counts are totals that never decrease.
         """
         for domain in self._claims.keys() & with_state:
             self._claims.move_to_end(domain)  # many failed boots must not displace a domain that is in use
@@ -148,6 +179,8 @@ class ServiceWatch:
         if self._is_often_disputed(request_count, dispute_count):
             texts["the replicas differ on a high share of requests; see `spare explain`"] = Kind.REQUESTS_FAILING
         added = [Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()]
+        current = [self._claims[domain] for domain in active if domain in self._claims]
+        added += [_DAEMON_FAILING] * any(one.is_daemon_failing for one in current)
         added += [one for source in self._sources for one in source()]
         if not added:
             return health

@@ -1,7 +1,19 @@
 """The service's part of a server's health."""
 
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, STRAY_CHANGE, UNREPLICATED_FILE, WARM_UP_FAILED, Notice
+import pytest
+
+from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    DAEMON_FAILING,
+    REQUESTS_FAILING,
+    STRAY_CHANGE,
+    UNREPLICATED_FILE,
+    UNSAVED_WORK,
+    WARM_UP_FAILED,
+    Notice,
+)
 from replica_manager.protocol.health import Health
+from replica_manager.records.events.alarms import alarm_of
 from replica_manager.server.domains.service_watch import MEMORY_S, STRAY_MEMORY_S, ServiceWatch
 
 
@@ -14,7 +26,7 @@ class Watched:
         self.first, self.second = self.watch.listener("s0.g1"), self.watch.listener("s0.g2")
 
     def kinds(self, request_count: int = 0, dispute_count: int = 0) -> list[str]:
-        health = self.watch.judge(Health("serving", 1), ["s0.g1"], request_count, dispute_count)
+        health = self.watch.judge(Health("serving", 1), ["s0.g1"], request_count, dispute_count, ["s0.g1"])
         assert (health.state, health.faults_tolerated_now) == ("degraded" if health.conditions else "serving", 1)
         return [one.kind for one in health.conditions]
 
@@ -72,3 +84,25 @@ def test_unreplicated_files_raise_one_alarm_for_each_directory() -> None:
     for path in ("/a/x", "/a/y", "/b/x"):
         listener(Notice(UNREPLICATED_FILE, path))
     assert events == [("unreplicated_file", "/a/x"), ("unreplicated_file", "/b/x")]
+
+
+@pytest.mark.parametrize("kind", [UNSAVED_WORK, BACKGROUND_SKIPPED, DAEMON_FAILING])
+def test_a_notice_about_background_work_raises_one_alarm_even_after_a_flood_of_another_kind(kind: str) -> None:
+    watched = Watched()
+    for length in range(100):
+        watched.first(Notice(STRAY_CHANGE, "x" * length))
+    watched.first(Notice(kind, "cron (pid 5)"))
+    watched.first(Notice(kind, "cron (pid 6)"))
+    assert (watched.events[16:], alarm_of(kind, {})) == ([(kind, "cron (pid 5)")], kind)
+
+
+def test_a_failing_daemon_of_an_active_domain_degrades_the_health_until_it_works_again() -> None:
+    watched = Watched()
+    watched.second(Notice(DAEMON_FAILING, "it exits"))
+    watched.first(Notice(BACKGROUND_SKIPPED, "cron"))
+    assert watched.kinds() == []
+    watched.first(Notice(DAEMON_FAILING, "it exits"))
+    watched.now_s = 10 * MEMORY_S
+    assert watched.kinds() == ["daemon_failing"]
+    watched.first(Notice(DAEMON_FAILING, ""))
+    assert watched.kinds() == []
