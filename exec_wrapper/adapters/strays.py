@@ -1,10 +1,9 @@
 """Remembers and reports *stray* changes: those that a timer or a daemon of the service makes without a request."""
 
 import logging
-import re
 import time
 from contextlib import contextmanager
-from typing import Callable, Dict, Iterator
+from typing import Callable, Iterator
 
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.protocol.wire import STRAY_CHANGE, Notice
@@ -12,9 +11,8 @@ from exec_wrapper.protocol.wire import STRAY_CHANGE, Notice
 _logger = logging.getLogger(__name__)
 
 MEMORY_S = 3600.0
-"""For this long after a stray change, the adapter takes precautions against another, and does not report its like."""
+"""For this long after a stray change, the adapter takes precautions against another."""
 CHECK_INTERVAL_S = 1.0
-_REPORTS_MAX = 16
 _UNKNOWN = "a process without the shim"
 
 
@@ -28,7 +26,6 @@ class Strays:
         self._expected_until_s = 0.0
         self._is_in_block = False
         self._checked_s = 0.0
-        self._reported: Dict[str, float] = {}
 
     @property
     def are_expected(self) -> bool:
@@ -65,13 +62,12 @@ class Strays:
         return writer is not None
 
     def report(self, places: str) -> None:
-        """Report a change that is being undone. `places` names its files or rows."""
+        """Report a change that is being undone. `places` names its files or rows.
+
+        A repetition is reported too, because the operator may have acknowledged the last one.
+        """
         self.remember_writer()
         self.expect()
         text = "%s changed %s" % (self._writer, places)
         _logger.warning("undoing a stray change: %s", text)
-        now_s, kind = time.monotonic(), re.sub(r"\d+", "", text)
-        self._reported = {known: at_s for known, at_s in self._reported.items() if now_s < at_s + MEMORY_S}
-        if kind not in self._reported and len(self._reported) < _REPORTS_MAX:
-            self._reported[kind] = now_s
-            self._notify(Notice(STRAY_CHANGE, text))
+        self._notify(Notice(STRAY_CHANGE, text))

@@ -273,6 +273,8 @@ class Description:
     """The application and the commands run without address randomization."""
     agreed_monotonic_clock: bool = False
     """The application's monotonic clock is set from the agreed time of each request."""
+    stray_changes: str = "undo"
+    """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -20,6 +20,8 @@ SCHEDULE = "schedule"
 """Asks for the periodic jobs; the reply's body is a JSON object with the interval of each, in seconds."""
 OUTBOX = "outbox"
 """Its name is `list`, `retry` or `delete`, and its arguments are ids; see `outside.outbox.Outbox.operate`."""
+LOSSES, REPORT, ACKNOWLEDGE = "losses", "report", "acknowledge"
+"""A kind and its names. The arguments of `REPORT` are how many reports end the writes, and who has made this one."""
 
 
 class OperatorRequest(NamedTuple):
@@ -43,7 +45,7 @@ def decode_operator_request(payload: bytes) -> Optional[OperatorRequest]:
         "".join([request.name, request.input, *request.arguments]).encode()
     except (TypeError, ValueError, RecursionError):
         return None
-    is_valid = request.kind in (COMMAND, JOB, SCHEDULE, OUTBOX) and "\0" not in "".join(request.arguments)
+    is_valid = request.kind in (COMMAND, JOB, SCHEDULE, OUTBOX, LOSSES) and "\0" not in "".join(request.arguments)
     return request if is_valid else None
 
 

@@ -264,6 +264,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         restart_after_warm_up=service.restart_after_warm_up,
         fixed_addresses=service.fixed_addresses,
         agreed_monotonic_clock=service.agreed_monotonic_clock,
+        stray_changes=service.stray_changes,
         has_own_network=True,
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),

@@ -479,6 +479,8 @@ class ServiceDescription(Struct, frozen=True):
     """Sets the application's monotonic clock from the agreed time of each request. It may then step back."""
     java: Java | None = None
     nfs: Nfs | None = None
+    stray_changes: Literal["undo", "refuse"] = "undo"
+    """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
 
     @property
     def served_database(self) -> str | None:

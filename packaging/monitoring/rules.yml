@@ -201,6 +201,21 @@ groups:
           summary: 'The store of cell {{ $labels.cell }} has reached its quota, and refuses writes.'
           runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#store_full'
 
+      - alert: SpareWritesLost
+        expr: max by (cell, kind) (spare_conditions{kind=~"writes_lost|writes_refused"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The service of cell {{ $labels.cell }} may have lost acknowledged writes: {{ $labels.kind }}.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#stray_change'
+
+      - alert: SpareDaemonFailing
+        expr: max by (cell) (spare_conditions{kind="daemon_failing"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A background process of the service of cell {{ $labels.cell }} keeps failing or differing.'
+          runbook_url: '{{ or $externalLabels.spare_runbook "file:///usr/share/doc/spare-replication/operate/runbook.md" }}#daemon_failing'
+
       # Only servers of mode spare count requests and stalls.
       - alert: SpareRequestsRejected
         expr: |

@@ -545,6 +545,16 @@ tests:
       - {expr: *firing, eval_time: 7m, exp_samples: [{labels: '{alertname="SpareStoreFull"}', value: 1}]}
       - {expr: *firing, eval_time: 12m}
 
+  - name: a write is lost and acknowledged, and a daemon keeps failing
+    interval: 1m
+    input_series:
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="writes_lost"}', values: '1x4 0x15'}
+      - {series: 'spare_conditions{cell="shop", instance="a", kind="daemon_failing"}', values: '1x14 0x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="SpareWritesLost"}', value: 1}]}
+      - {expr: *firing, eval_time: 12m, exp_samples: [{labels: '{alertname="SpareDaemonFailing"}', value: 1}]}
+      - {expr: *firing, eval_time: 17m}
+
   - name: a standby gateway is lost, mail fails and waits, and then no gateway is left
     interval: 1m
     input_series:

@@ -42,6 +42,12 @@ class Operations(Protocol):
     def accept_clocks(self, config: Config, servers: Iterable[int], /) -> float:
         """Have these servers trust their clocks. Return by how many seconds the service's time was set back."""
 
+    def acknowledge(self, config: Config, server: int, /) -> Result:
+        """Have a server forget its reports of lost writes. The result has the keys `was_open` and `is_counted`."""
+
+    def allow_writes(self, config: Config, /) -> bool:
+        """Have the replicas forget the reports that they have counted. Return whether a vote confirms that."""
+
     def quota(self, config: Config, quota_bytes: int, /) -> Result:
         """Set the quota of a record store unless `quota_bytes` is 0, and return its usage."""
 

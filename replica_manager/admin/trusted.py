@@ -121,6 +121,16 @@ def accept_clocks(config: Config, servers: Iterable[int]) -> float:
 # -- state -----------------------------------------------------------------------------------------------------
 
 
+def acknowledge(config: Config, server: int) -> Mapping[str, Any]:
+    """Tell that server."""
+    return send_command(config, server, "acknowledge")
+
+
+def allow_writes(config: Config) -> bool:
+    """Have one server order the request."""
+    return bool(order(config, "allow_writes", timeout_s=REQUEST_LIMIT_S)["is_done"])
+
+
 def quota(config: Config, quota_bytes: int) -> Mapping[str, Any]:
     """Have one server order the request."""
     return order(config, "quota", timeout_s=REQUEST_LIMIT_S, quota_bytes=quota_bytes)

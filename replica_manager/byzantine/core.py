@@ -505,6 +505,10 @@ class ByzantineCore:
         )
         self._recovery.restart_schedule()
 
+    def note_loss(self, *, is_reported: bool) -> None:
+        """Say whether this server asks its peers to end the clients' writes, because its domain has lost one."""
+        self._jobs.reports_loss = is_reported
+
     def recover(self, image: str = "") -> str:
         """Begin to replace the domain, optionally with another image. Return why not, or an empty string."""
         return self._recovery.begin("the operator has asked for it", image)

@@ -6,6 +6,9 @@ faulty servers can neither run a job early nor withhold it. The request's number
 session never delivers a number twice.
 
 The schedule comes from the service, as the reply to a request that is signed in the same way.
+
+So is the report that ends the clients' writes after a loss. A server signs it if its own domain has reported one, so
+its `f + 1` signatures stand for `f + 1` domains.
 """
 
 import contextlib
@@ -24,6 +27,8 @@ from agreement.storage import Put
 from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
     JOB,
+    LOSSES,
+    REPORT,
     SCHEDULE,
     OperatorRequest,
     decode_operator_request,
@@ -44,6 +49,7 @@ SIGNATURES_KEPT = 8
 """Per peer. A peer whose clock is ahead has moved on to a later request when this server signs one."""
 _SECOND_US = 1_000_000
 _ASK = (OperatorRequest(SCHEDULE).encode(),)
+_REPORT = (OperatorRequest(LOSSES, REPORT, ["1", "servers"]).encode(),)
 _EXIT_STATUS = re.compile(rb"(?im)^%b: *(-?[1-9][0-9]{0,5})" % EXIT_STATUS_HEADER)
 _ERROR_STATUS = re.compile(rb"HTTP/1\.[01] ([45][0-9]{2})")
 _decode_schedule = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge=1)]]).decode
@@ -57,6 +63,8 @@ class Jobs:
         self._is_wrapped = False
         """Whether the service runs under the generic adapter, which alone has jobs."""
         self._image = ""
+        self.reports_loss = False
+        """Whether the local domain has reported a lost write that should end the writes, and has not yet done so."""
         self._schedule: dict[str, int] | None = None
         self._after_us = 0
         """No job is due up to this time. It stands in for the session's number while the session is empty."""
@@ -113,7 +121,7 @@ class Jobs:
         key = agreement.membership.server_keys.get(agreement.own)
         may_sign = agreement.membership.is_serving and key is not None and agreement.signatures.signer.can_sign(key)
         if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
-            for request in filter(None, (self._schedule_request(), self._job_request())):
+            for request in filter(None, (self._schedule_request(), self._loss_request(), self._job_request())):
                 self._sign(request)
 
     def _last_us(self, session: int) -> int:
@@ -127,6 +135,12 @@ class Jobs:
         request = Request(OPERATOR, SCHEDULE_SESSION, number, 0, _ASK)
         is_wanted = self._schedule is None and not agreement.is_passive  # A passive server gets no whole replies.
         return request if is_wanted or self._signers(request) else None
+
+    def _loss_request(self) -> Request | None:
+        """The report shares the session of the schedule. Its number follows that of the same interval."""
+        number = self._context.agreement.wall_us() // ASK_INTERVAL_US * ASK_INTERVAL_US + 1
+        is_due = self.reports_loss and number > self._last_us(SCHEDULE_SESSION)
+        return Request(OPERATOR, SCHEDULE_SESSION, number, 0, _REPORT) if is_due else None
 
     def _job_request(self) -> Request | None:
         """Return the earliest of the jobs' latest runs. Runs that were missed merge, and none displaces a rarer job."""
@@ -175,7 +189,11 @@ class Jobs:
         if (operation,) == _ASK:
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):  # It is requested again.
                 self._schedule = _decode_schedule(body)
-        elif (request := decode_operator_request(operation)) and (reason := _failure(result.outcome, head)):
+        elif (
+            (request := decode_operator_request(operation))
+            and request.kind == JOB
+            and (reason := _failure(result.outcome, head))
+        ):
             self._context.report("periodic_job_failed", job=request.name, reason=reason)
 
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option
-from replica_manager.cli.output import check_summary, print_json, print_service_output
+from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.output import check_summary, inert, print_json, print_service_output
+from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.service_moving import dump, import_command, migrate, upgrade
 from replica_manager.cli.service_new import new
 from replica_manager.cli.service_trial import get, rehearse, shell
@@ -141,6 +142,53 @@ def quota(settings: Settings, quota_bytes: int | None, output: str) -> int:
     else:
         click.echo(f"{result['used_bytes']} of {result['quota_bytes']} bytes are used")
     return ExitCode.OK
+
+
+@service.command()
+@config_option
+@output_option
+@plan_options
+@click.pass_obj
+def acknowledge(settings: Settings, output: str, yes: bool, dry_run: bool) -> int:
+    """Accept that the service may have lost writes.
+
+    This ends the conditions `writes_lost` and `writes_refused`, and lets clients write again. It restores no data, and
+    the next loss brings the conditions back. The exit code is 3 if a server was not told.
+    """
+    from replica_manager.admin.cell_view import look_at_servers, no_server_responds
+    from replica_manager.admin.operations import operations_of
+    from replica_manager.protocol.control_errors import ControlError, RequestRefused
+
+    config = settings.load()
+    view, operations = look_at_servers(config), operations_of(config)
+    if not view.answers:
+        raise no_server_responds(config, view.silent)
+    plan = ["accept that acknowledged writes may be lost; none is restored", "let clients write, until the next loss"]
+    if not confirm_plan(plan, yes=yes, dry_run=dry_run):
+        return ExitCode.OK
+    # The servers come first, because they would order their reports again.
+    told, errors = {}, dict(view.silent)
+    for server in sorted(view.answers):
+        try:
+            told[server] = operations.acknowledge(config, server)
+        except ControlError as error:
+            errors[server] = error
+    if not told:
+        raise errors[min(view.answers)]
+    if (
+        any(one.get("is_counted") for one in told.values())
+        and not view.is_standby
+        and not operations.allow_writes(config)
+    ):
+        raise RequestRefused("failed", "writes may still be refused", "see `spare status`, and run the command again")
+    for server, failure in sorted(errors.items()):
+        click.echo(inert(f"warning: server {server} was not told: {failure}"), err=True)
+    with_losses = [server for server, one in told.items() if one.get("was_open")]
+    if output == "json":
+        print_json({"servers": list(told), "with_losses": with_losses})
+    else:
+        click.echo("the losses are acknowledged" if with_losses else "no server knows of a loss; clients can write")
+    return ExitCode.DEGRADED if errors else ExitCode.OK
 
 
 def _require_sendable(texts: list[str]) -> None:

@@ -13,7 +13,7 @@ from replica_manager.lab.member_process import ending, tail_of
 from replica_manager.lab.restart_plan import require_no_outage
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout, ProcessError
-from replica_manager.protocol.health import SERVES, UNAPPLIED_UPDATE, Effect, Kind, takes_commands
+from replica_manager.protocol.health import OF_BACKGROUND_WORK, SERVES, UNAPPLIED_UPDATE, Effect, Kind, takes_commands
 from replica_manager.records.processes import ProcessRecord, Reporter
 from replica_manager.state.started_role import is_retired
 from replica_manager.system.host_load import LoadTimer
@@ -122,7 +122,7 @@ def _is_waiting_useless(config: Config, answers: Collection[Mapping[str, Any]]) 
     conditions = [one for answer in answers for one in answer.get("conditions", ())]
     kinds = {one["kind"] for one in conditions if one["effect"] != Effect.WARNING}
     lasting = {UNAPPLIED_UPDATE.kind, Kind.WARM_UP_FAILED, Kind.REQUESTS_FAILING, Kind.REPLICAS_SPLIT}
-    lasting.add(Kind.DAEMON_FAILING)
+    lasting |= OF_BACKGROUND_WORK
     is_repairing = config.cell.repair == "immediate" or any(answer.get("repair") for answer in answers)
     if not is_repairing and any(map(_has_vacancy, answers)):
         lasting.add(Kind.REPLICA_MISSING)

@@ -42,6 +42,7 @@ from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.disks import DomainStorage, make_directories
 from replica_manager.server.domains.local_domains import LocalDomains, wrapper_connector
+from replica_manager.server.domains.lost_writes import LOSSES_FILE
 from replica_manager.server.domains.provisioner import Provisioner
 from replica_manager.server.domains.service_watch import UNAPPLIED_FILE
 from replica_manager.server.domains.set_aside import SetAside
@@ -190,6 +191,7 @@ class ServerAssembly:
             self._server_hooks(),
             audit=self._audit,
             recorder=self._recorder,
+            losses_file=CellPaths.of(self._config).state("server", self._id) / LOSSES_FILE,
             pause_mark=self._paths.pause_mark(self._id),
             maintenance=self._maintenance,
         )

@@ -107,6 +107,7 @@ class ReplicaServer:
         recorder: Recorder | None,
         pause_mark: Path,
         maintenance: MaintenanceState,
+        losses_file: Path | None = None,
     ) -> None:
         """Wrap `core`. Call `attach` and then `begin` to start it."""
         self.core, self.events, self.clocks, self.monitor, self.hooks = core, events, clocks, monitor, hooks
@@ -126,7 +127,7 @@ class ReplicaServer:
         self._refresh_started_ms: dict[DomainId, int] = {}
         self.pause = IntakePause(lambda: core.waiting_count, events.record, pause_mark)
         self.tally = tally
-        self.service_watch = ServiceWatch(events.record, self.halt_roll_out)
+        self.service_watch = ServiceWatch(events.record, self.halt_roll_out, losses_file=losses_file)
         self._is_halted = False
         self.last_refresh: dict[str, Any] | None = None
         self.refresh_count = 0

@@ -188,7 +188,7 @@ def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
 
 
 def _write_site(directory: Path, draft: Draft, cell: str, undo: ExitStack) -> tuple[Path, ...]:
-    description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
+    description, secrets = draft.description | {"stray_changes": "refuse"}, directory / SECRETS_DIRECTORY_NAME
     contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
     contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
     require_absent(contents)

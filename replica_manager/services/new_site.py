@@ -20,6 +20,10 @@ from replica_manager.services.description_check import CELL_FILE, load_descripti
 from replica_manager.services.errors import ServiceError
 from replica_manager.system.manual import locate_pages
 
+_STRAY_CHANGES: Final = (
+    "# SPARE cannot keep data that the service saves outside a request. Refuse writes then, instead of losing more.\n"
+    'stray_changes = "refuse"'
+)
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
 """In the suggested commands. Port 5432 is often taken on a machine that has `psql`."""
@@ -193,6 +197,8 @@ def create_site(
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
+    if not client:
+        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_STRAY_CHANGES}", description, count=1)
     if url and not client:
         description = _with_url(description, url)
     if locale is not None:

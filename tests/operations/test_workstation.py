@@ -170,6 +170,12 @@ def test_queries_show_all_members(workstation: Workstation) -> None:
     assert workstation.run("image", "prune").stdout == "nothing to delete\n"
 
 
+@covers("service acknowledge")
+def test_an_acknowledgement_reaches_every_server(workstation: Workstation) -> None:
+    result = workstation.json("service", "acknowledge", "--yes")
+    assert (result["servers"], result["with_losses"]) == ([0, 1], [])
+
+
 @covers("resolve", "service run", "service dump", "service quota")
 def test_requests_that_this_cell_cannot_carry_out_get_its_own_answer(workstation: Workstation) -> None:
     assert "sequence 1 is unchanged" in workstation.refusal("resolve", 1, "--skip", "--yes")

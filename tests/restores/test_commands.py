@@ -23,7 +23,7 @@ NOT_DRAWN = {
         "witness reload, certificate keep"
     ),
     "it sends requests to a running cell": (
-        "proxy, dashboard, service run, service quota, outbox delete, outbox retry, clock accept"
+        "proxy, dashboard, service run, service quota, service acknowledge, outbox delete, outbox retry, clock accept"
     ),
     "the running cell decides and keeps its state, which tests/simulation checks": (
         "checkpoint, retire, activate, resolve, drill, image reject, image roll, cell reconfigure"

@@ -2,20 +2,24 @@
 
 import os
 import time
-from typing import Optional, Sequence
+from typing import List, Optional, Sequence, cast
 
 from exec_wrapper.adapters.http.runner import Runner
 from exec_wrapper.adapters.http.runner import Work as Work
 from exec_wrapper.adapters.http.runner import member_contexts as member_contexts
 from exec_wrapper.adapters.http.service import own_request
 from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside.losses import LossNotices
+from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     NO_READS_VARIABLE,
+    OUTSIDE_STORE,
     Description,
 )
 from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.outside_messages import MESSAGE_START
+from exec_wrapper.protocol.wire import Notice
 from exec_wrapper.service_adapter import RequestContext, Snapshot
 
 
@@ -38,7 +42,8 @@ class GenericAdapter:
         self.apply_updates, self.rewind = upkeep.apply_updates, upkeep.rewind
         self.take_state, self.set_state = upkeep.take_state, upkeep.set_state
         self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
-        self.use_notice_sender, self.take_notices = upkeep.use_notice_sender, runner.take_notices
+        self.use_notice_sender = upkeep.use_notice_sender
+        self._losses = LossNotices(cast(OutsideStore, self._state.stores[OUTSIDE_STORE]), description.stray_changes)
         try:
             upkeep.start()
         except BaseException:
@@ -52,6 +57,14 @@ class GenericAdapter:
     def sync(self) -> int:
         """See `ServiceAdapter`."""
         return self.sync_before(self.cursor())
+
+    def take_notices(self) -> List[Notice]:
+        """Return what the operator should learn about the service, once."""
+        return self._losses.take() + self._runner.take_notices()
+
+    def repeat_notices(self) -> None:
+        """Have the next `take_notices` report the lasting conditions again, since the manager may have restarted."""
+        self._losses.repeat()
 
     # ── reads ──
 

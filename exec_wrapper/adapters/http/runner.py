@@ -287,7 +287,7 @@ class Runner:
     def _execute_group(self, members: List[bytes], context: RequestContext) -> Outcome:
         """Execute the members of an envelope with one update. If anything unusual happens, execute none (W2)."""
         outcome = None
-        if self._description.http_address and not self._ledger.is_held:
+        if self._description.http_address and self._ledger.allows_groups:
             deadline_s = time.monotonic() + self._description.request_timeout_ms / 1000
             with self._upkeep.strays.held():
                 for attempts_left in reversed(range(_ATTEMPTS_MAX)):

@@ -26,7 +26,7 @@ from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.strays import MEMORY_S
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Description
-from exec_wrapper.protocol.wire import OUTBOX_FULL, STRAY_CHANGE, UNLISTED_CALL, Notice
+from exec_wrapper.protocol.wire import OUTBOX_FULL, REFUSED_ATTEMPT, STRAY_CHANGE, UNLISTED_CALL, Notice
 
 _logger = logging.getLogger(__name__)
 
@@ -156,7 +156,7 @@ class ServiceExits:
         if self._refuse_reads():
             return
         moment = "during a warm-up" if self._shim.is_open else "between requests"
-        text = "a process of the service tried to %s %s, which was refused" % (attempt, moment)
+        text = REFUSED_ATTEMPT + "%s %s, which was refused" % (attempt, moment)
         _logger.warning("%s", text)
         if not self._shim.is_open and time.monotonic() >= self._silent_until_s:
             self._silent_until_s = time.monotonic() + MEMORY_S

@@ -40,7 +40,14 @@ class Keeper:
         """
         self._store = _own_store(stores)
         is_signed = signature_check(description.gateway_keys)
-        self.ledger = Ledger(self._store, description.outside, description.request_timeout_ms, is_signed, waiting_jobs)
+        self.ledger = Ledger(
+            self._store,
+            description.outside,
+            description.request_timeout_ms,
+            is_signed,
+            waiting_jobs,
+            description.read_prefixes,
+        )
         self.result_bytes_max = 2**31
         self._notify = notify
         self._reported = OutboxReport(bytes_max=OUTBOX_BYTES_MAX, items_max=OUTBOX_ITEMS_MAX)

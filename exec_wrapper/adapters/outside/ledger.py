@@ -5,19 +5,20 @@ passes to `finish`, `park` or `fail`, which return the `Verdict`. The ledger onl
 changes. So whatever the ledger decides is part of the request's update, and is voted on and rewound with it.
 
 The records are `parked.ID` (a `_Parked`) and `history.ID` (a `_History`) for each parked request, `ended.TIME.ID` for
-a request that has ended, `hold`, `no-gateway`, and those of `outbox`. The rules G1 to G11 are in
-docs/internals/rules.md.
+a request that has ended, `hold`, `no-gateway`, and those of `outbox` and `losses`. The rules G1 to G11 are
+in docs/internals/rules.md.
 """
 
 from typing import Any, Callable, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
+from exec_wrapper.adapters.outside import losses
 from exec_wrapper.adapters.outside.execution import Execution, Job, Recorded, Request, digest_of
 from exec_wrapper.adapters.outside.outbox import Outbox
 from exec_wrapper.adapters.outside.records import Records, Writes, new_id
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
-from exec_wrapper.protocol.operator_requests import JOB, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.protocol.operator_requests import JOB, LOSSES, OUTBOX, PREFIX, SCHEDULE, decode_operator_request
 from exec_wrapper.protocol.wire import OutboxReport
 from exec_wrapper.service_adapter import RequestContext
 
@@ -122,10 +123,12 @@ class Ledger:
         request_timeout_ms: int,
         is_signed: Callable[[bytes, bytes], bool],
         waiting_jobs: Callable[[int], Mapping[str, str]],
+        read_prefixes: Sequence[str] = (),
     ) -> None:
         """`is_signed` takes data and a signature. `waiting_jobs` takes a time and returns a job's token by worker."""
         self._stored = stored
         self._rules = rules
+        self._safe_starts = (*losses.SAFE_METHODS, *(prefix.encode() for prefix in read_prefixes))
         self._grace_us = request_timeout_ms * 1000 + STALL_US
         self._is_signed = is_signed
         self._waiting_jobs = waiting_jobs
@@ -137,6 +140,11 @@ class Ledger:
         """Whether a request has the hold, so that no other may change the service's stores (G3)."""
         return _HOLD in self._stored
 
+    @property
+    def allows_groups(self) -> bool:
+        """Whether `begin` has every client's request executed, and lets it keep its changes."""
+        return not self.is_held and losses.REFUSING not in self._stored
+
     def begin(self, payload: bytes, context: RequestContext) -> Union[Verdict, Execution]:
         """Decide whether the service executes a request, and which one."""
         if payload.startswith(m.MESSAGE_START):
@@ -145,16 +153,21 @@ class Ledger:
         if operator is not None and operator.kind == OUTBOX:
             turn = self._turn(context)
             return turn.verdict(turn.outbox.operate(operator.name, operator.arguments))
-        is_held = _HOLD in self._stored
+        if operator is not None and operator.kind == LOSSES:
+            turn = self._turn(context)
+            return turn.verdict(losses.operate(turn.records, operator))
+        is_held, is_refusing = _HOLD in self._stored, losses.REFUSING in self._stored and not payload.startswith(PREFIX)
         if is_held and not payload.startswith(_READS):
             return self._turn(context).busy()
-        return self._execution(Request(payload, None, context), context, None, is_held)
+        if is_refusing and not payload.startswith(self._safe_starts):
+            return Verdict(losses.REFUSED, {})
+        return self._execution(Request(payload, None, context), context, None, is_held or is_refusing)
 
     def finish(self, execution: Execution, reply: http.HttpReply, has_changes: bool) -> Verdict:
         """The service has replied. `has_changes` matters only if `execution.is_tentative`."""
         assert execution.stopped_at is None, "an execution that has stopped at a call must be parked"
         if execution.is_tentative and (has_changes or execution.deferred):
-            return self._turn(execution.ordered).busy()
+            return self._turn(execution.ordered).busy() if self.is_held else Verdict(losses.REFUSED, {})
         if not (execution.deferred or execution.resume or execution.request.job):
             return Verdict(reply, {}, True)
         if execution.has_missed_effect:
@@ -167,8 +180,8 @@ class Ledger:
         """The service was stopped at a call. `changes` is what it had changed, which matters if `needs_prefix`."""
         assert execution.stopped_at is not None
         (call, rule), request, turn = execution.stopped_at, execution.request, self._turn(execution.ordered)
-        if execution.is_tentative:
-            return turn.busy()
+        if execution.is_tentative and (self.is_held or self.needs_prefix(execution)):
+            return turn.busy() if self.is_held else Verdict(losses.REFUSED, {})
         earlier = turn.parked(execution.resume.id) if execution.resume else None
         is_holding = self.needs_prefix(execution)
         prefix = (changes, execution.deferred) if is_holding else (b"", [])

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest, encode_quota_request
+from exec_wrapper.protocol.operator_requests import ACKNOWLEDGE, LOSSES, OUTBOX, OperatorRequest, encode_quota_request
 from replica_manager.admin.byzantine.orders import ask_servers, call_server, give_request, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked, confirmed, shortened
@@ -21,6 +21,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlUnavail
 from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.outbox_replies import outbox_result
 from replica_manager.protocol.quota_replies import quota_result
+from replica_manager.protocol.requests import Outcome
 from replica_manager.records.events.wording import step_text
 from replica_manager.records.processes import Reporter
 
@@ -131,6 +132,17 @@ def accept_clocks(config: Config, servers: Iterable[int]) -> float:
     """Have these servers trust their clocks. Raises `ControlError` if all refuse, as while the service is ahead."""
     ask_servers(config, lambda _, client: client.call("accept_clock"), servers)
     return 0
+
+
+def acknowledge(config: Config, server: int) -> Mapping[str, Any]:
+    """Tell that server."""
+    return call_server(config, server, dict[str, bool], "acknowledge")
+
+
+def allow_writes(config: Config) -> bool:
+    """Have the request executed with the operator's signature."""
+    outcome, _ = give_request(config, OperatorRequest(LOSSES, ACKNOWLEDGE).encode(), REQUEST_LIMIT_S)
+    return outcome is Outcome.ANSWERED
 
 
 def latest_dispute(_config: Config, _timeout_s: float) -> int:

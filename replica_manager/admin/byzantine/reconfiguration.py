@@ -31,7 +31,7 @@ from replica_manager.config.byzantine_rules import weights_of
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable, RequestRefused
-from replica_manager.protocol.health import SERVES, Effect
+from replica_manager.protocol.health import OF_BACKGROUND_WORK, SERVES, Effect
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import clients_of
 
@@ -73,8 +73,13 @@ def wait_until_whole(config: Config, tell: Reporter, limit_s: float) -> None:
     Raises:
         ControlTimeout: the cell does not serve, or more servers are missing.
     """
+
+    def is_whole(verdict: Verdict) -> bool:
+        gaps = {one.kind for one in verdict.conditions if one.effect is not Effect.WARNING}
+        return verdict.state == "serving" or (verdict.state in SERVES and bool(gaps) and gaps <= OF_BACKGROUND_WORK)
+
     try:
-        _await(config, lambda verdict: verdict.state == "serving", tell, limit_s)
+        _await(config, is_whole, tell, limit_s)
     except ControlTimeout as error:
         verdict = look_at_servers(config).verdict
         if verdict is None or verdict.state not in SERVES:

@@ -104,6 +104,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("unsaved_work", "A process still owed a write when SPARE discarded it.", "domain reason"),
         Entry("daemon_failing", "A background process of the service keeps failing or differing.", "domain reason"),
         Entry("background_skipped", "Background work of the service could not run.", "domain reason"),
+        Entry("losses_acknowledged", "The operator has acknowledged that writes may be lost."),
         Entry("warm_up_failed", "A warm-up request failed on a domain that had loaded the state.", "domain reason"),
         Entry("domain_suspected", "The servers agree that a domain is late or gone.", "reason"),
         Entry("domain_misbehaved", "A domain violated the wrapper protocol.", "reason"),

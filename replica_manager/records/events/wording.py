@@ -96,10 +96,12 @@ SENTENCES: Mapping[str, str] = {
     "domain_gone": "{domain} stopped: {reason}",
     "update_not_applied": "{domain} could not apply an agreed update or snapshot: {reason}",
     "unreplicated_file": "the service in {domain} wrote {path}, which is not in `state`; a recovery loses it",
-    "stray_change": "the service in {domain} changed its state without a request: {reason}",
+    "stray_change": "the service in {domain} changed its state without a request, so acknowledged writes may be lost: "
+    "{reason}",
     "unsaved_work": "a discarded process in {domain} still owed a write, so acknowledged writes may be lost: {reason}",
     "daemon_failing": "a background process in {domain} keeps failing or differing; the site serves on: {reason}",
     "background_skipped": "background work of the service in {domain} could not run: {reason}",
+    "losses_acknowledged": "the operator has acknowledged that writes may be lost",
     "warm_up_failed": "a warm-up request failed on {domain}: {reason}",
     "unlisted_call": "no rule allows the service's call to {call}[; this one would: {rule}]",
     "effect_abandoned": "a request was interrupted, and its call {call} may have been made",

@@ -77,6 +77,7 @@ async def open_endpoints(
         "read_log": read_log_handler(CellPaths.of(config), own),
         **source.backups.handlers(lambda: source.health.takes_commands),
         "reload": reloader.reload,
+        "acknowledge": server.service_watch.acknowledge,
         "set_aside": server.booting.list_all,
         "prune": server.booting.prune,
     }

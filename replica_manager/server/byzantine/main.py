@@ -34,6 +34,7 @@ from replica_manager.server.byzantine.standby_service import StandbyService
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.domains.disks import make_directories
 from replica_manager.server.domains.local_domains import ConnectLink, wrapper_connector
+from replica_manager.server.domains.lost_writes import LOSSES_FILE
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.maintenance import MaintenanceState
@@ -139,7 +140,8 @@ class _Assembly:
         audit.open(member_state.value, None, is_loss=log.has_accepted_loss)
         self.lifecycle.repeat(SYNC_INTERVAL_S, audit.tend)
         self._report_differences(core.membership)
-        watch = ServiceWatch(self._events.record, on_failed_fill=None)
+        losses_file = CellPaths.of(config).state("server", self._id) / LOSSES_FILE
+        watch = ServiceWatch(self._events.record, on_failed_fill=None, losses_file=losses_file)
         connect, state_import = await self._connector(core.membership, watch, log, imported)
         self._server = server = ByzantineServer(
             config,

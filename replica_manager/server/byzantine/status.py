@@ -72,6 +72,9 @@ class StatusSource:
         self._followed.append(self._following(status))
         self._server.following = set().union(*self._followed)
         self._server.maintenance.look(lambda: self._is_back(status))
+        service = self._server.service_watch
+        is_refusing = service.is_refusing(_active_domains(status))
+        self._core.note_loss(is_reported=bool(service.losses.counted) and not is_refusing)
         self._watch.note(self)
 
     def _is_back(self, status: CoreStatus) -> bool:

@@ -89,6 +89,7 @@ async def open_endpoints(
     server.core.backdate_recovery(handlers.scrubs.rested_ms)
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
+    lifecycle.repeat(PERIODIC_TICK_S, service.report_losses)
     control = start_management(
         config,
         MemberId.server(server_id),
@@ -102,6 +103,8 @@ async def open_endpoints(
             "run_command": service.run_command,
             "outbox": service.outbox,
             "quota": service.quota,
+            "acknowledge": server.service_watch.acknowledge,
+            "allow_writes": service.allow_writes,
             "search_name": service.search_name,
             "read_log": read_log_handler(CellPaths.of(config), MemberId.server(server_id)),
             "inject": _inject_handler(config, server, clock, specs),

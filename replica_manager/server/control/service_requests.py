@@ -13,11 +13,14 @@ import msgspec
 
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, header_value
 from exec_wrapper.protocol.operator_requests import (
+    ACKNOWLEDGE,
     COMMAND,
     EXIT_STATUS_HEADER,
     JOB,
+    LOSSES,
     OUTBOX,
     QUOTA_BYTES_MAX,
+    REPORT,
     SCHEDULE,
     OperatorRequest,
     encode_name_search,
@@ -152,6 +155,30 @@ class ServiceRequests:
         if outcome is not Outcome.ANSWERED:
             raise RequestRefused("failed", "the service has not answered the search", "see spare status")
         return {"reply": reply.hex()}
+
+    async def allow_writes(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Have the replicas forget all reports of lost writes. This is a control socket handler."""
+        if not self._is_serving:
+            raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
+        if not await self._has_generic_adapter():
+            return {"is_done": True}
+        outcome, _ = await submit(self._server, OperatorRequest(LOSSES, ACKNOWLEDGE))
+        return {"is_done": outcome is Outcome.ANSWERED}
+
+    async def report_losses(self) -> None:
+        """Order the local domains' reports of lost writes, for the replicas to count. The next call retries."""
+        losses, needed = self._server.service_watch.losses, str(self._config.cell.f + 1)
+        if not (losses.unordered and await self._has_generic_adapter() and self._is_serving):
+            return
+        for domain in sorted(losses.unordered):
+            if domain not in losses.unordered:  # The operator has acknowledged it meanwhile.
+                continue
+            losses.unordered.remove(domain)
+            request, outcome = OperatorRequest(LOSSES, REPORT, [needed, domain]), None
+            with contextlib.suppress(TimeoutError):
+                outcome, _ = await asyncio.wait_for(submit(self._server, request), JOB_TIMEOUT_S)
+            if outcome in (None, Outcome.UNAVAILABLE):
+                losses.unordered |= losses.counted & {domain}
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""

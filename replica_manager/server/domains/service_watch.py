@@ -1,12 +1,12 @@
 """Judges the health of the service itself, from what its wrappers report and from the share of disputed requests.
 
-A notice is only a domain's claim. It changes the health and can halt a roll-out, but never affects a reply.
+A notice is only a domain's claim. It changes the health and can halt a roll-out, but alone never affects a reply.
 """
 
 import re
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,19 +17,24 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_FAILING,
+    REFUSE,
+    REFUSED_ATTEMPT,
     REQUESTS_FAILING,
     SCRUB,
     STORE,
     STRAY_CHANGE,
+    STRAY_CHANGES,
     UNREPLICATED_FILE,
     UNSAVED_WORK,
     WARM_UP_FAILED,
+    WRITES_REFUSED,
     Notice,
     ScrubReport,
     StoreReport,
     parse_store_report,
 )
 from replica_manager.protocol.health import Condition, Effect, Health, Kind
+from replica_manager.server.domains.lost_writes import LostWrites
 from replica_manager.server.domains.outbox_watch import OutboxClaim, OutboxWatch, figures, printable
 from replica_manager.server.domains.store_watch import StoreWatch
 from replica_manager.system.durable_files import remove_mark, replace_file
@@ -43,6 +48,17 @@ STRAY_MEMORY_S: Final = 3600.0
 _INCIDENTS_MAX: Final = 16
 """The most alarms of one kind within that time."""
 _DOMAINS_MAX: Final = 16
+_WRITES_LOST: Final = Condition(
+    Effect.DEGRADED,
+    Kind.WRITES_LOST,
+    "the service saves data outside its requests, so acknowledged writes may be lost; see `spare events -k stray_change"
+    " -k unsaved_work`, and then run `spare service acknowledge`",
+)
+_WRITES_REFUSED: Final = Condition(
+    Effect.DEGRADED,
+    Kind.WRITES_REFUSED,
+    "clients cannot write, because acknowledged writes may be lost; `spare service acknowledge` ends that",
+)
 _DAEMON_FAILING: Final = Condition(
     Effect.DEGRADED,
     Kind.DAEMON_FAILING,
@@ -59,6 +75,8 @@ class _Claims:
     failure: str = ""
     failure_s: float = 0.0
     is_daemon_failing: bool = False
+    counts_losses: bool = False
+    is_refusing: bool = False
     scrub: str | None = None
     outbox: OutboxClaim = field(default_factory=OutboxClaim)
     store: StoreReport | None = None
@@ -72,11 +90,12 @@ class ServiceWatch:
         record: Callable[..., None],
         on_failed_fill: Callable[[str], None] | None,
         clock: Callable[[], float] = time.monotonic,
+        losses_file: Path | None = None,
     ) -> None:
         """Start with no notice.
 
         `on_failed_fill` halts the roll-out when a warm-up fails on the loaded state; None in a mode without one.
-        `clock` returns monotonic time in seconds.
+        `clock` returns monotonic time in seconds. For `losses_file`, see `LostWrites`.
         """
         self._on_failed_fill = on_failed_fill
         self._record = record
@@ -87,6 +106,7 @@ class ServiceWatch:
         self._samples: deque[tuple[float, int, int]] = deque()
         self._outbox = OutboxWatch(record, clock)
         self._store = StoreWatch(record, clock)
+        self.losses = LostWrites(losses_file, record)
         self._sources: list[Callable[[], Iterable[Condition]]] = []
 
     def add_conditions(self, source: Callable[[], Iterable[Condition]]) -> None:
@@ -109,6 +129,8 @@ class ServiceWatch:
 
     def _on_notice(self, domain: str, claims: _Claims, notice: Notice) -> None:
         text = printable(notice.text)
+        if notice.kind == UNSAVED_WORK or (notice.kind == STRAY_CHANGE and not text.startswith(REFUSED_ATTEMPT)):
+            self.losses.note(domain, counts=claims.counts_losses)
         if notice.kind == STRAY_CHANGE:
             if self._is_new(notice.kind, text):
                 self._record("stray_change", domain=domain, reason=text)
@@ -122,6 +144,10 @@ class ServiceWatch:
             claims.is_daemon_failing = bool(text)
             if text and self._is_new(notice.kind, text):
                 self._record("daemon_failing", domain=domain, reason=text)
+        elif notice.kind == STRAY_CHANGES:
+            claims.counts_losses = text == REFUSE
+        elif notice.kind == WRITES_REFUSED:
+            claims.is_refusing = bool(text)
         elif notice.kind == UNREPLICATED_FILE:
             if self._is_new(notice.kind, text.rpartition("/")[0]):
                 self._record("unreplicated_file", domain=domain, path=text)
@@ -144,6 +170,21 @@ class ServiceWatch:
         else:
             self._outbox.on_notice(domain, claims.outbox, notice.kind, notice.text)
 
+    def acknowledge(self, _parameters: Mapping[str, Any]) -> dict[str, bool]:
+        """Forget the lost writes that this server knows of. This is a control socket handler.
+
+        The result says whether there were any, and whether the replicas may have counted reports.
+        """
+        is_counted = any(one.counts_losses or one.is_refusing for one in self._claims.values())
+        is_counted |= bool(self.losses.counted)
+        for kind in (STRAY_CHANGE, UNSAVED_WORK):  # The next loss raises an alarm again.
+            self._incidents.pop(kind, None)
+        return {"was_open": self.losses.acknowledge(), "is_counted": is_counted}
+
+    def is_refusing(self, active: Iterable[str]) -> bool:
+        """Return whether one of the `active` local domains says that it refuses writes."""
+        return any(self._claims[one].is_refusing for one in active if one in self._claims)
+
     def _is_new(self, kind: str, text: str) -> bool:
         """Return whether to record an event. Numbers, such as process ids, make no incident new, except in a path."""
         now_s, subject = self._clock(), text if kind == UNREPLICATED_FILE else re.sub(r"\d+", "", text)
@@ -160,7 +201,7 @@ class ServiceWatch:
         with_state: Collection[str],
         request_count: int,
         dispute_count: int,
-        active: Iterable[str] = (),
+        active: Collection[str] = (),
     ) -> Health:
         """Add the service's conditions to a server's health.
 
@@ -181,6 +222,7 @@ class ServiceWatch:
         added = [Condition(Effect.DEGRADED, kind, text) for text, kind in texts.items()]
         current = [self._claims[domain] for domain in active if domain in self._claims]
         added += [_DAEMON_FAILING] * any(one.is_daemon_failing for one in current)
+        added += [_WRITES_LOST] * self.losses.is_open + [_WRITES_REFUSED] * self.is_refusing(active)
         added += [one for source in self._sources for one in source()]
         if not added:
             return health

@@ -114,3 +114,14 @@ def test_only_f_plus_one_servers_of_this_epoch_can_speak_for_the_operator_and_ne
     assert not is_valid(job, [0, 3], first.successor())
     changes: list[dict[str, Any]] = [{"session": 0}, {"client": "alice"}, {"command": Reconfigure(first.successor())}]
     assert not any(is_valid(msgspec.structs.replace(job, **one), [0, 1, 2, 3]) for one in changes)
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_a_lost_write_is_reported_to_the_service_only_if_f_plus_one_servers_know_of_one(mode: str) -> None:
+    cell = wrapped_cell(mode)
+    cell[0].core.note_loss(is_reported=True)
+    cell.run(3000)
+    assert runs(cell, "report") == []
+    cell[2].core.note_loss(is_reported=True)
+    cell.run(3000)
+    assert (runs(cell, "report"), runs(cell, "often")) == ([3], [1, 2, 3, 4, 5])

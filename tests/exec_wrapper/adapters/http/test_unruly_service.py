@@ -158,7 +158,7 @@ def test_a_timer_that_keeps_writing_reaches_no_update_and_no_snapshot(sites: Sit
         passive.apply_updates([SequencedUpdate(context.sequence, outcome.update)], context.sequence)
         ticking.sync()
     assert state_parts(ticking) == state_parts(passive) == state_parts(quiet)
-    (text,) = notices(ticking, STRAY_CHANGE)
+    text = notices(ticking, STRAY_CHANGE)[0]
     assert text.startswith("python")
     assert text.endswith("changed notes: file ticks")
 
@@ -166,10 +166,10 @@ def test_a_timer_that_keeps_writing_reaches_no_update_and_no_snapshot(sites: Sit
 def test_an_idle_adapter_undoes_a_stray_change(sites: Sites) -> None:
     description = unruly(sites)
     adapter, stray = sites.start(description), Path(description.environment["NOTES"], "stray")
-    stray.write_text("x")
-    adapter.prepare_next_request()
-    assert not stray.exists()
-    assert notices(adapter, STRAY_CHANGE) == ["a process without the shim changed notes: file stray"]
+    for _ in range(2):  # The operator may have acknowledged the first.
+        stray.write_text("x")
+        until(lambda: adapter.prepare_next_request() or not stray.exists(), "the change is undone")
+        assert notices(adapter, STRAY_CHANGE) == ["a process without the shim changed notes: file stray"]
 
 
 @pytest.mark.long

@@ -9,7 +9,15 @@ from typing import Any
 import pytest
 
 from agreement.identifiers import MemberId
-from exec_wrapper.protocol.wire import DAEMON_FAILING, REQUESTS_FAILING, WARM_UP_FAILED, Notice, OutboxReport
+from exec_wrapper.protocol.wire import (
+    DAEMON_FAILING,
+    REQUESTS_FAILING,
+    STRAY_CHANGE,
+    WARM_UP_FAILED,
+    WRITES_REFUSED,
+    Notice,
+    OutboxReport,
+)
 from replica_manager.core.health.clocks import LOOKS_MIN, ClockWatch, Instant
 from replica_manager.core.health.judgement import Facts, judge
 from replica_manager.protocol.health import Condition, Effect, Kind, takes_commands
@@ -149,7 +157,7 @@ def test_the_table_and_the_manual_have_every_kind_with_the_same_effect() -> None
     judged = {(one.kind.value, one.effect.value) for facts, *_ in TABLE.values() for one in judge(facts).conditions}
     watch = ServiceWatch(lambda *_, **__: None, None)
     watch.add_conditions(lambda: conditions_of(0, {DomainId("s0.g2"): "a table"}, "s0.g1, s1.g1", "it was late"))
-    for kind in (WARM_UP_FAILED, REQUESTS_FAILING, DAEMON_FAILING):
+    for kind in (WARM_UP_FAILED, REQUESTS_FAILING, DAEMON_FAILING, STRAY_CHANGE, WRITES_REFUSED):
         watch.listener(kind)(Notice(kind, "failed"))
         health = watch.judge(judge(cell()), [kind], 0, 0, [kind])
         judged |= {(one.kind.value, one.effect.value) for one in health.conditions}

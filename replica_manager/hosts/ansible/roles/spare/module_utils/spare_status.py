@@ -12,6 +12,8 @@ ATTEMPT_S = 5.0
 RESTARTS_MAX = 2
 """A member that systemd has restarted this often since the role started it is failing."""
 SERVES = ("serving", "degraded")
+OF_BACKGROUND_WORK = ("daemon_failing", "writes_lost", "writes_refused")
+"""These conditions leave the redundancy whole, and their cure may be the image that is being deployed."""
 STANDBY = "standby"
 BOOT_FAILED = "it could not be booted: "
 BUSY = {"repair": "a repair", "recovery": "a recovery", "roll_out": "a roll-out"}
@@ -31,12 +33,17 @@ def ask(path: str, method: str, **params: Any) -> Any:
 
 
 def ask_status(path: str) -> Any:
-    """Return the status from a control socket; None if there is no answer. A pause of the intake is ignored."""
+    """Return the status from a control socket; None if there is no answer. A pause of the intake is ignored.
+
+    So are the conditions about the service's background work.
+    """
     status = ask(path, "status").get("result")
     problems = [one for one in (status or {}).get("conditions", ()) if one["effect"] != "warning"]
+    gaps = [one for one in problems if one["effect"] == "degraded" and one["kind"] not in OF_BACKGROUND_WORK]
+    if problems and status["state"] == "degraded" and not gaps:
+        return {**status, "state": "serving", "conditions": []}
     if [one["kind"] for one in problems if one["effect"] == "not_serving"] != ["intake_paused"]:
         return status
-    gaps = [one for one in problems if one["effect"] == "degraded"]
     state = {"state": "degraded"} if gaps else {"state": "serving", "faults_tolerated_now": status["f"]}
     return {**status, **state, "conditions": gaps}
 
