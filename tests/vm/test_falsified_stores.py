@@ -39,9 +39,15 @@ def test_a_falsified_file_is_restored_and_an_alarm_names_it(cell):
         cell.intrude(victim, FALSIFY[store])
         with writers.running():
             writers.wait_for_more()
+        cell.spare("checkpoint")  # A passive domain finds the change when it wakes.
+
+        def is_named(victim=victim, name=name):
+            alarms = [event["data"] for event in cell.events("stray_change")]
+            return any(one["domain"] == victim and f"file {name}" in one["reason"] for one in alarms)
+
+        until(is_named, f"an alarm names {name} in {victim}", BOOT_S)
+        cell.spare("service", "acknowledge", "--yes")
         cell.require_whole_and_equal()
-        alarms = [event["data"] for event in cell.events("stray_change")]
-        assert any(one["domain"] == victim and f"file {name}" in one["reason"] for one in alarms), alarms
     assert (writers.errors, cell.in_use()) == ([], domains)
     writers.require_exactly_what_was_acknowledged()
 

@@ -14,11 +14,25 @@ from agreement.identifiers import MemberId
 from replica_manager.config.paths import CellPaths
 from replica_manager.hosts.facts import Request
 from replica_manager.hosts.layout import layout_of
+from replica_manager.protocol.health import OF_BACKGROUND_WORK
 from replica_manager.protocol.reasons import BOOT_FAILED
 from tests.operations.conftest import make_cell as make_cell
 from tests.operations.live_cell import LiveCell
 from tests.replica_manager.hosts.fake_hosts import TEXT, config_of
 from tests.replica_manager.hosts.role_modules import load_module
+
+
+def test_a_deployment_does_not_wait_for_the_end_of_lost_writes() -> None:
+    module = load_module("spare_status")
+    assert set(module.OF_BACKGROUND_WORK) == OF_BACKGROUND_WORK
+
+    def gap(*kinds: str) -> str:
+        conditions = [{"kind": kind, "effect": "degraded", "text": kind} for kind in kinds]
+        module.ask = lambda *_: {"result": {"state": "degraded", "f": 1, "conditions": conditions}}
+        return str(module.gap_of(module.ask_status("socket"), "whole"))
+
+    assert gap("writes_lost", "writes_refused") == ""
+    assert gap("replica_missing", "writes_lost") == "is degraded: replica_missing"
 
 
 def test_no_member_restarts_during_a_drill() -> None:

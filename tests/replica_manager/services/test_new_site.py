@@ -36,6 +36,11 @@ def definition_of(site: Site) -> ImageDefinition:
     return define_service(site.description, site.directory, site.secrets_directory)
 
 
+@pytest.mark.parametrize(("template", "value"), [("node", "refuse"), ("postgresql", "undo")])
+def test_a_new_web_site_refuses_writes_after_a_loss(tmp_path: Path, template: str, value: str) -> None:
+    assert compile_description(new_site(tmp_path, template).description).stray_changes == value
+
+
 @pytest.mark.parametrize("template", [name for name in template_names() if name not in ("nfs", "postgresql")])
 @pytest.mark.parametrize("driver", ["libvirt", "lxc", "subprocess"])
 @pytest.mark.slow

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.adapters.outside import execution, ledger, outbox
+from exec_wrapper.adapters.outside import execution, ledger, losses, outbox
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
-from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OUTBOX, SCHEDULE, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, LOSSES, OUTBOX, REPORT, SCHEDULE, OperatorRequest
 from exec_wrapper.service_adapter import RequestContext
 from tests.simulation.outside.shop import HOOK, PAY, RULES, TOKEN, sign, write
 
@@ -230,6 +230,23 @@ def test_during_a_hold_only_requests_that_change_nothing_are_answered(site: Site
     assert site.park(LOOKUP, running=site.run(b"GET / HTTP/1.1\r\n\r\n")).state == m.BUSY
     assert site.tell(m.CLAIM, lookup.id, 0, "n").state == m.CLAIMED
     assert site.tell(m.RESUME, lookup.id, 0, "n").state == site.tell(m.WORK, "worker").state == m.BUSY
+
+
+def test_while_writes_are_refused_a_page_may_look_something_up_but_neither_pay_nor_mail(site: Site) -> None:
+    page = b"GET / HTTP/1.1\r\n\r\n"
+    paying = site.park(PAYMENT)
+    site.order(OperatorRequest(LOSSES, REPORT, ["1", "servers"]).encode())
+    running = site.resume(paying)
+    assert running.call(PAYMENT) is not None
+    assert site.commit(site.ledger.finish(running, OK, True)).state == m.ENDED
+    assert site.verdict.keeps_changes, "a request that has paid before the refusal completes"
+
+    assert site.park(LOOKUP, running=site.run(page)).state == m.PARKED
+    site.park(PAYMENT, running=site.run(page))
+    assert site.verdict == Verdict(losses.REFUSED, {})
+    running = site.run(page)
+    running.send_mail(MAIL)
+    assert site.ledger.finish(running, OK, False) == Verdict(losses.REFUSED, {})
 
 
 def test_after_an_expired_hold_calls_fail_until_a_gateway_signs_a_new_poll(site: Site) -> None:
