@@ -31,6 +31,19 @@ class WorkNotFinished(RequestTimeout):
     """Raised when the service has replied, but a process or a thread does not finish the request's work in time."""
 
 
+class EndlessReply(RequestTimeout):
+    """Raised when the reply is an event stream that does not end. Unless `has_stopped`, the service may continue it."""
+
+    def __init__(self, message: str, target: bytes) -> None:
+        """`target` is that of a GET request, and otherwise empty."""
+        super().__init__(message)
+        self.target = target
+        self.is_closed = False
+        """The server has noticed that its client has gone, and has closed the connection."""
+        self.has_stopped = False
+        """The service has then become idle, as after any other request."""
+
+
 class Parked(RequestFailed):
     """Raised when a request waits for the answer to an outside call. It is undone, and executed again with that."""
 

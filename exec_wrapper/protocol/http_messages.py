@@ -65,6 +65,12 @@ TIMED_OUT = error_reply(504, "service-timeout", "The service exceeded its time f
 WORK_NOT_FINISHED = error_reply(
     504, "work-not-finished", "The service left work running after this request. Nothing was changed."
 )
+ENDLESS_REPLY = error_reply(
+    501,
+    "endless-reply",
+    "SPARE sends a reply only when it is complete, so it cannot serve an event stream that stays open. "
+    "Nothing was changed.",
+)
 DISK_FULL = error_reply(507, "disk-full", "The request needs more disk space than there is. Nothing was changed.")
 UNSUPPORTED = error_reply(
     500, "unsupported-change", "The request made a change that cannot be replicated. Nothing was changed."

@@ -107,6 +107,8 @@ def read_head(head: bytes, edit: EditHeaders | None = None, limits: HeadLimits =
     if host:
         lines = [b"Host: " + host, *_without(lines, b"host")]
     if b"upgrade" in headers:
+        if b"websocket" in b",".join(headers[b"upgrade"]).lower():
+            raise HttpRejected(501, "SPARE sends a reply only when it is complete, so it cannot serve a WebSocket")
         lines = _without(lines, b"upgrade", b"http2-settings", b"connection")
     if edit is not None:
         lines = edit(lines)

@@ -7,7 +7,8 @@ import time
 from contextlib import closing, suppress
 from typing import Callable, Iterator, List, Optional, Sequence, Tuple, Union
 
-from exec_wrapper.adapters.errors import RequestFailed, RequestTimeout
+from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, RequestTimeout
+from exec_wrapper.adapters.http.streams import StreamWatch
 from exec_wrapper.links import connect_unix
 from exec_wrapper.protocol.http_messages import (
     HEAD_BYTES_MAX,
@@ -32,6 +33,7 @@ def exchange(
     body_bytes_max: int,
     on_wait: OnWait = lambda: None,
     alarms: Sequence[int] = (),
+    watch: Optional[StreamWatch] = None,
 ) -> HttpReply:
     """Send the request and read the whole reply.
 
@@ -41,18 +43,34 @@ def exchange(
     Raises:
         RequestFailed: the connection failed, or the reply is malformed.
         RequestTimeout: the deadline has passed.
+        EndlessReply: `watch` has given up an event stream.
     """
-    with closing(_Connection(address, [request.head(), request.body], deadline_s, on_wait, alarms)) as connection:
-        status, reason, lines = _read_head(connection)
-        body: Optional[List[bytes]] = []
-        size = 0
-        for piece in _read_body(connection, lines) if has_body(status, request.method) else ():
-            size += len(piece)
-            if body is None or size > body_bytes_max:
-                body = None
-            else:
-                body.append(piece)
-        return HttpReply(status, reason, lines, body)
+    output: List[Union[bytes, memoryview]] = [request.head(), request.body]
+    with closing(_Connection(address, output, deadline_s, on_wait, alarms, watch)) as connection:
+        try:
+            return _read_reply(connection, request.method, body_bytes_max, watch)
+        except EndlessReply as error:
+            error.is_closed = watch is not None and connection.hang_up(watch.stop_s)
+            raise
+
+
+def _read_reply(
+    connection: "_Connection", method: bytes, body_bytes_max: int, watch: Optional[StreamWatch]
+) -> HttpReply:
+    status, reason, lines = _read_head(connection)
+    if watch is not None:
+        watch.on_head(lines)
+    body: Optional[List[bytes]] = []
+    size = 0
+    for piece in _read_body(connection, lines) if has_body(status, method) else ():
+        if watch is not None:
+            watch.on_piece(piece)
+        size += len(piece)
+        if body is None or size > body_bytes_max:
+            body = None
+        else:
+            body.append(piece)
+    return HttpReply(status, reason, lines, body)
 
 
 def await_close(address: str, deadline_s: float, on_wait: OnWait = lambda: None, alarms: Sequence[int] = ()) -> None:
@@ -82,6 +100,7 @@ class _Connection:
         deadline_s: float,
         on_wait: OnWait,
         alarms: Sequence[int],
+        watch: Optional[StreamWatch] = None,
     ) -> None:
         try:
             self._socket = _connect(address, max(deadline_s - time.monotonic(), 0.001))
@@ -91,6 +110,7 @@ class _Connection:
         self._output = [memoryview(part) for part in output if len(part)]
         self._deadline_s = deadline_s
         self._on_wait = on_wait
+        self._watch = watch
         self._buffer = b""
         self._poll = select.poll()
         for alarm in alarms:
@@ -104,6 +124,16 @@ class _Connection:
             self._socket.shutdown(socket.SHUT_WR)
         except OSError as error:
             raise RequestFailed("the connection broke: %s" % error) from error
+
+    def hang_up(self, limit_s: float) -> bool:
+        """Act like a client that has gone. Return whether the server closes the connection within `limit_s`."""
+        self._watch, self._output, self._deadline_s = None, [], time.monotonic() + limit_s
+        with suppress(RequestFailed):
+            self.end_output()
+            while self._receive():
+                pass
+            return True
+        return False
 
     def read(self, bytes_max: int) -> bytes:
         """Return between 1 and `bytes_max` bytes, or `b""` at the end of the stream."""
@@ -135,7 +165,8 @@ class _Connection:
             left_s = self._deadline_s - time.monotonic()
             if left_s <= 0:
                 raise RequestTimeout("timed out waiting for a complete reply")
-            if self._socket.fileno() not in dict(self._poll.poll(min(left_s, WAIT_STEP_S) * 1000)):
+            step_s = self._watch.sample() if self._watch is not None and self._watch.is_stream else WAIT_STEP_S
+            if self._socket.fileno() not in dict(self._poll.poll(min(left_s, step_s) * 1000)):
                 self._on_wait()
                 continue
             try:

@@ -9,7 +9,7 @@ from exec_wrapper.protocol import http_messages as http
 WINDOW = 20
 FAILURES_MIN = 5
 """The share is high from this many of the last `WINDOW` requests."""
-_FAILURES = (http.CRASHED, http.TIMED_OUT, http.WORK_NOT_FINISHED, http.DISK_FULL, http.UNSUPPORTED)
+_FAILURES = (http.CRASHED, http.TIMED_OUT, http.WORK_NOT_FINISHED, http.DISK_FULL, http.UNSUPPORTED, http.ENDLESS_REPLY)
 
 
 class RecentFailures:

@@ -29,12 +29,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Dict, Iterable, Iterator, List, Optional
 
-from exec_wrapper.adapters.errors import RequestFailed, StartFailed
+from exec_wrapper.adapters.errors import EndlessReply, RequestFailed, StartFailed
 from exec_wrapper.adapters.http import mounts
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.shim import NO_DATABASE, READ_ONLY, READ_WRITE
 from exec_wrapper.protocol.description import OUTSIDE_STORE, Description
-from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest
+from exec_wrapper.protocol.http_messages import ENDLESS_REPLY, HttpReply, HttpRequest
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.stores.files.selection import selections
 from exec_wrapper.stores.service_encoding import split_update
@@ -68,7 +68,12 @@ class _Lane:
             self.service.replace_workers()
             self.is_stale = False
         self.service.shim.take_refusal()
-        reply = self.service.request(request, context, body_bytes_max)
+        try:
+            reply = self.service.request(request, context, body_bytes_max)
+        except EndlessReply as error:
+            if not error.has_stopped:
+                raise
+            reply = ENDLESS_REPLY
         if not self.service.shim.take_refusal():
             return reply
         self.service.replace_workers()
@@ -244,11 +249,14 @@ class Lanes:
                 self._maybe_add_lane()
                 self._changed.wait()
             self._busy.append(lane)
-        with suppress(RequestFailed, StartFailed), self._occupied(lane):
-            if lane.thread is None:
-                return lane.read(request, context, body_bytes_max)
-            return lane.thread.submit(lane.read, request, context, body_bytes_max).result()
-        return None
+        try:
+            with self._occupied(lane):
+                if lane.thread is None:
+                    return lane.read(request, context, body_bytes_max)
+                return lane.thread.submit(lane.read, request, context, body_bytes_max).result()
+        except (RequestFailed, StartFailed) as error:
+            is_endless = isinstance(error, EndlessReply) and not lane.service.shim.take_refusal()
+            return ENDLESS_REPLY if is_endless else None
 
     @contextmanager
     def _occupied(self, lane: _Lane) -> Iterator[None]:

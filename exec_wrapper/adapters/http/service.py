@@ -16,6 +16,7 @@ from exec_wrapper.adapters.container.runtime import RunningContainer, lane_descr
 from exec_wrapper.adapters.errors import (
     BarrierRejected,
     DiskFull,
+    EndlessReply,
     Parked,
     RequestFailed,
     RequestTimeout,
@@ -29,6 +30,7 @@ from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.http.late_work import LateWork, await_idle_start
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
+from exec_wrapper.adapters.http.streams import Streams, is_working
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.shim import REMEDY, UNSUPPORTED, Shim, is_unsupported
 from exec_wrapper.protocol.description import Command, Description, Request, Step
@@ -98,6 +100,7 @@ class Service:
             self.shim.set_monotonic_clock(time.time_ns() // 1000)
         self.shim.fixes_addresses = description.fixed_addresses
         self.exits: Exits = _NoExits()
+        self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
         self._tag = process_table.new_tag()
@@ -340,8 +343,8 @@ class Service:
         deadline_s = time.monotonic() + description.request_timeout_ms / 1000
         with self._working(context, deadline_s) as check:
             try:
-                alarms = self.exits.alarms
-                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check, alarms)
+                alarms, watch = self.exits.alarms, self._streams.watch(request, self._is_working)
+                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check, alarms, watch)
             except (RequestTimeout, DiskFull, Parked):
                 raise
             except RequestFailed as error:
@@ -390,6 +393,9 @@ class Service:
                 except WorkerCrashed:
                     self._await_idle(late_work, deadline_s, check)
                     raise
+                except EndlessReply as error:
+                    self._streams.settle(error, lambda until_s: self._await_idle(late_work, until_s, check))
+                    raise
                 else:
                     self._await_idle(late_work, deadline_s, check)
                     exits.serve()  # The service may not have waited for a reply.
@@ -399,6 +405,9 @@ class Service:
             self.kill_application()
             disk.delete_scratch_files()
             raise
+
+    def _is_working(self) -> bool:
+        return is_working(self._tag, self._database_ids(), self.shim.asked_threads())
 
     def _database_ids(self) -> List[int]:
         return [one for server in self._databases for one in server.process_ids()]

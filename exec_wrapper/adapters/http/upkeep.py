@@ -11,6 +11,7 @@ from typing import Callable, Deque, Dict, Iterator, List, Optional, Protocol, Se
 from exec_wrapper.adapters.container.unreplicated import UnreplicatedFiles
 from exec_wrapper.adapters.errors import (
     DiskFull,
+    EndlessReply,
     JobFailed,
     RequestFailed,
     RequestTimeout,
@@ -47,6 +48,7 @@ _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
     DiskFull: http.DISK_FULL,
     WorkNotFinished: http.WORK_NOT_FINISHED,
+    EndlessReply: http.ENDLESS_REPLY,
     RequestTimeout: http.TIMED_OUT,
     RequestFailed: http.CRASHED,
 }
@@ -249,10 +251,12 @@ class Upkeep:
 
     def undo(self, error: Exception) -> http.HttpReply:
         """Stop whatever may still be working on a failed request, and undo its changes."""
+        if isinstance(error, EndlessReply) and error.has_stopped and not self.discard():
+            return http.ENDLESS_REPLY  # To the service, this was a client that read for a while and left.
         self.are_caches_stale = True
         self._is_cold |= isinstance(error, WorkerCrashed)
         if not isinstance(error, (WorkerCrashed, UnsupportedChange)):
-            self.service.kill_application()
+            (self.service.kill_callers if isinstance(error, EndlessReply) else self.service.kill_application)()
             self.end_statements()
         if not self.revive_databases():
             if isinstance(error, DiskFull):

@@ -1,5 +1,6 @@
 """The findings of a rehearsal, and their explanations. No I/O."""
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -240,6 +241,15 @@ class Finding:
         self.files = list(dict.fromkeys(self.files + other.files))[:FILES_MAX]
         self.repeats = sorted({*self.repeats, *other.repeats, other.number} - {self.number})
         self.sightings = self.sightings | other.sightings
+
+
+def refusal_hint(request: str, errors: Iterable[str]) -> str:
+    """Suggest the rule for a request that would make all other clients wait. `errors` are the adapter's names."""
+    method, _, target = request.partition(" ")
+    if not (target.startswith("/") and {"service-timeout", "endless-reply"}.intersection(errors)):
+        return ""
+    path = re.escape(target.partition("?")[0]).replace("'", r"\x27")
+    return f"; other clients wait for each such request, unless you add refuse = ['{method} ^{path}(\\?|$)']"
 
 
 def grouped(findings: Iterable[Finding]) -> list[Finding]:

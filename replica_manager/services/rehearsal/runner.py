@@ -55,6 +55,7 @@ from replica_manager.services.rehearsal.findings import (
     Finding,
     Result,
     grouped,
+    refusal_hint,
 )
 from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
 from replica_manager.services.rehearsal.outside import CannedGateway
@@ -571,6 +572,7 @@ class Rehearsal:
             evidence = after.partition("\n")[0] if before else printable(reply.body.strip())
             own = [line for line in before.splitlines()[-2:-1] if reply.status == 502 and "exec_wrapper" not in line]
             evidence += "".join(f"; the service's last output: {printable(line.encode())}" for line in own)
+            evidence += refusal_hint(request, reply.headers(ERROR_HEADER.decode().lower()))
             cause = Cause.UNFINISHED if reply.body == b"".join(WORK_NOT_FINISHED.body or ()) else Cause.FAILED_REQUEST
             self.warn(cause, evidence, number, request)
 

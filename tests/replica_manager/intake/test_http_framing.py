@@ -72,6 +72,13 @@ def test_requests_that_two_parsers_could_read_differently_are_refused(bad: bytes
     assert rejected.value.status in {400, 417, 501, 505}
 
 
+@pytest.mark.parametrize("offer", [b"websocket", b"h2c, WebSocket"])
+def test_a_websocket_handshake_is_told_the_limit(offer: bytes) -> None:
+    with pytest.raises(HttpRejected, match=r"SPARE .* cannot serve a WebSocket") as rejected:
+        frame(GET.replace(b"Host", b"Connection: Upgrade\r\nUpgrade: %b\r\nHost" % offer))
+    assert rejected.value.status == 501
+
+
 @pytest.mark.parametrize(("connection", "is_last"), [(b"Upgrade, HTTP2-Settings", False), (b"upgrade, close", True)])
 def test_an_offer_of_http_2_is_not_forwarded(connection: bytes, is_last: bool) -> None:
     """Java's client adds it to every first request, and continues as the reply does. RFC 9110 section 7.8."""

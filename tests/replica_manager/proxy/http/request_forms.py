@@ -109,7 +109,9 @@ BROWSER = {
     "an empty query": Form(get("/a?")),
     "path parameters": Form(get("/a;jsessionid=1/b%2Fc%20d+e")),
     "a line end behind a body": Form(post(b"a=1") + b"\r\n" + get("/b"), (200, 200)),
-    "WebSocket": Form(get("/a", "Connection: keep-alive, Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13")),
+    "WebSocket": Form(
+        get("/a", "Connection: keep-alive, Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13"), cell_status=501
+    ),
 }
 JAVA = {
     "HttpClient GET": Form(get("/a", "Content-Length: 0", *H2C) + get("/b"), (200, 200)),

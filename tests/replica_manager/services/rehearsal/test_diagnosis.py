@@ -2,10 +2,14 @@
 
 import gzip
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import Refusal
+from images.services.compiler import split_refusal
 from replica_manager.services.rehearsal.diagnosis import (
     Observation,
     cause_from_evidence,
@@ -13,7 +17,7 @@ from replica_manager.services.rehearsal.diagnosis import (
     compare_replies,
     part_in_question,
 )
-from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result
+from replica_manager.services.rehearsal.findings import Cause, Difference, Excerpt, Finding, Result, refusal_hint
 from replica_manager.services.rehearsal.observer import count_outside_calls, ignores_preloading
 from replica_manager.services.rehearsal.report import render_text, to_document
 
@@ -108,3 +112,14 @@ def test_a_duration_in_the_body_is_recognized(text: bytes, values: tuple[bytes, 
     difference = Difference("reply body", text % values[0], text % values[1])
     found = cause_from_evidence([difference], Observation(), Observation())
     assert (found and found[0]) == (None if b"price" in text else Cause.DURATION)
+
+
+@pytest.mark.parametrize("error", ["endless-reply", "service-timeout"])
+def test_the_rule_for_a_request_that_blocks_others_refuses_only_its_path(error: str) -> None:
+    (rule,) = tomllib.loads(refusal_hint("GET /it's.live?id=7", [error]).partition("you add ")[2])["refuse"]
+    method, target = split_refusal(rule)
+    paths = (b"/it's.live", b"/it's.live?id=8", b"/it's.lively", b"/it's-live")
+    requests = [http.parse_request(b"GET %b HTTP/1.1\r\n\r\n" % path) for path in paths]
+    refused = [http.find_refusal([Refusal(method=method, target=target)], one) is not None for one in requests]
+    assert refused == [True, True, False, False]
+    assert refusal_hint("GET /", ["service-crashed"]) == refusal_hint("job daily", [error]) == ""
