@@ -279,6 +279,8 @@ class Description:
     """The application's monotonic clock is set from the agreed time of each request."""
     daemons: List[Process] = field(default_factory=list)
     """Lasting background processes, which run only inside ordered requests. None has an address to wait for."""
+    stray_changes: str = "undo"
+    """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -72,6 +72,9 @@ class StatusSource:
         self._followed.append(self._following(status))
         self._server.following = set().union(*self._followed)
         self._server.maintenance.look(lambda: self._is_back(status))
+        service = self._server.service_watch
+        is_refusing = service.is_refusing(_active_domains(status))
+        self._core.note_loss(is_reported=bool(service.losses.counted) and not is_refusing)
         self._watch.note(self)
 
     def _is_back(self, status: CoreStatus) -> bool:
@@ -93,7 +96,7 @@ class StatusSource:
         health = self._judge(status).with_warnings(self._warnings(status))
         with_state = [one.domain for one in status.domains if status.has_state and one.role != "starting"]
         health = self._server.service_watch.judge(
-            health, with_state, status.executed_sequence, self._server.split_count
+            health, with_state, status.executed_sequence, self._server.split_count, _active_domains(status)
         )
         if not self._server.domains.has_unapplied_update(with_state):
             return health
