@@ -31,7 +31,8 @@ from typing import Final
 
 import msgspec
 
-from exec_wrapper.adapters.shim import portable, whole_source
+from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
+from exec_wrapper.adapters.supervisor import path_beside
 from exec_wrapper.protocol.description import Description
 from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
@@ -228,12 +229,20 @@ def _adapter_files(
         return ()
     contents = {file.path: file.content for file in inputs.files}
     marks = [OverlayFile(mark, b"") for mark in MARKS]
+
+    def read(path: str) -> bytes:
+        return contents[os.path.normpath(f"{_SHIM}/{path}")]
+
     if definition.container is not None:
-        programs = layers.portable_programs(portable.build_files(lambda path: contents[f"{_SHIM}/{path}"]), workshop)
+        programs = layers.portable_programs(portable.build_files(read), workshop)
         return (*(OverlayFile(path, content, 0o755) for path, content in programs.items()), *marks)
-    source = whole_source(lambda path: contents[f"{_SHIM}/{path}"])
-    shim = layers.shim(definition.recipe.release, source, workshop)
-    return (OverlayFile(Description.shim_path, shim.read_bytes()), *marks)
+    shim = layers.shim(definition.recipe.release, whole_source(read), workshop)
+    supervisor = layers.supervisor(definition.recipe.release, whole_source(read, SUPERVISOR), workshop)
+    return (
+        OverlayFile(Description.shim_path, shim.read_bytes()),
+        OverlayFile(path_beside(Description.shim_path), supervisor.read_bytes(), 0o755),
+        *marks,
+    )
 
 
 def _java_agent(inputs: BuildInputs, layers: LayerStore, workshop: Workshop) -> tuple[OverlayFile, ...]:

@@ -10,6 +10,7 @@ that a new site does not start with packages that lack security updates.
 import fcntl
 import hashlib
 import os
+import shlex
 import shutil
 import tarfile
 import time
@@ -19,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.adapters import supervisor
 from exec_wrapper.adapters.shim import portable
 from images import java_agent
 from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim, run_compiler
@@ -88,6 +90,15 @@ class LayerStore:
             compile_shim(self.compiler(release, workshop), source, target, workshop)
 
         return self._get("shim", (release, hashlib.sha256(source).hexdigest()), make, workshop, suffix=".so")
+
+    def supervisor(self, release: str, source: bytes, workshop: Workshop) -> Path:
+        """Like `shim`, for the supervisor."""
+
+        def make(target: Path) -> None:
+            command = shlex.join(supervisor.compile_command("result", "source.c"))
+            run_compiler(self.compiler(release, workshop), {"source.c": source}, command, "result", target, workshop)
+
+        return self._get("shim", (release, hashlib.sha256(source).hexdigest()), make, workshop, suffix="")
 
     def portable_programs(self, files: dict[str, bytes], workshop: Workshop) -> dict[str, bytes]:
         """Return the content of `portable.RESULTS` by path, given `portable.build_files`; errors as for `shim`."""

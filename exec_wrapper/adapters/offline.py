@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Iterator, Mapping, Sequence, Tuple, cast
 
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
+from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
@@ -62,14 +63,19 @@ def set_up(description: Description) -> Description:
         for step in description.steps_before_application:
             service.run_step(step)
         service.migrate()
+        if service.container:
+            make_entry_file(description, "all")
+            service.shim.list_launches()
         service.start_application()
         service.require_supported_server(is_running=True)
         for step in description.steps_after_start:
             service.run_step(step)
         leftovers = find_leftovers(service.container, started_s) if service.container else []
+        lasting = find_lasting(description, service.container, service.tag) if service.container else []
         service.stop_application()
         if service.container:
-            description = finish_tree(service.container, description, leftovers)
+            description = finish_tree(service.container, description, leftovers, lasting)
+            remove_entry_file(description, "all")
         _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())

@@ -175,6 +175,17 @@ class Step:
 
 
 @dataclass(frozen=True)
+class Lasting:
+    """A daemon that the container starts by itself."""
+
+    name: str
+    digest: int
+    """Identifies its command line, which may hold a secret."""
+    detaches: bool = False
+    """Its first process exits once it has started."""
+
+
+@dataclass(frozen=True)
 class Container:
     """An unpacked container image. The file stores below its root are its volumes."""
 
@@ -195,6 +206,10 @@ class Container:
     """The directories that the setup creates, or gives to `user` if that cannot write to them."""
     excluded: List[str] = field(default_factory=list)
     """The volumes that the operator has chosen not to replicate."""
+    lasting: List[Lasting] = field(default_factory=list)
+    """The setup finds these."""
+    runs_daemons: bool = False
+    """Whether `lasting` are kept from starting, and run like `Description.daemons` instead."""
 
 
 @dataclass(frozen=True)
@@ -279,6 +294,8 @@ class Description:
     """The application's monotonic clock is set from the agreed time of each request."""
     daemons: List[Process] = field(default_factory=list)
     """Lasting background processes, which run only inside ordered requests. None has an address to wait for."""
+    settle_ms: Optional[int] = None
+    """If set, the application runs under the supervisor, and this much of its time passes after each reply."""
     stray_changes: str = "undo"
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
 

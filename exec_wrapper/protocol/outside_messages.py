@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import OutsideRule
-from exec_wrapper.protocol.wire import GATEWAY_PREFIX
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, GATEWAY_PREFIX
 
 DEFERRED, LOOKUP, EFFECT, MAIL = "deferred", "lookup", "effect", "mail"
 """The three kinds of rule, and the kind of a mail."""
@@ -149,6 +149,10 @@ def unpack(kind: Type[Record], data: bytes) -> Record:
 LIST, CLAIM, DONE, FAILED, RESUME, ABANDON, WORK = "list", "claim", "done", "failed", "resume", "abandon", "work"
 RENEW = "renew"
 """An image of release 0.3.0 refuses this message."""
+DAEMON = "daemon:"
+"""Begins the name of a worker that is a daemon."""
+START, RUN, STOP = "start", "run", "stop"
+"""The token of a daemon's step is one of these, a dot, and the number of the daemon's life."""
 MESSAGE_START, PATH = GATEWAY_PREFIX, GATEWAY_PREFIX.split()[1].decode()
 SIGNATURE_BYTES = 64
 _SIGNED_AS = b"SPARE gateway message 1\n"
@@ -177,13 +181,17 @@ class Message(NamedTuple):
     has_relay: bool = True
     """In `list`: whether the gateway can deliver mail."""
     issued_us: int = 0
+    continues: bool = False
+    """It lets a daemon run on, which only replicas that have kept that daemon can do; see `CONTINUATION_PREFIX`."""
 
 
 def encode_message(message: Message, now_us: int, sign: Callable[[bytes], bytes]) -> bytes:
     """Return the HTTP request for a message. `now_us` is the wall clock, and `sign` makes an Ed25519 signature."""
     content = pack(message._replace(issued_us=now_us))
     head = b"Host: localhost\r\nContent-Length: %d\r\n\r\n" % (SIGNATURE_BYTES + len(content))
-    return b"".join([MESSAGE_START, head, sign(_SIGNED_AS + content), content])
+    return b"".join(
+        [CONTINUATION_PREFIX if message.continues else MESSAGE_START, head, sign(_SIGNED_AS + content), content]
+    )
 
 
 def decode_message(payload: bytes, is_signed: Callable[[bytes, bytes], bool]) -> Optional[Message]:
@@ -249,6 +257,8 @@ class Claimed(NamedTuple):
     timeout_ms: int = 0
     is_holding: bool = False
     """Other writes wait for this call."""
+    continues: bool = False
+    """The call is a daemon's, so its `resume` has `Message.continues`."""
 
     @property
     def item(self) -> Item:

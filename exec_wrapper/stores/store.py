@@ -190,6 +190,10 @@ class DatabaseStore(Protocol):
         """Make the server refuse the service's writes, as far as the shim does not."""
         ...
 
+    def has_open_transaction(self) -> bool:
+        """Return whether a connection of the service is in a transaction, so that `capture` would fail."""
+        ...
+
     def allow_writes(self, disconnect: bool) -> bool:
         """Undo `prevent_writes`. Return whether connections had to be closed first, because of open transactions.
 

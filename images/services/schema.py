@@ -514,6 +514,7 @@ class ServiceDescription(Struct, frozen=True):
         for kind, database in (("mariadb", self.mariadb), ("postgresql", self.postgresql)):
             tables[kind, "init_secret_environment"] = database.init_secret_environment if database else {}
         return {(*at, variable): name for at, table in tables.items() for variable, name in table.items()}
+
     stray_changes: Literal["undo", "refuse"] = "undo"
     """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
 

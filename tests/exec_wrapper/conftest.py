@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters import supervisor
 from exec_wrapper.adapters.shim import SOURCE, compile_command, portable
 from tests.needs import need
 from tests.scratch import fill_once, run_directory
@@ -18,7 +19,7 @@ def shim_library() -> str:
 
 
 def compiled_shim() -> str:
-    """Return the path of the shim, which is readable by the users that databases run as."""
+    """Return the path of the shim, with the supervisor beside it. It is readable by the users that databases run as."""
     need("gcc")
     return str(fill_once(run_directory() / "shim", _compile) / "shim.so")
 
@@ -39,3 +40,4 @@ def _compile_portable(directory: Path) -> None:
 def _compile(directory: Path) -> None:
     directory.chmod(0o755)
     subprocess.run([*compile_command(f"{directory}/shim.so"), "-Wall", "-Werror"], check=True)
+    subprocess.run([*supervisor.compile_command(f"{directory}/{supervisor.NAME}"), "-Wall", "-Werror"], check=True)

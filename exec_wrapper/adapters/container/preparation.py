@@ -8,7 +8,7 @@ import stat
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import List
+from typing import List, Sequence
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import listeners
@@ -16,13 +16,12 @@ from exec_wrapper.adapters.container.tree import Account, Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
-from exec_wrapper.protocol.description import Container, Description, Process, StoreSpec
+from exec_wrapper.protocol.description import Container, Description, Lasting, Process, StoreSpec
 from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
 from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, selections
 
 _notes = logging.getLogger(NOTES_LOGGER)
 
-_SCHEDULERS = ("cron", "crond", "anacron", "fcron", "supercronic", "go-crond", "yacron")
 _SENDMAIL_PATHS = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
 _PID_BYTES_MAX = 16
 _FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
@@ -214,13 +213,11 @@ def _configure_servers(tree: Tree) -> None:
 
 
 def check_processes(container: RunningContainer, is_accepted: bool, tag: int) -> None:
-    """Report schedulers, and raise `StartFailed` if a server bypasses the shim.
+    """Raise `StartFailed` if a server bypasses the shim.
 
     `is_accepted` tells whether the shim has seen a process accept a connection to the HTTP port.
     """
     process_ids = [one for one in container.process_ids() if process_table.has_tag(one, tag)]
-    for name in sorted({info.name for info in map(process_table.inspect, process_ids) if info} & set(_SCHEDULERS)):
-        _notes.warning("warning: the container runs %s, whose writes are undone; use [[periodic]] instead", name)
     launch = container.launch()
     if launch and os.path.basename(launch.program).startswith("php-fpm"):
         raise StartFailed(
@@ -261,7 +258,9 @@ def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
     return sorted(found)
 
 
-def finish_tree(container: RunningContainer, description: Description, leftovers: List[str]) -> Description:
+def finish_tree(
+    container: RunningContainer, description: Description, leftovers: List[str], lasting: Sequence[Lasting] = ()
+) -> Description:
     """Clean up after the application has stopped. Return the description with what a later start must remove."""
     tree = container.tree
     container.kill_all()
@@ -272,7 +271,7 @@ def finish_tree(container: RunningContainer, description: Description, leftovers
         trust_authority(container, Path(AUTHORITY_PATH).read_bytes())
     # Those in the state are undone together with all that a start writes.
     kept = [one for one in leftovers if not any(store.holds(tree.root + one) for store in selections(description))]
-    return replace(description, container=replace(container.spec, leftovers=kept))
+    return replace(description, container=replace(container.spec, leftovers=kept, lasting=list(lasting)))
 
 
 def trust_authority(container: RunningContainer, certificate: bytes) -> None:

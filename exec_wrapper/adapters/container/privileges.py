@@ -58,13 +58,13 @@ def enter_tree(root: str, account: Account, directory: str) -> None:
         if _prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0) and ctypes.get_errno() != errno.EINVAL:
             _check(-1)
     _set_inheritable(0)
-    _become(account)
+    become(account)
 
 
 def stay_out_of_reach(account: Account) -> None:
     """Become a process of the guest that the container cannot inspect, even after it has taken the same user id."""
     _check(_prctl(_PR_SET_KEEPCAPS, 1, 0, 0, 0))
-    _become(account)
+    become(account)
     _set_inheritable(1 << _CAP_LEASE)
     _check(_prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_LEASE, 0, 0))
     _check(_prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
@@ -83,7 +83,8 @@ def refuse_descriptors() -> None:
     _check(_prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(header), 0, 0))
 
 
-def _become(account: Account) -> None:
+def become(account: Account) -> None:
+    """Take the user and the groups of an account."""
     os.setgroups(account.groups)
     os.setgid(account.group_id)
     os.setuid(account.user_id)

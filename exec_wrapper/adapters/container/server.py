@@ -21,6 +21,14 @@ class Launch(NamedTuple):
     command: List[str]
     environment: Dict[str, str]
 
+    @property
+    def digest(self) -> int:
+        """Identifies the command line, as `record_launch` in preload/container.c does."""
+        digest = 0
+        for byte in b"".join(os.fsencode(word) + b"\0" for word in self.command):
+            digest = (digest * 1099511628211 + byte) % 2**64
+        return digest
+
 
 def parse_launch(record: bytes) -> Optional[Launch]:
     """Parse what `record_launch` in preload/container.c has written. Return None if it is incomplete."""

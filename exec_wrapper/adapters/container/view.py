@@ -9,7 +9,7 @@ import shutil
 import stat
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Iterable, List
+from typing import Iterable, List, Optional
 
 from exec_wrapper.adapters.container.tree import Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
@@ -23,6 +23,23 @@ _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _LINKS = {"fd": "/proc/self/fd", "stdin": "fd/0", "stdout": "fd/1", "stderr": "fd/2", "ptmx": "pts/ptmx"}
 _LANE_DIRECTORIES = ("/tmp", "/var/tmp", "/run", "/var/run", "/dev/shm")  # noqa: S108 - in the container
 _COPY_MIB_MAX = 32
+
+
+def show_own_processes(tree: Optional[Tree]) -> None:
+    """Give the calling process a /proc for its namespace of process ids, in a container's tree or in the guest."""
+    path = tree.resolve("/proc") if tree else "/proc"
+    mounts.enter_private_namespace()
+    mounts.mount_processes(path)
+    if tree:
+        _cover_first_process(path)
+
+
+def _cover_first_process(processes: str) -> None:
+    first = Path(processes, "1")  # Images take it for their own process, and log to its descriptors.
+    mounts.mount_empty(str(first), b"mode=755,size=4k")
+    (first / "fd").mkdir()
+    for number in "12":
+        (first / "fd" / number).symlink_to(CONSOLE)
 
 
 class View:
@@ -101,11 +118,7 @@ class View:
 
     def _mount_processes(self) -> None:
         self._show("/proc")
-        first = Path(self.points[-1], "1")  # Images take it for their own process, and log to its descriptors.
-        mounts.mount_empty(str(first), b"mode=755,size=4k")
-        (first / "fd").mkdir()
-        for number in "12":
-            (first / "fd" / number).symlink_to(CONSOLE)
+        _cover_first_process(self.points[-1])
 
     def _mount_devices(self) -> None:
         devices = Path(self._point("/dev"))

@@ -65,6 +65,7 @@ class GenericAdapter:
     def repeat_notices(self) -> None:
         """Have the next `take_notices` report the lasting conditions again, since the manager may have restarted."""
         self._losses.repeat()
+        self._runner.repeat_notices()
 
     # ── reads ──
 

@@ -33,7 +33,7 @@ class LateWork:
         shim: Shim,
         tag: int,
         database_ids: Callable[[], List[int]],
-        serve: Callable[[], None],
+        serve: Callable[[], object],
         has_one_worker: bool = True,
     ) -> None:
         """`serve` answers the mail and the calls that have arrived. A thread that waits for a reply looks idle.
@@ -60,7 +60,7 @@ class LateWork:
         earlier: Dict[int, table.ThreadInfo] = {}
         earlier_own: Dict[int, table.ThreadInfo] = {}
         while True:
-            children = self._children()
+            children = self.children()
             if not children and self._is_synchronous():
                 return []  # The barrier has already waited for these.
             self._serve()
@@ -118,7 +118,7 @@ class LateWork:
             raise WorkNotFinished("the service has more than %d processes" % PROCESSES_MAX)
         return sorted(set(daemons.values()))
 
-    def _children(self) -> Dict[int, table.ProcessInfo]:
+    def children(self) -> Dict[int, table.ProcessInfo]:
         """Return the live processes that the request has started."""
         last_id = self._first_id
         found: Dict[int, table.ProcessInfo] = {}

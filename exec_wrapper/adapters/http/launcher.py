@@ -5,17 +5,20 @@ import os
 import pwd
 import signal
 import subprocess
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Callable, Dict, Optional, Sequence, Union
 
-from exec_wrapper.adapters.container.privileges import stay_out_of_reach
+from exec_wrapper.adapters.container.privileges import become, stay_out_of_reach
 from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import Launch
-from exec_wrapper.adapters.container.tree import Account
+from exec_wrapper.adapters.container.tree import Account, Tree
+from exec_wrapper.adapters.container.view import show_own_processes
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.process_table import set_tag
 from exec_wrapper.adapters.shim import FIXED_ADDRESSES_VARIABLE, Shim, library_for
+from exec_wrapper.adapters.supervisor import Supervisor
 from exec_wrapper.protocol.description import Command, Description, Directory, Process, Step
 
 Spec = Union[Process, Command, Step]
@@ -82,6 +85,7 @@ class Launcher:
         preload: bool = False,
         tag: int = 0,
         orphan_signal: int = signal.SIGKILL,
+        supervisor: Optional[Supervisor] = None,
         **options: Any,
     ) -> "subprocess.Popen[bytes]":
         """Start `command` with the root, user, directory and environment of `spec`.
@@ -90,18 +94,22 @@ class Launcher:
             preload: whether it loads the shim.
             tag: if not 0, marks the process and its descendants; see `process_table`.
             orphan_signal: is sent to it when the calling thread ends.
+            supervisor: gives it a virtual clock.
             options: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
 
         Raises:
             StartFailed: the user, the program or the directory does not exist.
         """
         container, environment = self._container_of(spec), self.environment(spec, preload)
+        options["supervisor"] = supervisor
         if container is None:
-            place = (spec.user, environment, spec.working_directory)
-            return spawn(command, *place, orphan_signal, tag, self._confinement_of(spec), **options)
+            place, confine = (spec.user, environment, spec.working_directory), self._confinement_of(spec)
+            confine = confine or (become if supervisor and supervisor.takes_turns else None)  # It must first mount.
+            return spawn(command, *place, orphan_signal, tag, confine, **options)
         account = container.tree.account(spec.user)
         has_terminal = "stdin" in options and options["stdin"] is None and os.isatty(0)
         enter = container.entrance(account, spec.working_directory, has_terminal)
+        options["root"] = container.tree
         options = {"stdout": container.output, "stderr": None if "stdout" in options else container.output, **options}
         try:
             return _start(command, enter, tag, orphan_signal, env={"HOME": account.home, **environment}, **options)
@@ -111,13 +119,18 @@ class Launcher:
                 % (command[0], spec.user, error.strerror)
             ) from error
 
-    def repeat(self, spec: Process, launch: Launch, tag: int) -> "subprocess.Popen[bytes]":
-        """Start a copy of the container's server, with the page of this lane."""
+    def repeat(
+        self, spec: Process, launch: Launch, tag: int, supervisor: Optional[Supervisor] = None
+    ) -> "subprocess.Popen[bytes]":
+        """Start a copy of a program that the container has started, with the page of this lane."""
         assert self.container is not None
         own = {name: value for name, value in self.environment(spec, True).items() if name.startswith("SPARE_SHIM_")}
         enter, output = self.container.entrance(launch.account, launch.directory, False), self.container.output
         options = {"executable": launch.program, "env": {**launch.environment, **own}}
-        return _start(launch.command, enter, tag, signal.SIGKILL, stdout=output, stderr=output, **options)
+        root = self.container.tree
+        return _start(
+            launch.command, enter, tag, signal.SIGKILL, supervisor, root, stdout=output, stderr=output, **options
+        )
 
     def _secrets(self, files: Dict[str, str]) -> Dict[str, str]:
         return {name: _read_secret(Path(self._description.secrets_directory, file)) for name, file in files.items()}
@@ -157,12 +170,22 @@ def spawn(
 
 
 def _start(
-    command: Sequence[str], enter: Optional[Callable[[], None]], tag: int, orphan_signal: int, **options: Any
+    command: Sequence[str],
+    enter: Optional[Callable[[], None]],
+    tag: int,
+    orphan_signal: int,
+    supervisor: Optional[Supervisor] = None,
+    root: Optional[Tree] = None,
+    **options: Any,
 ) -> "subprocess.Popen[bytes]":
     libc = ctypes.CDLL(None)
     prctl, personality = libc.prctl, libc.personality
 
     def prepare() -> None:
+        if supervisor and supervisor.takes_turns:
+            show_own_processes(root)
+        if supervisor:
+            supervisor.attach()
         if enter:
             enter()
         prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
@@ -173,7 +196,8 @@ def _start(
 
     options = {"stdin": subprocess.DEVNULL, "stdout": 2, **options}
     try:
-        return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
+        with supervisor.namespace() if supervisor else nullcontext():
+            return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
     except subprocess.SubprocessError as error:
         raise StartFailed(
             "cannot confine %s; a container needs Linux 5.12, and root with all capabilities" % command[0]

@@ -31,6 +31,11 @@ def mount_empty(path: str, options: bytes = b"mode=1777,size=25%") -> None:
     _mount("tmpfs", path, 0, options)
 
 
+def mount_processes(path: str) -> None:
+    """Cover a directory with a read-only /proc for the caller's namespace of process ids."""
+    _mount("proc", path, _MS_RDONLY | _LOCKED_FLAGS)
+
+
 def mount_terminals(path: str) -> None:
     """Create a directory with a new set of pseudo-terminals."""
     os.mkdir(path)

@@ -20,6 +20,7 @@ from exec_wrapper.adapters.http.exchange import accepts_connections
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.launcher import spawn as spawn  # noqa: PLC0414 - a name of release 0.3.0
 from exec_wrapper.adapters.http.process_table import descendants, inspect, kill_all, open_paths
+from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.protocol.description import KEEPS_DATA_VARIABLE, Process
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 
@@ -33,8 +34,10 @@ _logger = logging.getLogger(NOTES_LOGGER)
 class ServiceProcess:
     """One long-running process with its descendants."""
 
-    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0) -> None:
+    def __init__(self, spec: Process, launcher: Launcher, tag: int = 0, settling: Optional[Settling] = None) -> None:
+        """With `settling`, it runs on that clock. The caller must let time pass while it starts and stops."""
         self.spec = spec
+        self._settling = settling
         self.launch: Optional[Launch] = None
         """If set, this is started instead of the command."""
         self._launcher = launcher
@@ -64,10 +67,13 @@ class ServiceProcess:
             container.tree.remove(container.tree.inner(spec.ready_address.removeprefix("unix:")))
         else:
             _remove_stale_socket(spec.ready_address)
+        supervisor = self._settling.supervisor if self._settling else None
         if self.launch is None:
-            self._child = self._launcher.spawn(spec, spec.command, spec.preload, self._tag, self._stop_signal)
+            self._child = self._launcher.spawn(
+                spec, spec.command, spec.preload, self._tag, self._stop_signal, supervisor
+            )
         else:
-            self._child = self._launcher.repeat(spec, self.launch, self._tag)
+            self._child = self._launcher.repeat(spec, self.launch, self._tag, supervisor)
         deadline_s = time.monotonic() + spec.ready_timeout_ms / 1000
         report_s = time.monotonic() + _REPORT_S
         while not self._is_ready():
@@ -116,6 +122,11 @@ class ServiceProcess:
     def process_ids(self) -> List[int]:
         """Return the ids of the process and its descendants."""
         return [] if self._child is None else [self._child.pid, *descendants(self._child.pid)]
+
+    @property
+    def process_id(self) -> int:
+        """That of the last start, or 0."""
+        return self._child.pid if self._child else 0
 
     def open_paths(self) -> Dict[str, str]:
         """Return the working directories and open files of the process and its descendants, by their links in /proc."""

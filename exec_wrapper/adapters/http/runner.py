@@ -8,10 +8,13 @@ replica, so it must not stop the domain. A change that no request has caused is 
 import hashlib
 import json
 import logging
+import os
 import time
 from functools import partial
 from typing import Callable, Dict, Iterator, List, Optional, Tuple, Union, cast
 
+from exec_wrapper.adapters.daemons.rules import Step
+from exec_wrapper.adapters.daemons.runs import Daemons, is_for_daemon
 from exec_wrapper.adapters.errors import (
     Parked,
     RequestFailed,
@@ -31,8 +34,17 @@ from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     OUTSIDE_STORE,
 )
-from exec_wrapper.protocol.operator_requests import JOB, PREFIX, SCHEDULE, OperatorRequest, decode_operator_request
-from exec_wrapper.protocol.wire import REQUESTS_FAILING, Notice
+from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
+from exec_wrapper.protocol.operator_requests import (
+    FUTURE_JOB,
+    JOB,
+    PREFIX,
+    RESTART_JOB,
+    SCHEDULE,
+    OperatorRequest,
+    decode_operator_request,
+)
+from exec_wrapper.protocol.wire import DAEMON_LOST, PLANS_RESTARTS, REQUESTS_FAILING, Notice
 from exec_wrapper.service_adapter import Outcome, RequestContext
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.redis.protocol import CommandFailed
@@ -46,6 +58,7 @@ _logger = logging.getLogger(__name__)
 Work = Callable[[RequestContext], http.HttpReply]
 _ATTEMPTS_MAX = 3
 """How often a request is executed while timers keep writing during it."""
+_RESTART = OperatorRequest(JOB, RESTART_JOB).encode()
 _GROUP_REPLY_BYTES = 256 * 1024
 """A group ends early once its replies have this size."""
 
@@ -62,11 +75,22 @@ class Runner:
         self._workers = Workers(description.workers, self._call_redis, self._service.run_command, notify)
         self._keeper = Keeper(description, self._state.stores, self._waiting_jobs, notify)
         self._ledger = self._keeper.ledger
+        self._daemons = upkeep.memory = Daemons(upkeep, self._keeper)
+        self._repeats_notices = True
 
     def take_notices(self) -> List[Notice]:
         """Return what the operator should learn about the service, once."""
         own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
+        repeats, self._repeats_notices = self._repeats_notices, False
+        if repeats and (self._daemons or self._service.settling):
+            own.append(Notice(PLANS_RESTARTS, "yes"))
+        if self._daemons:
+            own += self._daemons.take_notices(repeats)
         return own + self._upkeep.exits.take_notices() + self._keeper.take_report()
+
+    def repeat_notices(self) -> None:
+        """Have the next `take_notices` report the lasting conditions again."""
+        self._repeats_notices = True
 
     # ── requests ──
 
@@ -81,6 +105,8 @@ class Runner:
         members = groups.decode_envelope(request)
         outcome = self._execute_one(request, context) if members is None else self._execute_group(members, context)
         self._upkeep.lanes.note_update(outcome.update)
+        if outcome.update:
+            self._daemons.note_update(context.sequence)
         return outcome
 
     def _execute_one(self, request: bytes, context: RequestContext) -> Outcome:
@@ -92,10 +118,15 @@ class Runner:
             else:
                 reply, update = self._carry_out(step, context)
         else:
-            reply, update = self._perform(step, request)
+            is_run = is_for_daemon(step.request.job)
+            result = self._perform_run(step) if is_run else self._perform(step, request)
+            if result is None:
+                self._state.skip(context.sequence)
+                return Outcome(DAEMON_LOST, b"")
+            reply, update = result
             self.last_write = context if update else None
-            if self._description.restart_after in ("request", "write" if update else None):
-                self._upkeep.are_caches_stale = self._upkeep.is_restart_due = True
+            if self._description.restart_after in ("request", "write" if update else None) and (update or not is_run):
+                self._upkeep.are_caches_stale = self._upkeep.is_restart_due = self._upkeep.is_discard_planned = True
             self._upkeep.is_restart_due |= self._upkeep.exits.has_used_workers or self._service.lacks_workers
         if self._state.cursor() <= context.sequence:
             self._state.skip(context.sequence)
@@ -140,6 +171,8 @@ class Runner:
         if kind == SCHEDULE:
             schedule = json.dumps({job.name: job.interval_s for job in self._description.periodic})
             return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [schedule.encode()])
+        if (kind, name) == (JOB, FUTURE_JOB) and self._service.settling and OUTSIDE_DOMAIN_VARIABLE in os.environ:
+            return partial(self._run_ahead, bool(arguments))
         if kind == JOB:
             job = next((job for job in self._description.periodic if job.name == name), None)
             if job is None:
@@ -157,18 +190,28 @@ class Runner:
             commands[name], arguments, text, context, self.result_bytes_max
         )
 
+    def _run_ahead(self, stops: bool, context: RequestContext) -> http.HttpReply:
+        self._service.run_ahead(context, stops)
+        return http.HttpReply(200, b"OK", [], [(self._service.shim.take_stray_writer() or "").encode()])
+
     def _sending(self, request: http.HttpRequest) -> Work:
+        self._upkeep.has_served = True
         return lambda context: self._service.request(request, context, self.result_bytes_max)
 
     def _perform(self, execution: Execution, payload: bytes) -> Tuple[http.HttpReply, bytes]:
         work, context = self._plan(execution.request), execution.ordered
+        if payload == _RESTART:
+            self._upkeep.is_discard_planned = True
+            self._upkeep.prepare_service()
+            if self._daemons:
+                return self._carry_out(self._daemons.prepare_restart(context.timestamp_us), context)
         if isinstance(work, http.HttpReply):
             return self._carry_out(self._ledger.fail(execution, work), context)
         disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000
         with self._upkeep.strays.held():
             for attempts_left in reversed(range(_ATTEMPTS_MAX)):
                 self._upkeep.prepare_service()
-                reply, update = self._attempt(work, execution)
+                reply, update = self._attempt(execution, partial(self._run, work, execution))
                 may_repeat = attempts_left and time.monotonic() < deadline_s  # The cell limits the total time.
                 if not (self._upkeep.strays.remember_writer() and update and may_repeat):
                     break
@@ -185,22 +228,39 @@ class Runner:
             self._upkeep.strays.report(changed_places([one for one in places if one not in own] or places))
         return reply, update
 
+    def _perform_run(self, execution: Execution) -> Optional[Tuple[http.HttpReply, bytes]]:
+        """Take a daemon's step. Return None if this replica has lost the daemon."""
+        context = execution.ordered
+        with self._upkeep.strays.held():
+            self._upkeep.prepare_service()
+            step, verdict = self._daemons.plan(execution)
+            if verdict is not None:
+                return self._carry_out(verdict, context)
+            if step is Step.LOST:
+                return None
+            return self._attempt(execution, lambda: self._daemons.run(execution, step), [OUTSIDE_STORE])
+
     def _places(self, update: bytes) -> List[str]:
         return [label for label, _ in self._state.describe_update(update)] if update else []
 
-    def _attempt(self, work: Work, execution: Execution) -> Tuple[http.HttpReply, bytes]:
+    def _attempt(
+        self, execution: Execution, run: Callable[[], Verdict], unread: Optional[List[str]] = None
+    ) -> Tuple[http.HttpReply, bytes]:
+        """`unread` are the stores whose changes `run` leaves unread; by default, all."""
         context = execution.ordered
         self._upkeep.begin_request(execution.request.context)
         try:
-            verdict = self._run(work, execution)
+            messages = self._service.shim.database_messages
+            verdict = run()
             if not verdict.keeps_changes:
                 return self._carry_out(verdict, context)
             self._keeper.write(verdict)
-            messages = self._service.shim.database_messages
-            update = self._state.capture(context.sequence)
+            messages = messages if unread else self._service.shim.database_messages
+            update = self._state.capture(context.sequence, unread)
             self._upkeep.captured_messages = messages
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
+            self._daemons.forget_from(context.sequence)
             return self._carry_out(self._ledger.fail(execution, self._upkeep.undo(error)), context)
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
             _logger.warning(
@@ -277,7 +337,7 @@ class Runner:
     def _waiting_jobs(self, timestamp_us: int) -> Dict[str, str]:
         if self._description.workers and not self._service.are_databases_running():
             self._upkeep.prepare_stores()
-        return self._workers.waiting(timestamp_us)
+        return {**self._workers.waiting(timestamp_us), **self._daemons.waiting(timestamp_us)}
 
     def _call_redis(self, timestamp_us: int, database: int, *command: bytes) -> object:
         return cast(RedisStore, self._state.stores[REDIS]).call(timestamp_us, *command, database=database)

@@ -7,9 +7,9 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, Any, Collection, Dict, Iterator, List, Optional, Protocol, Sequence
+from typing import IO, Any, Callable, Collection, ContextManager, Dict, Iterator, List, Optional, Protocol, Sequence
 
 from exec_wrapper.adapters.container.preparation import check_processes
 from exec_wrapper.adapters.container.runtime import RunningContainer, lane_description
@@ -30,6 +30,7 @@ from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.http.late_work import LateWork, await_idle_start
 from exec_wrapper.adapters.http.launcher import Launcher
 from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_tree
+from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.adapters.http.streams import Streams, is_working
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.shim import REMEDY, UNSUPPORTED, Shim, is_unsupported
@@ -61,8 +62,8 @@ class Exits(Protocol):
         """Raise `Parked` if the request has made a call that has no answer yet."""
         ...
 
-    def serve(self) -> None:
-        """Handle all that has arrived, and then `check`."""
+    def serve(self) -> int:
+        """Handle all that has arrived, and then `check`. The result changes whenever something was handled."""
         ...
 
 
@@ -74,14 +75,20 @@ class _NoExits:
     def check(self) -> None:
         pass
 
-    serve = check
+    def serve(self) -> int:
+        return 0
 
 
 class Service:
     """The processes of one service. The databases start first and stop last; the rest is the application."""
 
-    def __init__(self, description: Description, lane: int = 0, first: Optional["Service"] = None) -> None:
-        """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`."""
+    def __init__(
+        self, description: Description, lane: int = 0, first: Optional["Service"] = None, serves: bool = False
+    ) -> None:
+        """Prepare the processes without starting them. An additional `lane` uses the databases of the `first`.
+
+        Unless it `serves` requests, as during a build, the application runs on the real clock, and with its daemons.
+        """
         if lane and description.container:
             description = lane_description(description, lane)
         self._description = description
@@ -103,14 +110,17 @@ class Service:
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
-        self._tag = process_table.new_tag()
+        self.tag = process_table.new_tag()
         self._paused: List[int] = []
         self.container: Optional[RunningContainer] = None
         if description.container:
             self.container = first.container if first else RunningContainer(description)
-        self._launcher = Launcher(description, self.shim, self.container)
+        self.launcher = Launcher(description, self.shim, self.container)
+        is_settled = description.settle_ms is not None and (serves or first is not None)
+        self.settling = Settling(description, self.shim, self.database_servers) if is_settled else None
         processes = [
-            ServiceProcess(spec, self._launcher, 0 if spec.is_database else self._tag) for spec in description.processes
+            ServiceProcess(spec, self.launcher, *(() if spec.is_database else (self.tag, self.settling)))
+            for spec in description.processes
         ]
         databases = [process for process in processes if process.spec.is_database]
         self._databases: List[ServiceProcess] = databases if first is None else first._databases
@@ -128,10 +138,21 @@ class Service:
 
     def start_application(self) -> bool:
         """Start the other processes that are not running, and wait until the worker answers; return whether any was."""
-        has_started, self.lacks_workers = _start_missing(self._application) or self.lacks_workers, False
+        has_started, self.lacks_workers = self._start_missing() or self.lacks_workers, False
         if has_started:
             self._await_worker()
         return has_started
+
+    def _start_missing(self) -> bool:
+        missing = [process for process in self._application if not process.is_running()]
+        with self.paced(bool(missing)):
+            for process in missing:
+                process.start()
+        return bool(missing)
+
+    def paced(self, is_needed: bool = True) -> ContextManager[None]:
+        """Let the application's time pass during the block."""
+        return self.settling.paced() if self.settling and is_needed else nullcontext()
 
     def _await_worker(self) -> None:
         """Repeat the barrier probe until it is answered.
@@ -143,10 +164,13 @@ class Service:
         started_s = time.monotonic()
         while True:
             try:
-                self._await_barrier(started_s + timeout_s)
-                if self.container and not self._application[0].launch and self.container.may_be_proxy(self._tag):
-                    self._await_upstream(started_s + timeout_s)
-                if not any(process.spec.replace_workers for process in self._application):
+                with self.paced():
+                    self._await_barrier(started_s + timeout_s)
+                    if self.container and not self._application[0].launch and self.container.may_be_proxy(self.tag):
+                        self._await_upstream(started_s + timeout_s)
+                if self.settling:  # What its timers do now is a part of its start.
+                    self.settling.settle(started_s + timeout_s, lambda: None, self.exits.serve, list)
+                elif not any(process.spec.replace_workers for process in self._application):
                     await_idle_start(self._starting_ids)
                 if self.container:
                     self.container.view.check_volumes()
@@ -159,7 +183,7 @@ class Service:
 
     def _starting_ids(self) -> List[int]:
         """An additional lane starts without the databases, which the other lanes keep busy."""
-        return process_table.tagged(self._tag) + ([] if self._lane else self._database_ids())
+        return process_table.tagged(self.tag) + ([] if self._lane else self._database_ids())
 
     def _await_upstream(self, deadline_s: float) -> None:
         """A web server in a container listens before the application behind it does."""
@@ -174,7 +198,7 @@ class Service:
     def copy_server(self, first: "Service") -> None:
         """Have an additional lane start a container's server as the entry point has done in the `first`."""
         if self.container:
-            self._application[0].launch = self.container.sole_server(first._tag)
+            self._application[0].launch = self.container.sole_server(first.tag)
 
     def are_databases_running(self) -> bool:
         """Return whether every database is running."""
@@ -186,7 +210,7 @@ class Service:
 
     def kill_application(self) -> None:
         """Kill the application's processes, including those that have detached themselves."""
-        process_table.kill_all(process_table.pause_tagged(self._tag))
+        process_table.kill_all(process_table.pause_tagged(self.tag))
         self._paused = []
         for process in reversed(self._application):
             process.kill()
@@ -207,7 +231,7 @@ class Service:
 
     def pause_application(self) -> None:
         """Keep the application from running until `resume_application`."""
-        self._paused = self._paused or process_table.pause_tagged(self._tag)
+        self._paused = self._paused or process_table.pause_tagged(self.tag)
 
     def resume_application(self) -> None:
         """Undo `pause_application`."""
@@ -240,7 +264,7 @@ class Service:
                 process.kill()
                 if process.spec.root:  # Its entry point may have started daemons.
                     self.kill_application()
-        has_started = _start_missing(self._application) or any(one.spec.replace_workers for one in self._application)
+        has_started = self._start_missing() or any(one.spec.replace_workers for one in self._application)
         if has_started:
             self._await_worker()
         return has_started
@@ -266,8 +290,9 @@ class Service:
     def stop_application(self) -> None:
         """Stop the application gracefully."""
         self.resume_application()
-        for process in reversed(self._application):
-            process.stop()
+        with self.paced(any(process.is_running() for process in self._application)):
+            for process in reversed(self._application):
+                process.stop()
         self.kill_application()
 
     def close(self) -> None:
@@ -275,6 +300,8 @@ class Service:
         self.stop_application()
         for process in self._databases:
             process.stop()
+        if self.settling:
+            self.settling.close()
         if self.container:
             self.container.close()
         self.shim.close()
@@ -292,7 +319,7 @@ class Service:
                 raise StartFailed(
                     "the container's server has failed after it began to listen; see its output above"
                 ) from error
-            check_processes(self.container, bool(self.shim.acceptors()), self._tag)
+            check_processes(self.container, bool(self.shim.acceptors()), self.tag)
         for process in self._application:
             spec = process.spec
             if spec.preload and not spec.root and spec.ready_address == self._description.http_address:
@@ -308,7 +335,7 @@ class Service:
             StartFailed: the step failed.
         """
         _logger.info("set-up step: %s", step.name)  # The image builder matches this text.
-        status = self._launcher.spawn(step, ["/bin/sh", "-ec", step.run]).wait()
+        status = self.launcher.spawn(step, ["/bin/sh", "-ec", step.run]).wait()
         if status != 0:
             raise StartFailed("the setup step %r failed with status %d; see its output above" % (step.name, status))
 
@@ -320,7 +347,7 @@ class Service:
         """
         for number, command in enumerate(self.container.spec.migrations if self.container else (), 1):
             _logger.info("set-up step: migration %d", number)
-            status = self.spawn(command, tag=self._tag).wait()
+            status = self.spawn(command, tag=self.tag).wait()
             self.kill_application()  # The entry point may have started daemons.
             if status != 0:
                 raise StartFailed(
@@ -329,7 +356,7 @@ class Service:
 
     def spawn(self, command: Command, arguments: Sequence[str] = (), **options: Any) -> "subprocess.Popen[bytes]":
         """Start a command, by default without the shim. See `Launcher.spawn`."""
-        return self._launcher.spawn(command, [*command.command, *arguments], **options)
+        return self.launcher.spawn(command, [*command.command, *arguments], **options)
 
     # ── requests ──
 
@@ -367,7 +394,7 @@ class Service:
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
-                child = self.spawn(command, arguments, preload=True, tag=self._tag, **streams)
+                child = self.spawn(command, arguments, preload=True, tag=self.tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error
             output = _await_command(child, deadline_s, output_bytes_max, check, self.exits.alarms)
@@ -380,14 +407,14 @@ class Service:
     def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
         """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
         disk, exits = DiskGuard(self._description), self.exits
-        late_work = LateWork(self.shim, self._tag, self._database_ids, exits.serve, self.container is None)
+        late_work = LateWork(self.shim, self.tag, self._database_ids, exits.serve, self.container is None)
 
         def check() -> None:
             exits.check()
             disk.check()
 
         try:
-            with self.shim.request(context.timestamp_us, context.seed):
+            with self.shim.request(context.timestamp_us, context.seed), self.paced():
                 try:
                     yield check
                 except WorkerCrashed:
@@ -406,19 +433,42 @@ class Service:
             disk.delete_scratch_files()
             raise
 
+    def await_served(self, deadline_s: float) -> Callable[[OnWait], None]:
+        """Call this when a daemon's run begins. The result waits until the application has served what that has asked."""
+        late_work = LateWork(self.shim, self.tag, self._database_ids, self.exits.serve, has_one_worker=False)
+
+        def wait(on_wait: OnWait) -> None:
+            with self.paced():
+                self._await_idle(late_work, deadline_s, on_wait)
+
+        return wait
+
+    def run_ahead(self, context: RequestContext, stops: bool) -> None:
+        """Let a supervised application do what its timers would do within a day. Then stop it, if it `stops`.
+
+        Raises:
+            RequestFailed: that takes longer than a request may.
+        """
+        assert self.settling is not None
+        with self.shim.request(context.timestamp_us, context.seed):
+            self.shim.name_writers()
+            with self.paced():
+                self.settling.leap(time.monotonic() + self._description.request_timeout_ms / 1000, self.exits.serve)
+            if stops:
+                self.stop_application()
+
+    def database_servers(self) -> List[int]:
+        """Return the ids of the databases' first processes."""
+        return [server.process_id for server in self._databases]
+
     def _is_working(self) -> bool:
-        return is_working(self._tag, self._database_ids(), self.shim.asked_threads())
+        return is_working(self.tag, self._database_ids(), self.shim.asked_threads())
 
     def _database_ids(self) -> List[int]:
         return [one for server in self._databases for one in server.process_ids()]
 
     def _await_idle(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> None:
-        barrier = self._description.barrier
-        # The barrier's page would run beside the request's tasks, and could draw their random numbers.
-        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []
-        if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
-            self._await_barrier(deadline_s, on_wait)
-        for name in daemons + late_work.await_end(deadline_s, on_wait):
+        for name in self._await_late_work(late_work, deadline_s, on_wait):
             _logger.warning("killed the idle process %s, which a request had left behind", name)
         if not (self.is_application_running() and self.are_databases_running()):
             raise RequestFailed("a process of the service has exited")
@@ -426,6 +476,18 @@ class Service:
         if not all(map(is_alive, self.shim.acceptors())):
             crashed = RequestFailed if self._description.barrier is None else WorkerCrashed
             raise crashed("a worker of the service has exited")
+
+    def _await_late_work(self, late_work: LateWork, deadline_s: float, on_wait: OnWait) -> List[str]:
+        """Return the names of the processes that were left behind, and killed."""
+        if self.settling:
+            self.settling.settle(deadline_s, on_wait, self.exits.serve, lambda: list(late_work.children()))
+            return late_work.await_end(deadline_s, on_wait) if late_work.children() else []
+        barrier = self._description.barrier
+        # The barrier's page would run beside the request's tasks, and could draw their random numbers.
+        daemons = late_work.await_end(deadline_s, on_wait) if self._probe and self.shim.had_loop_work else []
+        if not (barrier and barrier.accepts_when_idle and self.shim.await_worker()):
+            self._await_barrier(deadline_s, on_wait)
+        return daemons + late_work.await_end(deadline_s, on_wait)
 
     def _await_barrier(self, deadline_s: float, on_wait: OnWait = lambda: None) -> None:
         barrier = self._description.barrier
@@ -451,13 +513,6 @@ def own_request(request: Request, description: Description) -> HttpRequest:
     if parsed is None:
         raise StartFailed("%s %r in the service description is not a valid request" % (request.method, request.path))
     return parsed
-
-
-def _start_missing(processes: List[ServiceProcess]) -> bool:
-    missing = [process for process in processes if not process.is_running()]
-    for process in missing:
-        process.start()
-    return bool(missing)
 
 
 def _await_command(

@@ -46,21 +46,27 @@ class Settling:
 
     @contextmanager
     def paced(self) -> Iterator[None]:
-        """Let time pass during the block. Outside a request, the wall clock starts at the real time."""
+        """Let time pass during the block. The wall clock starts at the request's time, or else at the real time."""
         supervisor = self.supervisor
         supervisor.watch(self._databases())
-        if not self._shim.is_open:
-            self._shim.set_settled_time(time.time_ns() // 1000)
+        if supervisor.now_ns % SECOND_NS:  # Only after a failure.
+            supervisor.skip_to(supervisor.now_ns + -supervisor.now_ns % SECOND_NS)
+            supervisor.halt()
+        self._shim.reset_settled_time()
         supervisor.pace()
         try:
             yield
         except BaseException:
             if supervisor.is_running:
-                supervisor.due_ns()  # Any command stops the clock.
+                supervisor.halt()
             raise
 
     def settle(
-        self, deadline_s: float, on_wait: Callable[[], None], serve: Callable[[], int], children: Callable[[], Sequence[int]]
+        self,
+        deadline_s: float,
+        on_wait: Callable[[], None],
+        serve: Callable[[], int],
+        children: Callable[[], Sequence[int]],
     ) -> None:
         """Let the horizon pass, and then the waits of the `children` that end within the time for a request.
 
@@ -77,14 +83,14 @@ class Settling:
             while due_ns <= end_ns:
                 supervisor.skip_to(due_ns)
                 due_ns = run()
-            own_ns = NEVER if due_ns == NEVER else min(map(supervisor.due_ns, children()), default=NEVER)
+            own_ns = NEVER if due_ns == NEVER else min(map(supervisor.halt, children()), default=NEVER)
             if own_ns == NEVER:
                 break
             if own_ns > start_ns + max(self._timeout_ns, self._horizon_ns):
                 raise WorkNotFinished("a process that the request has started waits, and would not end in time")
             end_ns = own_ns + -own_ns % SECOND_NS
         supervisor.skip_to(end_ns)
-        supervisor.due_ns(moves_clock=True)
+        supervisor.halt()
 
     def leap(self, deadline_s: float, serve: Callable[[], int]) -> None:
         """Fire every timer that is due within a day at least once, and let the work that follows settle."""

@@ -31,7 +31,7 @@ from exec_wrapper.protocol.description import (
     Description,
     live_directories,
 )
-from exec_wrapper.protocol.wire import WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, UNSAVED_WORK, WARM_UP_FAILED, Notice
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
 from exec_wrapper.stores.files.store import FileStore
@@ -67,13 +67,23 @@ class Clients(Protocol):
         """The databases are about to be restarted."""
 
 
+class Memory(Protocol):
+    """Processes beside the application that remember the state: the daemons."""
+
+    def note_update(self, sequence: int) -> None:
+        """A request has changed the state."""
+
+    def forget_from(self, sequence: int) -> None:
+        """The requests from this one on are undone, or files may have been replaced. With 0, end all processes."""
+
+
 class Upkeep:
     """Owns a service's processes and stores, and keeps them consistent. `Runner` executes the requests."""
 
     def __init__(self, description: Description, clients: Optional[Clients]) -> None:
         """Start nothing yet. Without `clients`, only the service's own processes use the stores."""
         self.description, self._clients, self.is_snapshot_open = description, clients, False
-        self.are_caches_stale = self.is_restart_due = False
+        self.are_caches_stale = self.is_restart_due = self.is_discard_planned = False
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
         self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
@@ -83,7 +93,10 @@ class Upkeep:
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
         self.state = ServiceState(directory, make_stores(description), self.paused, live_directories=live)
-        self.service = Service(description)
+        self.service = Service(description, serves=True)
+        self.memory: Optional[Memory] = None
+        self.has_served = False
+        """Whether the application has had a request since it started, so that it may owe a write."""
         self.notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         self.strays = Strays(self.service.shim, self.notices.append)
         self.lane_count = min(configured_lanes(), LANES_MAX)
@@ -103,8 +116,13 @@ class Upkeep:
     def close(self) -> None:
         """Stop the service. Changes that were not synced are lost."""
         with closing(self.service), closing(self.state), closing(self.exits), closing(self.unreplicated):
+            self._forget_from(0)
             self.lanes.close()
             self.service.stop_application()
+
+    def _forget_from(self, sequence: int) -> None:
+        if self.memory:
+            self.memory.forget_from(sequence)
 
     def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
         """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
@@ -137,6 +155,10 @@ class Upkeep:
             self.service.kill_callers()
         self.service.resume_application()  # Also in case a snapshot was abandoned.
         self.prepare_stores()
+        if self.is_discard_planned:
+            self.check_unsaved()
+        if self.are_caches_stale:
+            self._forget_from(self.state.cursor())
         if self.service.lacks_workers:
             self.lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
@@ -154,6 +176,25 @@ class Upkeep:
         if self.are_caches_stale:
             self.lanes.expire_caches()
         self.are_caches_stale = self.is_restart_due = False
+
+    def check_unsaved(self) -> None:
+        """Call this before a supervised application is discarded. Report what its timers still owe, and undo that."""
+        is_used, self.has_served, self.is_discard_planned = self.has_served, False, False
+        if not (is_used and self.service.settling and self.service.is_application_running()):
+            return
+        self.undo_strays()
+        try:
+            self.service.run_ahead(RequestContext(self.state.cursor(), time.time_ns() // 1000, os.urandom(32)), False)
+            self.state.check_unchanged()
+        except RequestFailed as error:
+            self._notify_now(Notice(BACKGROUND_SKIPPED, "the check for unsaved work has failed: %s" % error))
+            self.undo(error)
+        except StrayChange as error:
+            text = "%s still had to change %s" % (self.service.shim.take_stray_writer() or "a process", error.places)
+            _logger.warning("unsaved work: %s", text)
+            self._notify_now(Notice(UNSAVED_WORK, text))
+            self.undo(RequestFailed(text))
+        self.service.shim.take_stray_writer()
 
     def _take_undone_databases(self) -> List[str]:
         stores = (store for store in self.state.stores.values() if isinstance(store, FileStore))
@@ -311,6 +352,7 @@ class Upkeep:
         if self._clients is not None:
             self._clients.disconnect()
         _logger.warning("restarting the database and rebuilding its content")
+        self._forget_from(0)
         self.lanes.stop_additional()
         self.service.kill_application()
         self.service.kill_databases()
@@ -370,6 +412,8 @@ class Upkeep:
         with self.working_on_stores():
             self._despite_strays(lambda: self.state.apply_updates(updates, up_to))
         self.are_caches_stale |= bool(updates)
+        if updates and self.memory:
+            self.memory.note_update(updates[-1].sequence)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """See `ServiceAdapter`. The application is paused until the last part has been read."""
@@ -395,6 +439,7 @@ class Upkeep:
         """See `ServiceAdapter`."""
         self._require_format(state_format)
         self.prepare_stores()
+        self._forget_from(0)
         self.lanes.stop_additional()
         with self.paused():
             self.state.set_state(point, parts)
@@ -416,6 +461,7 @@ class Upkeep:
 
     def rewind(self, cursor: int) -> None:
         """See `Rewindable`."""
+        self._forget_from(cursor)
         try:
             with self.working_on_stores():
                 self.state.rewind(cursor)

@@ -7,11 +7,12 @@ Source: RFC 9112.
 
 import re
 from http import HTTPStatus
-from typing import Callable, Generator, List, Optional
+from typing import Callable, Generator, List, Optional, Union
 
 from exec_wrapper.adapters.outside.addresses import DEFAULT_PORTS
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol.description import OutsideRule
 from exec_wrapper.protocol.outside_messages import Answer, Call, error_answer
 
 _MALFORMED = error_answer(400, "bad-call", "The call is not a valid HTTP/1.1 request. It was not made.")
@@ -21,8 +22,16 @@ _HOST = re.compile(rb"([A-Za-z0-9._-]{1,253})(?::[0-9]*)?")
 _REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 
+class OpenCall:
+    """A call of a daemon, whose connection stays open until a later run brings the answer."""
+
+    def __init__(self, call: Call, rule: OutsideRule) -> None:
+        self.call, self.rule = call, rule
+        self.answer: Optional[Answer] = None
+
+
 def speak_http(
-    stream: Stream, scheme: str, port: int, ask: Callable[[Call], Optional[Answer]], bytes_max: int
+    stream: Stream, scheme: str, port: int, ask: Callable[[Call], Union[Answer, OpenCall, None]], bytes_max: int
 ) -> Dialogue:
     """Pass one call to `ask`. If that returns None, stay silent until the service has closed the connection."""
     first, *lines = ((yield from stream.read_until(b"\r\n\r\n", http.HEAD_BYTES_MAX)) or b"").split(b"\r\n")
@@ -34,7 +43,7 @@ def speak_http(
         return
     if (http.header_value(lines, b"expect") or b"").lower() == b"100-continue":
         stream.output += b"HTTP/1.1 100 Continue\r\n\r\n"
-    answer: Optional[Answer]
+    answer: Union[Answer, OpenCall, None]
     try:
         body = yield from _read_body(stream, lines, bytes_max)
     except ValueError:
@@ -49,6 +58,9 @@ def speak_http(
         answer = ask(
             Call(request.method.decode(), "%s://%s%s" % (scheme, authority, request.target.decode()), headers, body)
         )
+    while isinstance(answer, OpenCall):
+        yield from stream.wait()
+        answer = answer.answer or answer
     if answer is None:
         yield from stream.read_until(None, 0)
     elif answer.status:

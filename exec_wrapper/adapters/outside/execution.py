@@ -95,6 +95,10 @@ class Execution:
         """Whether the service has not asked for one of the recorded effects (G7)."""
         return any(recorded.is_effect for recorded in self._unused)
 
+    def take_answer(self) -> Optional[m.Answer]:
+        """Return the answer that a daemon's run brings, if any. That run repeats no call."""
+        return m.unpack(m.Answer, self._unused.pop().packed_answer) if self._unused else None
+
     def send_mail(self, mail: m.Mail) -> bool:
         """Accept a mail, unless it exceeds `ITEM_BYTES_MAX` or the outbox is full."""
         return len(mail.data) <= m.ITEM_BYTES_MAX and self._defer(m.MAIL, m.pack(mail))

@@ -11,13 +11,13 @@ from collections import deque
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Callable, Deque, Dict, Iterator, List, Optional, Sequence
+from typing import Callable, ContextManager, Deque, Dict, Iterator, List, Optional, Sequence, Union
 from urllib.parse import urlsplit
 
 from exec_wrapper.adapters.errors import Parked
 from exec_wrapper.adapters.outside import addresses
 from exec_wrapper.adapters.outside import execution as executions
-from exec_wrapper.adapters.outside.calls import speak_http
+from exec_wrapper.adapters.outside.calls import OpenCall, speak_http
 from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, can_be_address, speak_sendmail, speak_smtp
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
@@ -26,7 +26,14 @@ from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.strays import MEMORY_S
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Description
-from exec_wrapper.protocol.wire import OUTBOX_FULL, REFUSED_ATTEMPT, STRAY_CHANGE, UNLISTED_CALL, Notice
+from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    OUTBOX_FULL,
+    REFUSED_ATTEMPT,
+    STRAY_CHANGE,
+    UNLISTED_CALL,
+    Notice,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -50,6 +57,7 @@ class ServiceExits:
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         """Not those of the adapter, so that a request with many unlisted calls cannot displace an alarm."""
         self._execution: Optional[executions.Execution] = None
+        self._open_calls: Optional[List[OpenCall]] = None
         self._silent_until_s = 0.0
         tcp = addresses.tcp_addresses(description)
         if tcp:
@@ -74,18 +82,18 @@ class ServiceExits:
         self._item_bytes_max = min(m.ITEM_BYTES_MAX, result_bytes_max * 3 // 4)
 
     @contextmanager
-    def open_for(self, execution: executions.Execution) -> Iterator[None]:
-        """Pass what arrives during the block to `execution`.
+    def open_for(self, execution: executions.Execution, calls: Optional[List[OpenCall]] = None) -> Iterator[None]:
+        """Pass what arrives during the block to `execution`. With `calls`, one that needs an answer is added there.
 
         Raises:
             Parked: the execution has stopped at a call.
         """
-        self._execution = execution
+        self._execution, self._open_calls = execution, calls
         try:
             yield
         finally:
             with self._terminator.lock:
-                self._execution = None
+                self._execution = self._open_calls = None
             if execution.stopped_at is not None:
                 self._alarm.recv(1)
         if execution.stopped_at is not None:
@@ -96,10 +104,27 @@ class ServiceExits:
         if self._execution is not None and self._execution.stopped_at is not None:
             raise Parked
 
-    def serve(self) -> None:
+    def serve(self) -> int:
         """See `Exits`."""
-        self._terminator.serve()
+        step_count = self._terminator.serve()
         self.check()
+        return step_count
+
+    def silent(self) -> ContextManager[bool]:
+        """Answer nothing during the block, so that the moment of an answer cannot differ between replicas."""
+        return self._terminator.lock
+
+    def answer(self, call: OpenCall, answer: m.Answer) -> None:
+        """Send a daemon the answer to an open call."""
+        call.answer = answer
+        self._terminator.wake()
+
+    def refuse_call(self, call: m.Call, cause: str) -> m.Answer:
+        """Report that a call of background work cannot be made, and return its answer."""
+        self._notices.append(
+            Notice(BACKGROUND_SKIPPED, "%s was not called, because %s" % (urlsplit(call.url).netloc, cause))
+        )
+        return m.error_answer(503, "call-not-made", "The call was not made, because %s." % cause)
 
     def take_notices(self) -> List[Notice]:
         """Return what was refused, once. The method of a call is unknown if no rule names its host."""
@@ -115,7 +140,7 @@ class ServiceExits:
         return speak(stream, self._take_mail, self._item_bytes_max)
 
     def _take_caller(self, port: int, stream: Stream, uses_tls: bool) -> Dialogue:
-        self.has_used_workers |= uses_tls
+        self.has_used_workers |= uses_tls and (self._open_calls is None or self._shim.has_server_called)
         return speak_http(stream, "https" if uses_tls else "http", port, self._take_call, self._item_bytes_max)
 
     def _take_mail(self, sender: str, recipients: Sequence[str], data: bytes) -> Optional[Rejection]:
@@ -132,7 +157,7 @@ class ServiceExits:
         self._notices.append(Notice(OUTBOX_FULL, "a mail from %s" % sender))
         return Rejection("The outbox is full; see `spare outbox list`", is_temporary=True)
 
-    def _take_call(self, call: m.Call) -> Optional[m.Answer]:
+    def _take_call(self, call: m.Call) -> Union[m.Answer, OpenCall, None]:
         execution = self._execution
         if execution is None:
             self._refuse("call " + urlsplit(call.url).netloc)  # The path of a webhook is often its secret.
@@ -140,7 +165,15 @@ class ServiceExits:
         if execution.stopped_at is not None:
             return None
         answered = execution.call(call)
-        self.has_used_workers |= execution.has_called
+        if self._open_calls is not None and execution.stopped_at is not None:
+            opened, execution.stopped_at = OpenCall(*execution.stopped_at), None
+            if self._shim.has_server_called:  # The server cannot stay blocked until a later run.
+                return self.refuse_call(
+                    call, "the server made the call for a daemon; request that page with [[periodic]]"
+                )
+            self._open_calls.append(opened)
+            return opened
+        self.has_used_workers |= execution.has_called and self._open_calls is None
         if answered is None:
             self._trigger.send(b"!")
             return None

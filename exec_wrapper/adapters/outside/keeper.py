@@ -11,7 +11,7 @@ from exec_wrapper.adapters.outside.store import OutsideStore
 from exec_wrapper.protocol.description import OUTSIDE_STORE, Description
 from exec_wrapper.protocol.http_messages import UPDATE_TOO_LARGE
 from exec_wrapper.protocol.operator_requests import PREFIX
-from exec_wrapper.protocol.outside_messages import OUTBOX_BYTES_MAX, OUTBOX_ITEMS_MAX
+from exec_wrapper.protocol.outside_messages import OUTBOX_BYTES_MAX, OUTBOX_ITEMS_MAX, RECORD_BYTES_MAX, Call, pack
 from exec_wrapper.protocol.wire import EFFECT_ABANDONED, Notice, OutboxReport
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.stores.service_encoding import split_update
@@ -38,10 +38,10 @@ class Keeper:
         Raises:
             StartFailed: the image cannot check signatures.
         """
-        self._store = _own_store(stores)
+        self.store = _own_store(stores)
         is_signed = signature_check(description.gateway_keys)
         self.ledger = Ledger(
-            self._store,
+            self.store,
             description.outside,
             description.request_timeout_ms,
             is_signed,
@@ -68,6 +68,11 @@ class Keeper:
         fits = self._fits(verdict, 2 * len(execution.deferred))
         return verdict if fits else self.ledger.fail(execution, UPDATE_TOO_LARGE)
 
+    def fits_call(self, call: Call) -> bool:
+        """Return whether a daemon's call can be parked."""
+        size = len(pack(call))
+        return size <= RECORD_BYTES_MAX and size + _SPARE_RECORDS * _EDIT_BYTES_MAX <= self.result_bytes_max // 2
+
     def _fits(self, verdict: Verdict, more_records: int) -> bool:
         records = len(verdict.writes) + more_records + _SPARE_RECORDS
         value_bytes = sum(len(value or b"") for value in verdict.writes.values())
@@ -76,15 +81,15 @@ class Keeper:
     def write(self, verdict: Verdict) -> None:
         """Change the records as a verdict says."""
         if verdict.writes:
-            self._store.write(verdict.writes)
+            self.store.write(verdict.writes)
         if verdict.abandoned:
             self._notify(Notice(EFFECT_ABANDONED, verdict.abandoned))
 
     def take_report(self) -> List[Notice]:
         """Return the state of the outbox, if it has changed since the last call."""
-        if self._reported_version == self._store.version:
+        if self._reported_version == self.store.version:
             return []
-        earlier, self._reported, self._reported_version = self._reported, self.ledger.report(), self._store.version
+        earlier, self._reported, self._reported_version = self._reported, self.ledger.report(), self.store.version
         return [] if earlier == self._reported else [self._reported.notice()]
 
 

@@ -93,6 +93,10 @@ class _Parked(NamedTuple):
     nonce: str = ""
     claimed_us: int = 0
 
+    @property
+    def is_daemon(self) -> bool:
+        return self.worker.startswith(m.DAEMON)
+
     def has_expired(self, now_us: int) -> bool:
         """An operator can set the agreed time back. That must not prolong a hold."""
         return not self.since_us <= now_us <= self.deadline_us
@@ -205,6 +209,26 @@ class Ledger:
             turn.records[_HOLD] = identity.encode()
         shown = None if earlier or worker else _waiting_reply(request.payload)
         return turn.verdict(m.Status(m.PARKED, identity, step).reply(shown))
+
+    def end_run(
+        self, execution: Execution, reply: http.HttpReply, open_call: Optional[Tuple[m.Call, OutsideRule]], token: str
+    ) -> Verdict:
+        """A daemon's run has ended, and keeps its changes. Park its open call, whose answer then runs the step `token`.
+
+        The daemon is not executed again, so its call needs neither saved changes nor the hold (Z6).
+        """
+        turn, job = self._turn(execution.ordered), execution.request.job
+        assert job is not None
+        turn.queue(execution.deferred)
+        reply = turn.end(execution, reply)
+        if open_call is not None:
+            (call, rule), identity = open_call, new_id(execution.ordered, 0)
+            deadline_us = turn.now_us + rule.timeout_ms * 1000 + self._grace_us
+            turn.save(_Parked(identity, 0, rule.kind, rule.timeout_ms, job.worker, turn.now_us, deadline_us, ""))
+            request = b"", Job(job.worker, token, ""), execution.ordered[:3], ()
+            turn.records["history." + identity] = m.pack(_History(request, m.pack(call), b"", []))
+            reply = m.Status(m.PARKED, identity).reply()
+        return turn.verdict(reply)._replace(keeps_changes=True)
 
     @staticmethod
     def needs_prefix(execution: Execution) -> bool:
@@ -370,7 +394,7 @@ class _Turn:
             parked = parked._replace(claimed_effect=m.unpack(m.Call, packed_call).describe())
         if parked.nonce != message.nonce:
             self.save(parked._replace(nonce=message.nonce, claimed_us=self.now_us))
-        claimed = m.Claimed(parked.kind, packed_call, parked.timeout_ms, self.holder == parked.id)
+        claimed = m.Claimed(parked.kind, packed_call, parked.timeout_ms, self.holder == parked.id, parked.is_daemon)
         return m.Status(m.CLAIMED, parked.id, parked.step, m.pack(claimed))
 
     def replay(self, parked: _Parked, packed_answer: bytes) -> Request:
@@ -400,7 +424,7 @@ class _Turn:
         """G8. `error` is the client's reply if no effect was claimed."""
         history = self._history(parked)
         if parked.claimed_effect:
-            assert self.holder == parked.id, "G3: a request keeps the hold from its first effect on"
+            assert self.holder == parked.id or parked.is_daemon, "G3: a request keeps the hold from its first effect on"
             self._prefix, self._abandoned, error = history.prefix, parked.claimed_effect, INTERRUPTED
             self.queue(history.deferred)
         return self._close(m.Status(m.ABANDONED, parked.id, body=self._encode(error, history.request[0])))

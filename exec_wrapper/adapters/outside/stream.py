@@ -24,7 +24,7 @@ class Stream:
             if skipped + searched > bytes_max:
                 del self.input[:searched]
                 skipped, searched = skipped + searched, 0
-            yield from self._wait()
+            yield from self.wait()
         data = self._take(end)
         del self.input[:overlap]
         return data if skipped + end <= bytes_max else None
@@ -35,7 +35,7 @@ class Stream:
         while len(self.input) < size:
             if not is_kept:
                 size -= len(self._take(size))
-            yield from self._wait()
+            yield from self.wait()
         data = self._take(size)
         return data if is_kept else None
 
@@ -49,7 +49,8 @@ class Stream:
         del self.input[:size]
         return data
 
-    def _wait(self) -> Dialogue:
+    def wait(self) -> Dialogue:
+        """Pause the dialogue until something has happened."""
         if self.has_ended:
             raise EOFError
         yield

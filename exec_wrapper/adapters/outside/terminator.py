@@ -43,6 +43,7 @@ class Terminator:
             StartFailed: an address or the certificate is unusable.
         """
         self.lock = threading.Lock()
+        self._step_count = 0
         self._listeners: Dict[int, Tuple[socket.socket, Speak, bool]] = {}
         self._connections: Dict[int, _Connection] = {}
         with ExitStack() as resources:
@@ -68,15 +69,22 @@ class Terminator:
             self._drop(descriptor)
         self._resources.close()
 
-    def serve(self) -> None:
-        """Return when no socket has anything to do, unless the service keeps sending."""
+    def serve(self) -> int:
+        """Return when no socket has anything to do, unless the service keeps sending. Return all steps so far."""
         with self.lock:
             for _ in range(_STEPS_MAX):
                 ready = dict(self._events.poll(0))
                 if not ready or self._is_closed:
-                    return
+                    break
                 descriptor = next(one for one in (*self._connections, *self._listeners) if one in ready)
                 (self._advance if descriptor in self._connections else self._accept)(descriptor)
+            return self._step_count
+
+    def wake(self) -> None:
+        """Let every dialogue continue, since one may have got what it waits for."""
+        with self.lock:
+            for descriptor in list(self._connections):
+                self._advance(descriptor)
 
     def _run(self) -> None:
         while not self._is_closed:
@@ -99,6 +107,7 @@ class Terminator:
         self._advance(peer.fileno())
 
     def _advance(self, descriptor: int) -> None:
+        self._step_count += 1
         try:
             events = self._connections[descriptor].advance()
         except ssl.SSLError as error:

@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Callable, Dict, Iterator, List, Optional, Sequence, Tuple
 
 SOURCE = Path(__file__).with_name("shim.c")
+SUPERVISOR = "../supervisor/supervisor.c"
+"""For `whole_source`."""
 # A service sees the paths of the hooks in its environment and its stack traces, and may put them into a reply. They
 # must be equal in the images of all releases, which vote against each other during a roll-out.
 PYTHON_HOOK = Path(__file__).parents[1] / "python_hook"
@@ -36,7 +38,7 @@ _WORKER_WAIT_S = 0.0005
 
 FIXED_ADDRESSES_VARIABLE = "SPARE_FIXED_ADDRESSES"
 """`http.launcher` starts a program that has this variable without address randomization."""
-LANES_MAX = 16
+LANES_MAX = PARKED_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
 
@@ -136,6 +138,11 @@ class _Page(ctypes.Structure):
         ("asked_threads", c_uint32 * 32),
         ("draws", c_uint32 * 1000),
         ("redis_draws", c_uint32),
+        ("local_calls", c_uint32),
+        ("daemon", c_uint8),
+        ("holds_pops", c_uint8),
+        ("names_writers", c_uint8),
+        ("has_server_called", c_uint8),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
         ("monotonic_offset_ns", c_int64),
@@ -146,6 +153,11 @@ class _Page(ctypes.Structure):
         ("redis_messages", c_uint32),
         ("stray_pid", c_int32),
         ("stray_program", c_char * 32),
+        ("settled_monotonic_ns", c_int64),
+        ("settled_wall_us", c_int64),
+        ("daemon_monotonic_ns", c_int64),
+        ("lists_launches", c_uint8),
+        ("parked", c_uint64 * (2 * PARKED_MAX)),
         ("stores", c_char * 2048),
         ("terminators", c_uint8 * (32 * 6)),
         ("unknown_host", c_char * 272),
@@ -157,6 +169,7 @@ class _Page(ctypes.Structure):
 
 _PER_REQUEST = slice(_Page.time_us.offset, _Page.was_refused.offset)
 _ZEROS = bytes(_PER_REQUEST.stop - _PER_REQUEST.start)
+_SLEEPS = slice(_Page.sleeps.offset, _Page.sleeps.offset + _Page.sleeps.size)
 
 
 def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
@@ -164,9 +177,10 @@ def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:
     return ["gcc", "-O2", "-shared", "-fPIC", "-fno-delete-null-pointer-checks", "-o", output, source, "-ldl"]
 
 
-def whole_source(read: Callable[[str], bytes]) -> bytes:
-    """Return the shim's source as one file. `read` returns a file, given its path relative to this package."""
-    return re.sub(rb'#include "(.+)"\n', lambda match: read(match[1].decode()), read(SOURCE.name))
+def whole_source(read: Callable[[str], bytes], main: str = SOURCE.name) -> bytes:
+    """Return a program's source as one file. `read` returns a file, given its path relative to this package."""
+    directory = os.path.dirname(main)
+    return re.sub(rb'#include "(.+)"\n', lambda match: read(os.path.join(directory, match[1].decode())), read(main))
 
 
 def musl_library(library: str) -> str:
@@ -287,7 +301,67 @@ class Shim:
 
     def set_monotonic_clock(self, timestamp_us: int) -> None:
         """Derive the monotonic clock from this time, and later from each request's. Call it before a process starts."""
-        self._page.monotonic_offset_ns = timestamp_us * 1000 - _MONOTONIC_EPOCH_NS - time.monotonic_ns()
+        now_ns = self._page.settled_monotonic_ns or time.monotonic_ns()
+        self._page.monotonic_offset_ns = timestamp_us * 1000 - _MONOTONIC_EPOCH_NS - now_ns
+
+    # ── supervisors ──
+
+    @property
+    def settled_clocks(self) -> Tuple[str, int, int]:
+        """Where the application's supervisor keeps its clocks."""
+        return str(self._path), _Page.settled_monotonic_ns.offset, _Page.settled_wall_us.offset
+
+    @property
+    def daemon_clocks(self) -> Tuple[str, int, int]:
+        """Where a daemon's supervisor keeps them. The databases follow that wall clock."""
+        return str(self._path), _Page.daemon_monotonic_ns.offset, _Page.time_us.offset
+
+    def set_settled_clock(self, monotonic_ns: int) -> None:
+        """Say where the clock of a new supervisor of the application starts."""
+        self._page.settled_monotonic_ns = monotonic_ns
+        if self._page.monotonic_offset_ns:
+            self.set_monotonic_clock(self._page.time_us if self.is_open else time.time_ns() // 1000)
+
+    def reset_settled_time(self) -> None:
+        """Set the wall clock of a supervised application to the time of the open request, or else to the real time."""
+        self._page.settled_wall_us = self._page.time_us if self.is_open else time.time_ns() // 1000
+
+    def has_sleeping_thread(self) -> bool:
+        """Return whether a thread without a supervisor will continue the request's work after a sleep."""
+        return any(self._memory[_SLEEPS]) and any(os.path.exists("/proc/%d" % one) for one in self.sleeps())
+
+    @property
+    def time_us(self) -> int:
+        """The time of the open request. A daemon's supervisor advances it."""
+        return int(self._page.time_us)
+
+    def name_daemon(self, number: int, holds_pops: bool = False) -> None:
+        """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""
+        self._page.daemon, self._page.holds_pops = number, holds_pops
+
+    @property
+    def has_local_calls(self) -> bool:
+        """Whether that daemon has opened a connection that may lead to the application."""
+        return bool(self._page.local_calls)
+
+    @property
+    def has_server_called(self) -> bool:
+        """Whether another process than that daemon has begun a mail or a call."""
+        return bool(self._page.has_server_called)
+
+    def name_writers(self) -> None:
+        """Have `take_stray_writer` name whatever writes during the open request."""
+        self._page.names_writers = True
+
+    def list_launches(self) -> None:
+        """Have every process of a container list how it was started; see preload/parking.c."""
+        self._page.lists_launches = True
+
+    def park(self, programs: Sequence[Tuple[int, bool]]) -> None:
+        """Keep programs from running. Each is a `Launch.digest`, and whether its process exits instead of waiting."""
+        self._page.parked[: 2 * len(programs)] = [number for program in programs for number in program]
+
+    # ── what a request has done ──
 
     @property
     def may_have_loop(self) -> bool:
@@ -329,6 +403,7 @@ class Shim:
         The streams start again, so what the service has drawn so far, for example for TLS, does not shift later draws.
         """
         ctypes.memset(self._page.draws, 0, _Page.draws.size)
+        self._page.settled_wall_us += max(timestamp_us - self._page.time_us, 0)
         self._publish(max(timestamp_us, self._page.time_us), seed)
 
     def _publish(self, timestamp_us: int, seed: bytes) -> bytes:
@@ -444,6 +519,16 @@ class LanePage:
     def time_us(self) -> int:
         """The time of the latest request, since a command may arrive after its end; without one, the real time."""
         return self._page.time_us or time.time_ns() // 1000
+
+    @property
+    def daemon(self) -> int:
+        """The number of the daemon that is running, or 0."""
+        return self._page.daemon if self._page.generation else 0
+
+    @property
+    def holds_pops(self) -> bool:
+        """Whether that daemon is to take no further job."""
+        return bool(self._page.holds_pops)
 
     def draw(self) -> bytes:
         """Return the next random bytes of the latest request."""

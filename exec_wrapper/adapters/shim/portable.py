@@ -2,12 +2,18 @@
 
 from typing import Callable, Dict
 
-from exec_wrapper.adapters.shim import STATIC_SENDMAIL, _Page, musl_library, whole_source
+from exec_wrapper.adapters import supervisor
+from exec_wrapper.adapters.shim import STATIC_SENDMAIL, SUPERVISOR, _Page, musl_library, whole_source
 from exec_wrapper.protocol.description import Description
 
 RELEASE, PACKAGES = "bookworm", ("gcc", "libc6-dev", "musl-tools")
 """The compilers. The headers of a later release would redirect calls to functions that only a new glibc has."""
-RESULTS = (Description.shim_path, musl_library(Description.shim_path), STATIC_SENDMAIL)
+RESULTS = (
+    Description.shim_path,
+    musl_library(Description.shim_path),
+    STATIC_SENDMAIL,
+    supervisor.path_beside(Description.shim_path),
+)
 """Paths in the guest. `SCRIPT` writes files with these names into its working directory."""
 SCRIPT = "build.sh"
 """For `sh -e`. Its arguments are further options of the compiler."""
@@ -22,6 +28,7 @@ gcc $shim "$@" -o spare-shim.so -Wl,--no-as-needed moved.so -l:libpthread.so.0
 mkdir kernel
 ln -s /usr/include/linux /usr/include/asm-generic /usr/include/"$(gcc -dumpmachine)"/asm kernel
 musl-gcc $shim "$@" -o spare-shim-musl.so -idirafter kernel -Wl,--no-undefined
+musl-gcc -O2 -s -static supervisor.c "$@" -o spare-supervisor -idirafter kernel
 musl-gcc -Os -s -static sendmail.c "$@" -o spare-sendmail -DLANE_OFFSET=%d -DWAS_REFUSED_OFFSET=%d
 """
 
@@ -29,4 +36,5 @@ musl-gcc -Os -s -static sendmail.c "$@" -o spare-sendmail -DLANE_OFFSET=%d -DWAS
 def build_files(read: Callable[[str], bytes]) -> Dict[str, bytes]:
     """Return `SCRIPT` and its sources, by name. `read` is as for `whole_source`."""
     script = _BUILD % (_Page.lane.offset, _Page.was_refused.offset)
-    return {SCRIPT: script.encode(), "shim.c": whole_source(read), "sendmail.c": read("sendmail.c")}
+    sources = {"shim.c": whole_source(read), "supervisor.c": whole_source(read, SUPERVISOR)}
+    return {SCRIPT: script.encode(), **sources, "sendmail.c": read("sendmail.c")}

@@ -84,6 +84,7 @@
 #include "preload/ties.c"
 #include "preload/catalogs.c"
 #include "preload/container.c"
+#include "preload/parking.c"
 #include "preload/outside.c"
 #include "preload/clocks.c"
 #include "preload/waits.c"

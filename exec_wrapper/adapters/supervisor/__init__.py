@@ -25,10 +25,10 @@ START_NS = 1000 * SECOND_NS
 IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c for points and polls."""
 
-_ATTACH, _WATCH, _PACE, _RUN, _ASK = range(5)
+_ATTACH, _WATCH, _PACE, _RUN, _HALT = range(5)
 _COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("5q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
-_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
+_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
 _CLONE_NEWPID = 0x20000000
 _CHECK_MS = 100
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -101,7 +101,7 @@ class Supervisor:
         if not self.takes_turns:
             yield
             return
-        self.due_ns()  # The namespace exists once it answers.
+        self.halt()  # The namespace exists once it answers.
         with open("/proc/thread-self/ns/pid", "rb") as own:
             with open("/proc/%d/ns/pid_for_children" % self._process.pid, "rb") as wanted:
                 _check(_libc.setns(wanted.fileno(), _CLONE_NEWPID))
@@ -112,6 +112,7 @@ class Supervisor:
 
     def attach(self) -> None:
         """Put the calling process under the supervisor. Call this between fork and exec, before giving up root."""
+        _prctl(_PR_SET_PTRACER, self._process.pid, 0, 0, 0)  # Only Yama knows this, and only without root needs it.
         self._socket.send(_COMMAND.pack(_ATTACH, 0, 0, 0))
         while len(rules := self._socket.recv(_FILTER_BYTES_MAX)) == _REPLY.size:  # That of an abandoned command.
             pass
@@ -145,19 +146,17 @@ class Supervisor:
             RequestFailed: the supervisor has exited, or `on_wait` has raised it.
         """
         self._send(_RUN, self.now_ns, point_limit)
-        report = self._receive(on_wait)
-        self.now_ns = report.now_ns
-        return report
+        return self._receive(on_wait)
 
-    def due_ns(self, process_id: int = 0) -> int:
-        """Return when the next wait of a process expires, or by default that of any."""
-        self._send(_ASK, process_id)
+    def halt(self, process_id: int = 0) -> int:
+        """Stop the clock. Return when the next wait of a process expires, or by default that of any."""
+        self._send(_HALT, self.now_ns, process_id)
         return self._receive(lambda: None).due_ns
 
-    def _send(self, operation: int, value: int, point_limit: int = NEVER) -> None:
+    def _send(self, operation: int, value: int, second: int = 0) -> None:
         self._number += 1
         try:
-            self._socket.send(_COMMAND.pack(operation, self._number, value, point_limit))
+            self._socket.send(_COMMAND.pack(operation, self._number, value, second))
         except OSError as error:
             raise RequestFailed("the supervisor has exited") from error
 
@@ -172,6 +171,7 @@ class Supervisor:
             except (OSError, struct.error) as error:
                 raise RequestFailed("the supervisor has exited") from error
             report = Report(*fields) if number == self._number else None
+        self.now_ns = report.now_ns
         return report
 
 

@@ -147,12 +147,15 @@ class Connection:
         assert found is not None
         return int(found[1]), int(found[2]) - self._query_count
 
+    def open_transactions(self) -> List[bytes]:
+        """Return the ids of the connections that have one. `innodb_trx` is a cache that may be 100 ms old."""
+        return _OPEN_TRANSACTION.findall(self.query(b"SHOW ENGINE INNODB STATUS")[0][2])
+
     def end_open_transactions(self, timeout_s: float = TRANSACTION_END_TIMEOUT_S) -> bool:
         """Close the connections whose transactions do not end in time. Return whether there were any."""
         deadline = time.monotonic() + timeout_s
         while True:
-            # information_schema.innodb_trx would be simpler, but it is a cache that may be 100 ms old.
-            threads = _OPEN_TRANSACTION.findall(self.query(b"SHOW ENGINE INNODB STATUS")[0][2])
+            threads = self.open_transactions()
             if not threads or time.monotonic() >= deadline:
                 self._disconnect(threads)
                 return bool(threads)

@@ -133,6 +133,11 @@ class MariaDbStore:
             # A reused thread adds microseconds to a time that it has seen before, as when a read is executed again.
             self._connection.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
 
+    def has_open_transaction(self) -> bool:
+        """See `DatabaseStore`."""
+        with self._errors():
+            return bool(self._connection.open_transactions())
+
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""
         with self._errors():

@@ -103,6 +103,11 @@ class PostgreSqlStore(BaseStore[Session]):
             while self._rows.unordered:
                 self._session.reorder(self._rows.unordered.pop())
 
+    def has_open_transaction(self) -> bool:
+        """See `DatabaseStore`."""
+        with self._connection.errors():
+            return self._session.poll()[0]
+
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""
         with self._connection.errors():

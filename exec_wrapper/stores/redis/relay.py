@@ -26,6 +26,8 @@ UNREAD_BYTES_MAX = 256 << 20
 _DRAIN_ROUNDS_MAX = 1000
 """A timer of the service may never stop sending."""
 _RECEIVE_BYTES = 1 << 18
+_NOTHING = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
+"""The replies of a blocking command that has found no data."""
 _HTTP_WORDS = (b"POST", b"HOST:")
 """As Redis does, the relay closes a connection that speaks HTTP, since a user may have chosen the URL and the body."""
 
@@ -48,6 +50,10 @@ class _Peer:
 
     def __init__(self, connection: socket.socket, page: Optional[LanePage], session: Optional[Session]) -> None:
         self.socket, self.page, self.session = connection, page, session
+        self.daemon = page.daemon if page else 0
+        """The number of the daemon in whose run it was opened."""
+        self.blocked_until_us: Optional[int] = None
+        """If set, the first command in `received` waits for data. 0 means that it has no timeout."""
         self.received, self.unsent = bytearray(), bytearray()
 
 
@@ -131,6 +137,10 @@ class Relay:
                 peer.page.note_refusal()
                 return False
         peer.received += data
+        return (peer.blocked_until_us is not None or self._answer(peer)) and bool(data)
+
+    def _answer(self, peer: _Peer) -> bool:
+        """Answer the complete commands, up to one that blocks. Return whether the connection stays open."""
         while True:
             try:
                 parsed = parse_command(peer.received, 0)
@@ -138,15 +148,47 @@ class Relay:
                 peer.unsent += encode(error)
                 return False
             if parsed is None:
-                return bool(data)
+                return True
             command, end = parsed
-            del peer.received[:end]
             if command and command[0].upper() in _HTTP_WORDS:
                 return False
-            if command:
-                peer.unsent += peer.session.answer(command) if peer.session else self._control(peer, command)
+            reply = self._reply(peer, command) if command else b""
+            if reply is None:
+                return True
+            del peer.received[:end]
+            peer.unsent += reply
             if peer.session and (peer.session.has_quit or len(peer.unsent) > UNREAD_BYTES_MAX):
                 return False
+
+    def _reply(self, peer: _Peer, command: Command) -> Optional[bytes]:
+        """Return None if the command blocks. Only a daemon's can, since any other would hold up its request."""
+        page, session = peer.page, peer.session
+        if page is None or session is None:
+            return self._control(peer, command)
+        timeout_us = session.timeout_us(command) if peer.daemon and peer.daemon == page.daemon else None
+        if timeout_us is None:
+            return session.answer(command)
+        until_us = timeout_us and page.time_us + timeout_us if peer.blocked_until_us is None else peer.blocked_until_us
+        reply = None if page.holds_pops else session.answer(command)
+        is_blocked = reply is None or (reply in _NOTHING and not 0 < until_us <= page.time_us)
+        peer.blocked_until_us = until_us if is_blocked else None
+        return None if is_blocked else reply
+
+    def _wake(self) -> List[int]:
+        """See `RedisStore.wake`."""
+        count, due = 0, []
+        for peer in [
+            one for one in self._peers if one.page and one.daemon == one.page.daemon and not one.page.holds_pops
+        ]:
+            if peer.blocked_until_us is not None:
+                size = len(peer.received)
+                is_open = self._answer(peer)
+                count += len(peer.received) != size
+                due += [peer.blocked_until_us] if peer.blocked_until_us else []
+                self._send(peer)
+                if not is_open:
+                    self._close(peer)
+        return [count, min(due, default=0)]
 
     def _send(self, peer: _Peer) -> None:
         """Send without blocking, because a client may send a whole pipeline before it reads."""
@@ -176,6 +218,11 @@ class Relay:
             return Session(self._recorder, self._scripts, _OwnRequest(time_us), database).answer(command[3:])
         if name == b"CAPTURE":
             return encode([self._end_transactions(), *self._recorder.take_change()])
+        if name == b"WAKE":
+            return encode(self._wake())
+        if name == b"OPEN":
+            sessions = [(peer.session, peer.daemon) for peer in self._peers if peer.session is not None]
+            return encode(sum(one.is_in_transaction or (one.is_watching and bool(daemon)) for one, daemon in sessions))
         if name == b"FLUSH":
             self._recorder.flush()
         elif name == b"DISCONNECT":

@@ -5,6 +5,7 @@ selected database are therefore kept here.
 """
 
 import hashlib
+import math
 import re
 from pathlib import Path
 from typing import Any, Callable, Dict, List, Optional, Protocol
@@ -91,6 +92,26 @@ class Session:
     def is_in_transaction(self) -> bool:
         """Whether `MULTI` has been sent without its `EXEC`."""
         return self._queue is not None
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether `WATCH` is in force."""
+        return self._watcher is not None
+
+    def timeout_us(self, command: Command) -> Optional[int]:
+        """Return how long a command waits for data, with 0 for ever. Return None if it does not wait."""
+        words = [word.upper() for word in command[:6]]
+        info = self._recorder.commands.get(words[0])
+        if info is None or b"blocking" not in info.flags or self.is_in_transaction or len(command) < 3:
+            return None
+        at, unit_us = 1 if words[0] in (b"BLMPOP", b"BZMPOP") else -1, 1_000_000
+        if words[0].startswith(b"X"):
+            at, unit_us = words.index(b"BLOCK") + 1 if b"BLOCK" in words[:-1] else 0, 1000
+        try:
+            length = float(command[at])
+        except ValueError:
+            return None
+        return math.ceil(length * unit_us) if 0 <= length < 2**40 else None
 
     def unwatch(self) -> None:
         """Forget the keys of `WATCH`."""

@@ -140,6 +140,19 @@ class RedisStore:
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The relay refuses a write if the page of its lane says so."""
 
+    def has_open_transaction(self) -> bool:
+        """See `DatabaseStore`. A `WATCH` of a daemon counts too, because `capture` would forget it."""
+        return bool(self._control(b"OPEN"))
+
+    def wake(self) -> Tuple[int, int]:
+        """Answer those blocking commands of the running daemon that can end now.
+
+        Returns:
+            Their number, and the earliest time at which another one times out, or 0.
+        """
+        count, due_us = self._control(b"WAKE")
+        return count, due_us
+
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""
         if disconnect:

@@ -9,10 +9,14 @@
  *
  * With `agreed_monotonic_clock`, it is instead set from the agreed time at the start of each request, and runs on from
  * there afterwards. It then steps back if a request was under way for longer than the one before, which delays timers.
+ *
+ * Under a supervisor, a process always reads that one's clocks, which the page shows. Its waits are left alone.
  */
 
 #define SPIN_READS 20000      /* this many consecutive clock reads from one call site indicate a busy wait */
 #define SPIN_DOUBLINGS_MAX 10 /* up to 1 ms for each step, which is about the real time of that many reads */
+#define DAEMON_SPIN_READS 4096 /* since its last wait, from any call site; then a step follows every 256 reads */
+#define MODE_QUESTION 0x5350   /* only a supervisor knows this timer, and returns the mode */
 #define MONOTONIC_EPOCH_NS (1000000000 * SECOND_NS) /* the wall-clock time at which the agreed monotonic clock was 0 */
 
 enum clock_kind { WALL, MONOTONIC, CPU };
@@ -27,7 +31,17 @@ static enum clock_kind kind_of(clockid_t clock) {
     return clock < 0 || clock == CLOCK_PROCESS_CPUTIME_ID || clock == CLOCK_THREAD_CPUTIME_ID ? CPU : MONOTONIC;
 }
 
+static void find_supervisor(void) {
+    int saved = errno;
+    long mode = REAL(syscall)(SYS_getitimer, MODE_QUESTION, NULL);
+    process.mode = mode > 0 ? mode : UNSUPERVISED;
+    errno = saved;
+}
+
+/* The clock against which the kernel, or else the supervisor, measures a deadline. */
 static int64_t real_ns(clockid_t clock) {
+    if (process.mode == DAEMON) return clock == CLOCK_REALTIME ? page->time_us * 1000 : page->daemon_monotonic_ns;
+    if (process.mode) return clock == CLOCK_REALTIME ? page->settled_wall_us * 1000 : page->settled_monotonic_ns;
     struct timespec now;
     REAL(clock_gettime)(clock, &now);
     return to_ns(&now);
@@ -44,12 +58,13 @@ static int64_t advance_to(int64_t ns) {
 
 /* How far the agreed monotonic clock is ahead of the real one; 0 if the process does not use it. */
 static int64_t monotonic_offset_ns(void) {
-    return is_application() && !process.needs_steady_clock ? page->monotonic_offset_ns : 0;
+    return is_application() && !process.needs_steady_clock && process.mode != DAEMON ? page->monotonic_offset_ns : 0;
 }
 
 static int64_t monotonic_ns(void) {
-    if (in_request()) return advance_to(0);
+    if (!process.mode && in_request()) return advance_to(0);
     int64_t offset_ns = monotonic_offset_ns();
+    if (process.mode && offset_ns) offset_ns += self.ticks_ns;
     return offset_ns ? real_ns(CLOCK_MONOTONIC) + offset_ns : advance_to(real_ns(CLOCK_MONOTONIC));
 }
 
@@ -68,9 +83,11 @@ static int64_t agreed_wall_ns(void) {
 
 /* PHP's uniqid() spins until the clock changes. The steps grow, so that a longer busy wait ends too. */
 static void end_busy_wait(const void *reader) {
-    if (reader != self.reader) self.reader = reader, self.read_count = 0;
-    if (++self.read_count % SPIN_READS) return;
-    unsigned doublings = self.read_count / SPIN_READS - 1;
+    bool is_daemon = process.mode == DAEMON; /* A scheduler may wake up early on purpose, and then spin. */
+    unsigned first = is_daemon ? DAEMON_SPIN_READS : SPIN_READS, between = is_daemon ? 256 : SPIN_READS;
+    if (reader != self.reader && !is_daemon) self.reader = reader, self.read_count = 0;
+    if (++self.read_count < first || self.read_count % between) return;
+    unsigned doublings = (self.read_count - first) / between;
     int64_t step_ns = 1000 << (doublings < SPIN_DOUBLINGS_MAX ? doublings : SPIN_DOUBLINGS_MAX);
     self.ticks_ns += step_ns;
     if (!is_database) advance_to(monotonic_ns() + step_ns);
@@ -79,9 +96,9 @@ static void end_busy_wait(const void *reader) {
 static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
     enum clock_kind kind = kind_of(clock);
     if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
-    bool is_member = kind == WALL ? in_request() : in_application();
+    bool is_member = (kind == WALL ? in_request() : in_application()) || (process.mode && kind != CPU);
     if (is_member) end_busy_wait(reader);
-    if (kind == WALL) self.last_wall_ns = is_member ? agreed_wall_ns() : 0;
+    if (kind == WALL) self.last_wall_ns = process.mode ? real_ns(CLOCK_REALTIME) + self.ticks_ns : is_member ? agreed_wall_ns() : 0;
     if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
     *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);
     return 0;

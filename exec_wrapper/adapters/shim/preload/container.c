@@ -13,6 +13,7 @@ static struct {
     uint16_t port;        /* for HTTP, in network order */
     char *launch, *launch_path;
     size_t launch_bytes;
+    uint64_t digest;      /* of the command line; as `Launch.digest` */
 } container;
 
 /* ---- The environment. `su -`, `env -i` and `export PYTHONPATH=...` would all remove the shim or a hook. ---- */
@@ -94,7 +95,7 @@ static void record_launch(const char *command, size_t size) {
     if (group_count < 0 || readlink("/proc/self/exe", program, PATH_MAX - 1) < 0 || !getcwd(directory, PATH_MAX)) return;
     FILE *record = open_memstream(&container.launch, &container.launch_bytes);
     if (!record) return;
-    for (size_t at = 0; at < size; at++) argument_count += !command[at];
+    for (size_t at = 0; at < size; at++) argument_count += !command[at], container.digest = container.digest * 1099511628211 + (uint8_t)command[at];
     fprintf(record, "%d %d %u %u", REAL(getpid)(), argument_count, getuid(), getgid());
     while (group_count) fprintf(record, " %u", groups[--group_count]);
     fprintf(record, "%c%s%c%s%c", 0, program, 0, directory, 0);
@@ -163,13 +164,14 @@ static void enter_container(void) {
     for (char *rest = strdup(kept); rest && container.kept_count < KEPT_MAX;)
         container.kept[container.kept_count++] = strsep(&rest, "\t");
     container.port = htons(atoi(port)), container.launch_path = strdup(path);
-    if (open_generation()) return;
+    if (process.mode == DAEMON || (open_generation() && !page->parked->digest)) return;
     /* musl passes no arguments to a constructor, but they lie one after the other, beginning with the program's name. */
     char *copy = malloc(COMMAND_BYTES_MAX), *command = program_invocation_name;
     int fd = REAL(open)("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
     ssize_t size = fd < 0 || !copy ? 0 : REAL(read)(fd, copy, COMMAND_BYTES_MAX);
-    if (size > 0 && size < COMMAND_BYTES_MAX && !strcmp(copy, command))
-        reduce_workers(command, command + size), record_launch(command, size);
+    bool is_whole = size > 0 && size < COMMAND_BYTES_MAX && !strcmp(copy, command);
+    if (is_whole && !open_generation()) reduce_workers(command, command + size);
+    if (is_whole) record_launch(command, size);
     if (fd >= 0) close(fd);
     free(copy);
 }

@@ -15,6 +15,7 @@ enum hook_call {
     BEGIN_JOB,                /* this thread of a pool runs a job that the request has submitted */
     END_JOB,
     IS_TIMER,                 /* returns whether this thread has woken up by itself */
+    IS_SUPERVISED,            /* returns whether a supervisor sees its timers, so that no hook need report them */
 };
 
 static void set_loop_timers(bool has_timers) {
@@ -32,12 +33,14 @@ static void set_loop_timers(bool has_timers) {
 
 static int answer_hook(enum hook_call call) {
     if (call == SET_SYNCHRONOUS) return process.is_synchronous = true;
-    if (call == HAS_AGREED_MONOTONIC) return page && page->monotonic_offset_ns;
+    if (call == HAS_AGREED_MONOTONIC) return page && page->monotonic_offset_ns && process.mode != DAEMON;
+    if (call == IS_SUPERVISED) return process.mode != UNSUPERVISED;
     if (!in_application()) return 0;
     if (call == GET_REQUEST) return 1 + self.generation % INT_MAX;
     if (call == IS_TIMER) return self.is_timer && !has_accepted();
     if (call == BEGIN_JOB) self.is_timer = false;
     if (call == BEGIN_JOB || call == END_JOB) return self.runs_job = call == BEGIN_JOB;
+    if (process.mode) return 0;
     if (process.born_generation == self.generation) return 0; /* The adapter waits for the whole process. */
     page->had_loop_work = self.runs_loop = true;
     if (call == BEGIN_TASK || call == END_TASK)
@@ -49,7 +52,7 @@ static int answer_hook(enum hook_call call) {
 /* The C libraries differ in the type of the first parameter. */
 int override_getpriority(int kind, id_t id) __asm__("getpriority");
 int override_getpriority(int kind, id_t id) {
-    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= IS_TIMER;
+    bool is_hook = kind == PRIO_PROCESS && id >= GET_REQUEST && id <= IS_SUPERVISED;
     return is_hook ? answer_hook(id) : REAL(getpriority)(kind, id);
 }
 

@@ -32,7 +32,7 @@ static pid_t agreed_pid(void) { return PID_BASE + page->pid_offset + process.num
 /* The id follows the request's seed, so that names which contain it are equal on all replicas and differ over time. */
 pid_t getpid(void) {
     uintptr_t caller = (uintptr_t)__builtin_return_address(0);
-    if (!in_application()) return REAL(getpid)();
+    if (!has_joined()) return REAL(getpid)(); /* A daemon has a namespace with equal ids on all replicas. */
     for (struct code *code = fork_watchers; code < FORK_WATCHERS_END && !process.number; code++)
         if (code->start <= caller && caller < code->end) return REAL(getpid)();
     return agreed_pid();

@@ -12,7 +12,7 @@ static void join(void) {
     if (is_database) {
         if (generation && generation != self.generation) reseed_postgresql();
         enter(generation); /* Each statement starts at the agreed time, however long the previous one waited. */
-    } else if (generation && generation != process.generation) {
+    } else if (generation && generation != process.generation && process.mode != DAEMON) {
         stop_monotonic_clock();
         if (!process.is_synchronous) page->may_have_loop = true;
         if (__atomic_exchange_n(&process.generation, generation, __ATOMIC_SEQ_CST) == generation) return;
@@ -26,7 +26,7 @@ static void begin_accept(void) {
 }
 
 static int accepted(int fd) {
-    if (fd < 0 || is_database) return fd;
+    if (fd < 0 || is_database || process.mode == DAEMON) return fd;
     join();
     if (page) __atomic_store_n(&page->idle_acceptor, 0, __ATOMIC_SEQ_CST);
     self.is_timer = false;
@@ -86,7 +86,7 @@ int pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*
 }
 
 static void number_process(void) {
-    process.born_generation = in_application() ? process.generation : 0;
+    process.born_generation = has_joined() ? process.generation : 0;
     process.number = process.born_generation ? 1 + count(&page->process_count) : 0;
     self.accepted_generation = self.has_written = 0;
 }
@@ -126,10 +126,13 @@ __attribute__((constructor)) static void start_shim(void) {
     remember_setting(2, "GLIBC_TUNABLES");
     prepare_library(RTLD_DEFAULT);
     process_page = mapped;
+    find_supervisor();
+    if (process.mode == DAEMON) process.program_hash = ~process.program_hash; /* The server has other streams. */
     process.is_synchronous = is_synchronous_program(program_invocation_short_name);
     process.needs_steady_clock = mapped->monotonic_offset_ns && EXPORTED("node_module_register");
     if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
     enter_container();
+    park_or_list();
     number_process();
     pthread_atfork(NULL, NULL, number_process);
 }
@@ -177,6 +180,24 @@ int execvp(const char *name, char *const arguments[]) {
     char *extended[count_of(environ) + kept_space(environ)];
     return execvpe(name, arguments, with_kept(environ, extended));
 }
+
+/* `finish` may use the array `arguments`, and `list` for what follows it. cron starts its jobs in this way. */
+#define WITH_LISTED_ARGUMENTS(name, finish) \
+    int name(const char *path, const char *first, ...) { \
+        va_list list; \
+        size_t size = 1; \
+        va_start(list, first); \
+        for (const char *next = first; next; size++) next = va_arg(list, char *); \
+        va_end(list); \
+        char *arguments[size]; \
+        va_start(list, first); \
+        for (size_t at = 0; at < size; at++) arguments[at] = at ? va_arg(list, char *) : (char *)first; \
+        int result = finish; \
+        va_end(list); \
+        return result; }
+WITH_LISTED_ARGUMENTS(execl, execv(path, arguments))
+WITH_LISTED_ARGUMENTS(execlp, execvp(path, arguments))
+WITH_LISTED_ARGUMENTS(execle, execve(path, arguments, va_arg(list, char *const *)))
 
 #define SPAWN(name)                                                                                           \
     int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \

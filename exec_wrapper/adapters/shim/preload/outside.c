@@ -13,10 +13,21 @@ static bool is_terminator(const struct sockaddr *to, socklen_t size) {
     return false;
 }
 
+/* The C library looks for nscd and syslog at sockets of their own. */
+static bool may_be_application(const struct sockaddr *to, socklen_t size) {
+    bool is_system = to->sa_family == AF_UNIX && (memmem(to, size, "/nscd/", 6) || memmem(to, size, "/dev/log", 8));
+    return !is_system && !is_database_address((const void *)to, size) && !is_database_port(to, size);
+}
+
 /* Between the requests of the first lane, the adapter refuses the mail or the call, and tells the operator. */
 static bool admit_connection(const struct sockaddr *to, socklen_t size) {
     if (leaves_lane(to, size)) return note_refusal(), false;
-    if (!is_application() || !(page->lane || open_generation()) || !is_terminator(to, size)) return true;
+    if (!is_application() || !(page->lane || open_generation())) return true;
+    if (!is_terminator(to, size)) {
+        if (process.mode == DAEMON && may_be_application(to, size)) count(&page->local_calls);
+        return true;
+    }
+    if (page->daemon && process.mode != DAEMON) page->has_server_called = true;
     if (is_restricted()) return note_refusal(), false;
     if (is_stray()) report_stray();
     return true;

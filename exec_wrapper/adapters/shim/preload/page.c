@@ -11,6 +11,7 @@
 #define TERMINATORS_MAX 32
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
+#define PARKED_MAX 16
 #define TIMEOUT_COUNT 5
 #define REDIS_PORT 6379
 
@@ -74,6 +75,11 @@ struct shared_page {
     uint32_t asked_threads[ASKED_THREAD_SLOTS]; /* threads of databases that have received a message */
     uint32_t draws[STREAM_SLOTS]; /* shared, so that two processes never draw the same bytes */
     uint32_t redis_draws;         /* only the relay of Redis uses this and `redis_messages` */
+    uint32_t local_calls;         /* connections of a daemon that may lead to the application */
+    uint8_t daemon;               /* the number of the one that runs in this request, from 1 */
+    uint8_t holds_pops;           /* for the relay of Redis: that daemon is to take no further job */
+    uint8_t names_writers;        /* every write is reported like a stray one */
+    uint8_t has_server_called;    /* in its run, another process has begun a mail or a call */
 
     uint32_t was_refused; /* an operation has failed that might have succeeded with READ_WRITE */
     uint32_t lane;
@@ -85,6 +91,9 @@ struct shared_page {
     uint32_t redis_messages;
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
+    int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
+    uint8_t lists_launches;                                    /* see parking.c */
+    struct parked { uint64_t digest, exits; } parked[PARKED_MAX];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
@@ -138,6 +147,7 @@ static struct {
     uint32_t program_hash, number;
     bool is_synchronous;      /* see hooks.c */
     bool needs_steady_clock;  /* Node.js; see its hook */
+    enum { UNSUPERVISED, SETTLED, DAEMON } mode;
 } process;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
@@ -175,15 +185,17 @@ static void enter(uint64_t generation) {
     self.is_root = !is_database && !geteuid();
 }
 
-/* In an application, all threads of a process that has joined are members. In a database, each joins by itself. */
+/* In an application, all threads of a process that has joined are members. In a database, each joins by itself.
+ * Under a supervisor, a process runs only for the open request, even if it has not joined. */
 static bool in_request(void) {
     uint64_t generation = open_generation();
-    if (!generation || generation != (is_database ? self.generation : process.generation)) return false;
+    if (!generation || (!process.mode && generation != (is_database ? self.generation : process.generation))) return false;
     if (self.generation != generation) enter(generation);
     return true;
 }
 static bool is_application(void) { return page && !is_database; }
 static bool in_application(void) { return !is_database && in_request(); }
+static bool has_joined(void) { return in_application() && process.generation == self.generation && process.mode != DAEMON; }
 static bool has_accepted(void) { return self.accepted_generation && self.accepted_generation == open_generation(); }
 
 static void *map_page(const char *path) {

@@ -5,7 +5,7 @@
  */
 
 static bool is_stray(void) {
-    return is_application() && (!open_generation() || (self.is_timer && !has_accepted()));
+    return is_application() && (!open_generation() || page->names_writers || (self.is_timer && !has_accepted()));
 }
 
 static void report_stray(void) {

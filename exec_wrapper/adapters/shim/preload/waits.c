@@ -67,6 +67,7 @@ static void announce(struct wait *wait) {
 }
 
 static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
+    if (process.mode) return (struct wait){kind, length_ns ? -1 : 0};
     struct wait wait = {kind, length_ns, .generation = in_request() ? self.generation : 0};
     /* A statement such as pg_sleep() leaves both the database and its client idle. */
     if (is_database && !serves_sql && wait.generation && length_ns > 0 && length_ns <= LATE_WORK_NS_MAX) announce(&wait);
@@ -81,12 +82,17 @@ static struct wait begin_wait(enum wait_kind kind, int64_t length_ns) {
 }
 
 static bool is_wall_time(const struct timespec *deadline) {
+    if (process.mode) return llabs(to_ns(deadline) - real_ns(CLOCK_REALTIME)) < llabs(to_ns(deadline) - monotonic_ns());
     return deadline->tv_sec >= WALL_DEADLINE_MIN_S + monotonic_offset_ns() / SECOND_NS;
 }
 
 /* The caller has computed the deadline from the shim's clocks, so convert it to real time. */
 static struct wait begin_wait_until(enum wait_kind kind, const struct timespec *deadline) {
     bool is_wall = is_wall_time(deadline);
+    if (process.mode) {
+        int64_t ahead_ns = is_wall ? self.ticks_ns : monotonic_ns() - real_ns(CLOCK_MONOTONIC);
+        return (struct wait){kind, -1, .deadline = from_ns(to_ns(deadline) > ahead_ns ? to_ns(deadline) - ahead_ns : 0)};
+    }
     bool is_real = is_wall ? !self.last_wall_ns : !in_application() && !monotonic_offset_ns();
     if (is_real && !is_application()) return (struct wait){kind, -1, .deadline = *deadline};
     int64_t now_ns = real_ns(is_wall ? CLOCK_REALTIME : CLOCK_MONOTONIC);
@@ -104,6 +110,7 @@ static void count_empty_wait(void) {
 static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
     if (!wait->length_ns && has_expired) count_empty_wait();
+    if (process.mode && wait->length_ns) self.read_count = 0;
     if (wait->length_ns <= 0 || !page) return;
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;

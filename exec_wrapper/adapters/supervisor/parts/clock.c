@@ -1,6 +1,7 @@
 /* The virtual clocks. The adapter sets the wall clock, and the supervisor advances both. */
 
 #define LENGTH_S_MAX 4000000000LL /* A longer wait never ends. */
+#define MODE_QUESTION 0x5350
 
 static int64_t now_ns = 1000 * SECOND_NS;
 static volatile int64_t *shown_monotonic_ns, *shown_wall_us;
@@ -50,6 +51,8 @@ static bool answer(struct user_regs_struct *call, long result) { return call->ra
 static bool read_clock(struct thread *one, struct user_regs_struct *call) {
     int64_t time[2];
     switch (call->orig_rax) {
+    case SYS_getitimer: /* The shim asks for the mode; see its clocks.c. */
+        return (int)call->rdi == MODE_QUESTION && answer(call, 1 + takes_turns);
     case SYS_clock_gettime:
         if (is_cpu_clock(call->rdi)) return false;
         from_ns(is_wall_clock(call->rdi) ? wall_ns() : now_ns, time, 1);

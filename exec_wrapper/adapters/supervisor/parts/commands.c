@@ -5,10 +5,10 @@
 #define PACE_PAUSE_NS 1000000
 #define SPIN_NS (takes_turns ? 5 * SECOND_NS : SECOND_NS / 10) /* A thread that runs this long may wait for another. */
 
-enum operation { ATTACH, WATCH, PACE, RUN, ASK, HALT };
+enum operation { ATTACH, WATCH, PACE, RUN, HALT };
 enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
-static struct { int64_t operation, number, value, point_limit; } command = {HALT};
+static struct { int64_t operation, number, value, second; } command = {HALT};
 static int control;
 static int64_t busy_since_ns;
 
@@ -44,12 +44,9 @@ static void receive_command(void) {
     }
     command = next;
     busy_since_ns = active_ns = real_ns();
-    if (command.operation == ASK) return reply(IDLE, command.value);
     move_clocks(command.value);
-    point_limit = command.point_limit;
-    struct thread *stopped = stopped_at && command.operation == RUN ? find_thread(last_turn) : NULL;
-    if (command.operation == RUN) stopped_at = NO_POINT;
-    if (stopped) give_turn(stopped);
+    if (command.operation == HALT) reply(IDLE, command.second);
+    if (command.operation == RUN) point_limit = command.second, stopped_at = NO_POINT;
 }
 
 static bool has_traced_threads(void) {
@@ -62,7 +59,7 @@ static bool has_traced_threads(void) {
 static int64_t while_busy(int64_t pause_ns_min) {
     int64_t busy_ns = real_ns() - busy_since_ns;
     if (busy_ns > SPIN_NS && (!takes_turns || are_idle(false))) {
-        struct thread *held = next_held();
+        struct thread *held = stopped_at ? NULL : next_held(false);
         if (held) give_turn(held);
         else expire_short_waits();
         busy_since_ns = real_ns();
@@ -82,10 +79,10 @@ static int64_t expire_next(struct due due) {
 static int64_t run(void) {
     if (!are_idle(true)) return while_busy(SCAN_PAUSE_NS_MIN);
     if (handle_events()) return 0;
-    struct thread *held = stopped_at ? NULL : next_held();
     struct due due = next_due(0);
-    turn = 0, has_sent = false;
-    if (held) return give_turn(held), busy_since_ns = real_ns(), SCAN_PAUSE_NS_MIN;
+    struct thread *held = next_held(false) ?: due.at_ns <= now_ns ? NULL : next_held(true);
+    turn = 0;
+    if (!stopped_at && held) return give_turn(held), busy_since_ns = real_ns(), SCAN_PAUSE_NS_MIN;
     if (!stopped_at && due.at_ns <= now_ns) return expire_next(due);
     reply(stopped_at == AT_POLL ? BEFORE_POLL : stopped_at ? BEFORE_POINT : has_traced_threads() ? IDLE : ENDED, 0);
     return NEVER;

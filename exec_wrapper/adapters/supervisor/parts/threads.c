@@ -17,7 +17,8 @@ struct thread {
     int signal;           /* it gets this when it continues */
     int64_t deadline_ns, length_ns, result;
     struct user_regs_struct entry;
-    bool has_slept;       /* see turns.c */
+    bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
+    bool has_slept;
     uint64_t poll_mark;
     struct thread *next;
 };

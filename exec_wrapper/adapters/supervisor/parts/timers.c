@@ -60,7 +60,7 @@ static long set_timer(struct thread *one, struct timer *timer, uint64_t wanted, 
     int64_t interval_ns = to_ns(times, unit_ns), value_ns = to_ns(times + 2, unit_ns);
     if (interval_ns < 0 || value_ns < 0) return -EINVAL;
     long result = report_timer(one, timer, former, unit_ns);
-    int64_t length_ns = is_absolute ? until(value_ns, value_ns > now_ns / 2 + wall_ns() / 2) : value_ns;
+    int64_t length_ns = is_absolute ? until(value_ns, llabs(value_ns - wall_ns()) < llabs(value_ns - now_ns)) : value_ns;
     timer->deadline_ns = value_ns ? after(length_ns) : NEVER, timer->interval_ns = interval_ns;
     return result;
 }

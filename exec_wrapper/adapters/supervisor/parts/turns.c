@@ -22,13 +22,14 @@ static void resume(struct thread *one) {
 
 static void give_turn(struct thread *one) {
     turn = last_turn = one->id;
+    has_sent = one->is_in_call, one->is_cut = false; /* A call before which it was held may send something. */
     resume(one);
 }
 
 /* Returns the held thread that follows the last one with the turn. */
-static struct thread *next_held(void) {
+static struct thread *next_held(bool is_cut) {
     struct thread *last = find_thread(last_turn), *first = last && last->next ? last->next : threads, *one = first;
-    while (one && !one->is_held)
+    while (one && !(one->is_held && one->is_cut == is_cut))
         if ((one = one->next ?: threads) == first) return NULL;
     return one;
 }
@@ -81,5 +82,5 @@ static bool stops_at_point(struct thread *one) {
     if (!mark) return false;
     if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
     if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
-    return stopped_at;
+    return one->is_cut = stopped_at;
 }

@@ -30,7 +30,7 @@ static bool set_socket_timeout(struct thread *one, struct user_regs_struct *call
 
 /* Removes the timeout from `call`, and returns its length. Returns -1 if the call has none, or does not wait. */
 static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
-    unsigned long long *place;
+    __typeof__(call->rdi) *place;
     int64_t unit_ns = 1, time[2], *known;
     bool is_absolute = false, is_wall = false, is_sleep = false;
     one->result = 0;

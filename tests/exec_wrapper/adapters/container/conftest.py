@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from exec_wrapper.adapters import offline
+from exec_wrapper.adapters import offline, supervisor
 from exec_wrapper.adapters.container.preparation import prepare_tree
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.description import Barrier, Container, Description, Process, StoreSpec
@@ -73,6 +73,7 @@ class Box:
         self._resources.callback(subprocess.run, ["umount", "--lazy", root], check=True)
         own: Files = {"app/main.py": APPLICATION, "entry": f"#!/bin/sh -e\n{script}\n", "data": directory(1000)}
         subprocess.run(["tar", "-xf", write_archive(place / "tar", {**own, **(files or {})}), "-C", root], check=True)
+        shutil.copy(supervisor.path_beside(self._shim_library), place)
         description = Description(
             "box",
             ADDRESS,

@@ -1,0 +1,208 @@
+"""One life of a daemon on one replica: its processes, its clock and its open calls."""
+
+import re
+import signal
+import subprocess
+import time
+from pathlib import Path
+from typing import Callable, List, NamedTuple, Optional
+
+from exec_wrapper.adapters.errors import JobFailed
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside.calls import OpenCall
+from exec_wrapper.adapters.supervisor import (
+    BEFORE_POLL,
+    ENDED,
+    IDLE,
+    NEVER,
+    SECOND_NS,
+    Report,
+    Supervisor,
+    path_beside,
+)
+from exec_wrapper.stores.redis import RedisStore
+from exec_wrapper.stores.store import DatabaseStore
+
+GRACE_NS = 10 * SECOND_NS
+"""How much of its time a daemon gets after its stop signal, as in Docker."""
+_POINTS_FACTOR = 4
+"""A run that has this many times its points is cut even if the daemon has a job in hand."""
+_AHEAD_US_MAX = 3600 * 1_000_000
+"""A daemon that is further ahead of the agreed time sees its clock set back."""
+_DATABASE_PAUSE_S = 0.001
+_LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
+_SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
+
+Spawn = Callable[[int, Supervisor], "subprocess.Popen[bytes]"]
+"""Starts the first process, given its tag."""
+
+
+class Ending(NamedTuple):
+    """How a run has ended."""
+
+    has_exited: bool
+    is_cut: bool
+    """The daemon has more to do at once."""
+    due_us: int
+    """How far its next deadline is."""
+
+
+class KeptDaemon:
+    """A daemon that is frozen except in `run`."""
+
+    def __init__(self, upkeep: Upkeep, number: int, spawn: Spawn, stop_signal: int, time_us: int, budget: int) -> None:
+        """Start the first process, which is held before its first instruction. Raises `StartFailed`."""
+        self._upkeep, self._shim, self._number, self._stop_signal = upkeep, upkeep.service.shim, number, stop_signal
+        stores = upkeep.state.stores.values()
+        self._databases = [one for one in stores if isinstance(one, DatabaseStore)]
+        self._redis = next((one for one in stores if isinstance(one, RedisStore)), None)
+        self._tag = process_table.new_tag()
+        self._supervisor = Supervisor(path_beside(upkeep.description.shim_path), self._shim.daemon_clocks, True)
+        try:
+            self._child = spawn(self._tag, self._supervisor)
+        except BaseException:
+            self._supervisor.close()
+            raise
+        self.time_us, self.budget = time_us, budget
+        self.history = ""
+        """See `Life.history`."""
+        self.sequence = 0
+        """That of its last run."""
+        self.cut_us: Optional[int] = None
+        """The agreed time of that run, if it was cut."""
+        self.calls: List[OpenCall] = []
+        """The first is parked, unless a run is under way."""
+        self._point_count = self._paused_at = self._served_at = 0
+        self._calls_server = False
+        self._killed_at_ns = NEVER
+
+    @property
+    def exit_status(self) -> int:
+        """That of its first process, once all have ended. A signal is negative."""
+        return self._child.wait()
+
+    def open_paths(self) -> List[str]:
+        """Return the files and directories that it has open."""
+        return [path for one in process_table.tagged(self._tag) for path in process_table.open_paths(one).values()]
+
+    def kill(self) -> None:
+        """End all its processes."""
+        process_table.send_signal([self._child.pid] * (self._child.returncode is None), signal.SIGKILL)
+        self._supervisor.close()
+        self._child.wait()
+        process_table.kill_all(process_table.tagged(self._tag))
+
+    def run(
+        self, now_us: int, walks: bool, stops: bool, on_wait: Callable[[], None], await_server: Callable[[], None]
+    ) -> Ending:
+        """Run until it has reached the agreed time, waits for a call, or has used its points.
+
+        The page must be open with `time_us`. A run never ends in a transaction (Z4).
+
+        Raises:
+            RequestFailed: the daemon must be killed, and its changes undone.
+        """
+        supervisor, ahead_ns = self._supervisor, self._upkeep.description.request_timeout_ms * 1_000_000
+        supervisor.watch(self._upkeep.service.database_servers())
+        end_ns = supervisor.now_ns + max(now_us - self.time_us, 0) * 1000
+        limit = self._point_count + (1 if stops and self._killed_at_ns == NEVER else self.budget)
+        last_limit = self._point_count + _POINTS_FACTOR * self.budget
+        is_cut = False
+        if not walks:
+            supervisor.skip_to(end_ns)
+        while True:
+            self._shim.name_daemon(self._number, holds_pops=is_cut or stops)
+            report = self._await_idle(limit, on_wait, await_server)
+            is_late = supervisor.now_ns >= self._killed_at_ns
+            if report.state == ENDED or (is_late and self._may_pause()):
+                self.time_us = self._shim.time_us
+                return Ending(has_exited=True, is_cut=False, due_us=0)
+            if report.state != IDLE:
+                is_cut, limit = True, report.point_count
+                is_ready = report.state == BEFORE_POLL or limit > last_limit
+                if not (is_ready and self._may_pause()):
+                    continue
+            elif self.calls:
+                if not self._may_pause():
+                    self._refuse_calls()
+                    continue
+            elif supervisor.now_ns < (until_ns := end_ns if self._killed_at_ns == NEVER else self._killed_at_ns):
+                supervisor.skip_to(min(report.due_ns, until_ns))
+                continue
+            elif not self._may_pause():
+                if report.due_ns > end_ns + ahead_ns:
+                    raise JobFailed("it keeps a transaction open while it waits")
+                supervisor.skip_to(report.due_ns)
+                continue
+            if not stops or self.calls or self._killed_at_ns != NEVER:
+                self.time_us = self._shim.time_us
+                return Ending(False, is_cut, max(report.due_ns - supervisor.now_ns, 0) // 1000)
+            self._signal()
+            limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
+
+    def follow_clock(self, now_us: int) -> None:
+        """Call this before a run. An operator may have set the agreed time back."""
+        if self.time_us > now_us + _AHEAD_US_MAX:
+            self.time_us = now_us
+
+    def _await_idle(self, limit: int, on_wait: Callable[[], None], await_server: Callable[[], None]) -> Report:
+        """Return when the daemon has stopped before a point, or nothing that it waits for can come at this time."""
+        exits = self._upkeep.exits
+        served = exits.serve()
+        while True:
+            with exits.silent():
+                report = self._supervisor.run(on_wait, limit)
+            self._point_count = report.point_count
+            on_wait()
+            if report.state != IDLE:
+                return report
+            self._calls_server |= self._shim.has_local_calls
+            if self._calls_server and self._served_at != self._point_count:
+                self._served_at = self._point_count
+                await_server()
+                continue
+            earlier, served = served, exits.serve()
+            woken, due_us = self._redis.wake() if self._redis else (0, 0)
+            if self._shim.has_sleeping_thread():  # A statement such as pg_sleep() looks idle.
+                time.sleep(_DATABASE_PAUSE_S)
+            elif earlier == served and not woken:
+                due_ns = report.now_ns + (due_us - self._shim.time_us) * 1000 if due_us else NEVER
+                return report._replace(due_ns=min(report.due_ns, due_ns))
+
+    def _may_pause(self) -> bool:
+        """Return whether other requests can use the stores now."""
+        if self._paused_at != self._point_count:
+            if any(one.has_open_transaction() for one in self._databases) or _holds_sqlite_lock(self._tag):
+                return False
+            self._paused_at = self._point_count
+        return True
+
+    def _refuse_calls(self) -> None:
+        exits, cause = self._upkeep.exits, "its daemon had a transaction open; commit before a lookup or an effect"
+        while self.calls:
+            call = self.calls.pop(0)
+            exits.answer(call, exits.refuse_call(call.call, cause))
+
+    def _signal(self) -> None:
+        """A daemon that has detached itself has no first process any more."""
+        self._killed_at_ns = self._supervisor.now_ns + GRACE_NS
+        found = {one: info.parent for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))}
+        tops = [one for one, parent in found.items() if parent not in found]
+        process_table.send_signal([self._child.pid] if self._child.pid in found else sorted(tops), self._stop_signal)
+
+
+def _holds_sqlite_lock(tag: int) -> bool:
+    """A connection to a database in WAL mode always has a shared lock on its file, and one on `_WAL_OPEN_BYTE`.
+
+    Source: SQLite, "File Locking And Concurrency" and "WAL-mode File Format", 2.1.3.
+    """
+    readers = 0
+    for kind, owner, start, end in _LOCK.findall(Path("/proc/locks").read_text(encoding="ascii")):
+        first, last = int(start), int(end)
+        is_file, is_index = first in _SQLITE_BYTES, _WAL_BYTES.start <= first <= last <= _WAL_OPEN_BYTE
+        if (is_file or is_index) and process_table.has_tag(int(owner), tag):
+            if kind == "WRITE" or first in _WAL_BYTES:
+                return True
+            readers += 1 if is_file else -1
+    return readers > 0

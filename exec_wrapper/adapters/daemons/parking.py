@@ -1,0 +1,188 @@
+"""Finds the daemons that a container starts by itself, whether from a shell or a process manager.
+
+The build lists them by their command lines. In a domain, the shim then *parks* each: it stops the program before its
+main function, and records how it was started. See preload/parking.c.
+"""
+
+import logging
+import os
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Dict, Iterator, List, Optional, Set, Tuple
+
+from exec_wrapper.adapters.container.runtime import RunningContainer
+from exec_wrapper.adapters.container.server import Launch, listeners, parse_launch
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.shim import PARKED_MAX
+from exec_wrapper.protocol.description import Description, Lasting
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
+
+LASTING_S = 3.0
+"""A process that ends within this time after the server has started is no daemon."""
+_CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron)( |$)")
+_IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
+_SHELLS = frozenset(["sh", "bash", "dash", "ash"])
+_UNNAMING = re.compile(r"(python|php|node|ruby|perl|java|bundle|exec|manage|artisan|run|busybox)[0-9.]*|(ba|da|a)?sh")
+_ACCEPTS = 0x10000
+_notes = logging.getLogger(NOTES_LOGGER)
+
+
+def is_cron(command: List[str]) -> bool:
+    """Return whether a command line starts a program that runs crontabs."""
+    return bool(_CRON.search(" ".join(command)))
+
+
+def _entry_file(description: Description, suffix: object) -> Path:
+    return Path(description.run_directory, "launch-%s" % suffix)
+
+
+def make_entry_file(description: Description, suffix: object) -> None:
+    """Create a file into which the shim writes launches: `all`, or the index of a parked daemon."""
+    remove_entry_file(description, suffix)
+    path = _entry_file(description, suffix)
+    path.touch()
+    path.chmod(0o622)
+
+
+def remove_entry_file(description: Description, suffix: object) -> None:
+    """Delete such a file. It has the environment of programs, with their secrets."""
+    _entry_file(description, suffix).unlink(missing_ok=True)
+
+
+def _entries(description: Description, suffix: object) -> Iterator[Tuple[int, Launch]]:
+    """Yield the id of each process that has written an entry, and the launch of its program."""
+    with open(os.open(_entry_file(description, suffix), os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        while head := re.fullmatch(rb"(\d{1,9}) (\d{1,7})\n", file.readline(32)):
+            if launch := parse_launch(file.read(int(head[2]))):
+                yield int(head[1]), launch
+
+
+def parked_launch(description: Description, index: int) -> Optional[Launch]:
+    """Return how the container has last started a daemon, if it has."""
+    return next((launch for _, launch in _entries(description, index)), None)
+
+
+def find_lasting(description: Description, container: RunningContainer, tag: int) -> List[Lasting]:
+    """Return the daemons of a container that has just started. Report them, and what cannot be parked."""
+    found = _look(description, container, tag)
+    if any(found):
+        time.sleep(LASTING_S)
+        found = _look(description, container, tag)
+    launches, others = found
+    lasting: Dict[int, Lasting] = {}
+    for launch, detaches in sorted(launches, key=lambda one: one[0].command):
+        name = base = _name_of(launch)
+        while any(one.name == name for one in [*description.daemons, *lasting.values()]):
+            name = "%s-%d" % (base, int(name[len(base) + 1 :] or 1) + 1)
+        lasting.setdefault(launch.digest, Lasting(name, launch.digest, detaches))
+    kept = list(lasting.values())[:PARKED_MAX]
+    for name in [one.name for one in kept]:
+        if container.spec.runs_daemons:
+            _notes.warning("note: the container starts %s, which the cell runs as a daemon", name)
+        else:
+            _notes.warning(
+                "warning: the container runs %s, whose writes are undone; set daemons = true under [container]", name
+            )
+    for name in sorted({*others, *(one.name for one in list(lasting.values())[PARKED_MAX:])}):
+        _notes.warning(
+            "warning: the cell cannot run %s as a daemon; if it writes, switch it off there and describe it as [[daemon]]",
+            name,
+        )
+    return kept
+
+
+def _look(
+    description: Description, container: RunningContainer, tag: int
+) -> Tuple[List[Tuple[Launch, bool]], List[str]]:
+    """Return the launches of the daemons with `Lasting.detaches`, and the names of what cannot be parked."""
+    infos = {one: info for one in container.process_ids() if (info := process_table.inspect(one))}
+    parents = {one: info.parent for one, info in infos.items() if process_table.has_tag(one, tag)}
+    launches = dict(_entries(description, "all"))
+    needed = _serving(parents, launches)
+    serving_origins = {launches[one].process_id for one in needed if one in launches}
+    found: List[Tuple[Launch, bool]] = []
+    others: List[str] = []
+    pending = [one for one in parents if one not in needed and (parents[one] in needed or parents[one] not in parents)]
+    for one in pending:
+        launch, children = launches.get(one), [other for other in parents if parents[other] == one]
+        if launch is None:  # A static program, such as s6-supervise.
+            pending += children
+            others += [] if children or infos[one].name in _IDLE_PROGRAMS else ["the static program " + infos[one].name]
+        elif os.path.basename(launch.command[0]) in _IDLE_PROGRAMS:
+            continue
+        elif launch.process_id == one:
+            found.append((launch, False))
+        elif _is_shell(launch):
+            others.append("a loop in the script " + _name_of(launch))
+        elif launch.process_id not in parents and launch.process_id not in serving_origins:
+            found.append((launch, True))
+    return found, others
+
+
+def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
+    """Return the processes that may work for requests, and their ancestors.
+
+    These listen on a socket, are forks of one that does, or read from a pipe that such a process writes to.
+    """
+    paths = {one: process_table.open_paths(one) for one in parents}
+    sockets = _unix_listeners()
+    servers = {one for owners in listeners(parents).values() for one in owners}
+    managers = {one for one in parents if sockets.intersection(paths[one].values())} - servers
+    origins = {launches[one].process_id for one in servers | managers if one in launches}
+    servers |= {one for one in parents if one in launches and launches[one].process_id in origins} - _above(
+        servers, parents
+    )
+    written = {path for one in servers for link, path in paths[one].items() if _is_end(link, path, os.O_WRONLY)}
+    helpers = {
+        one
+        for one in parents
+        for link, path in paths[one].items()
+        if path in written and _is_end(link, path, os.O_RDONLY)
+    }
+    helpers |= {one for one in parents if parents[one] in servers and _is_paired(paths[one])}
+    needed = servers | managers | helpers
+    return needed | _above(needed, parents)
+
+
+def _above(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
+    found: Set[int] = set()
+    while process_ids := {parents[one] for one in process_ids if parents[one] in parents} - found:
+        found |= process_ids
+    return found
+
+
+def _is_end(link: str, path: str, mode: int) -> bool:
+    """Whether a descriptor is that end of a pipe."""
+    with suppress(OSError):
+        return path.startswith("pipe:") and bool(os.lstat(link).st_mode & 0o200) == (mode == os.O_WRONLY)
+    return False
+
+
+def _is_paired(paths: Dict[str, str]) -> bool:
+    """Node.js gives its children sockets in place of pipes."""
+    return any(link.endswith("/fd/0") and path.startswith("socket:") for link, path in paths.items())
+
+
+def _unix_listeners() -> Set[str]:
+    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines()[1:])
+    return {"socket:[%s]" % row[6] for row in rows if len(row) > 6 and row[3] == "%08X" % _ACCEPTS}
+
+
+def _is_shell(launch: Launch) -> bool:
+    return os.path.basename(launch.command[0]).lstrip("-") in _SHELLS
+
+
+def _name_of(launch: Launch) -> str:
+    """Return the first word that says more than the language. It is never an option's value, which may be a secret."""
+    words = [os.path.splitext(os.path.basename(word))[0] for word in launch.command]
+    for earlier, word, whole in zip(["", *launch.command], words, launch.command):  # noqa: B905 - for Python 3.9
+        is_plain = re.fullmatch(r"[\w./:-]+", whole) and not whole.startswith("-")
+        if (
+            is_plain
+            and (earlier == "-m" or not earlier.startswith("-") or "/" in whole)
+            and not _UNNAMING.fullmatch(word)
+        ):
+            return re.sub(r"[^a-z0-9]+", "-", word.lower()).strip("-")[:40] or "daemon"
+    return re.sub(r"[^a-z0-9]+", "-", words[0].lower()).strip("-")[:40] or "daemon"

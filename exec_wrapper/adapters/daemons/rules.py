@@ -1,0 +1,150 @@
+"""Decides when a daemon starts, continues and stops. No I/O.
+
+The replicated record `daemon.NAME` describes its present *life*, the time from a start to the end of its processes.
+"""
+
+from enum import Enum, auto
+from typing import Mapping, NamedTuple, Optional
+
+from exec_wrapper.protocol import outside_messages as m
+
+SECOND_US = 1_000_000
+HEALTHY_US = 60 * SECOND_US
+"""A life that has lasted this long clears the count of failures."""
+PAUSE_US_MAX = 60 * SECOND_US
+FAILURES_ALARMING = 3
+PLANNED_PAUSE_US = 3 * SECOND_US
+"""After a planned stop, the cell has this long to replace a domain."""
+WALK_US_MAX = 10 * SECOND_US
+CATCH_UP_US_MAX = 120 * SECOND_US
+"""How far back the clock of a new cron begins, at most."""
+WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
+POINTS_FIRST, POINTS_MAX = 256, 4096
+_QUICK_US, _SLOW_US = SECOND_US // 2, 2 * SECOND_US
+
+
+class Life(NamedTuple):
+    """What all replicas know about a daemon."""
+
+    number: int = 0
+    """Grows at each start and at each end, so that a message about an earlier life does nothing."""
+    history: str = ""
+    """Names the last run that had an update. It is empty while the daemon is not running."""
+    started_us: int = 0
+    reached_us: int = 0
+    """The daemon's time at the end of that run."""
+    is_stopping: bool = False
+    not_before_us: int = 0
+    failures: int = 0
+    failure: str = ""
+    """Why the last life has ended, unless that was planned or it has exited with status 0."""
+
+    @property
+    def token(self) -> str:
+        """That of its next step."""
+        return "%s.%d" % (m.RUN if self.history else m.START, self.number)
+
+
+class Step(Enum):
+    """What a replica does with a `work` message for a daemon."""
+
+    NOTHING = auto()
+    """The message is about another life, or has come too early."""
+    FAIL = auto()
+    START = auto()
+    CONTINUE = auto()
+    LOST = auto()
+    """The replica does not have the daemon that has made the present state."""
+
+
+def key_of(name: str) -> str:
+    """Return the key of a daemon's record."""
+    return "daemon." + name
+
+
+def read_life(records: Mapping[str, bytes], name: str) -> Life:
+    """Return a daemon's record."""
+    return m.unpack(Life, records[key_of(name)]) if key_of(name) in records else Life()
+
+
+def is_due(life: Life, now_us: int) -> bool:
+    """Return whether it has a step. An operator may have set the time back."""
+    return bool(life.history) or not now_us < life.not_before_us <= now_us + PAUSE_US_MAX
+
+
+def choose_step(life: Life, token: str, failure: str, now_us: int, own_history: Optional[str]) -> Step:
+    """`own_history` is that of the replica's own daemon, if it has one (Z2)."""
+    kind, _, number = token.partition(".")
+    if number != str(life.number) or (kind == m.START) == bool(life.history):
+        return Step.NOTHING
+    if failure:
+        return Step.FAIL
+    if not life.history:
+        return Step.START if is_due(life, now_us) else Step.NOTHING
+    return Step.CONTINUE if own_history == life.history else Step.LOST
+
+
+def begun(life: Life, now_us: int) -> Life:
+    """Return the record of a new life. Its first run gives it a history."""
+    return life._replace(number=life.number + 1, started_us=now_us, is_stopping=False)
+
+
+def recovered(life: Life, now_us: int) -> Life:
+    """Return the record without its failures, if the life has lasted long enough."""
+    is_healthy = life.history and now_us >= life.started_us + HEALTHY_US
+    return life._replace(failures=0, failure="") if is_healthy else life
+
+
+def ended(life: Life, now_us: int, failure: str) -> Life:
+    """Return the record after a failure, or with an empty `failure` after an exit (Z7)."""
+    life = recovered(life, now_us)
+    if life.is_stopping and not failure:
+        pause_us = PLANNED_PAUSE_US
+    else:
+        pause_us = min((SECOND_US << min(life.failures, 16)) // 2, PAUSE_US_MAX) if life.failures else 0
+        life = life._replace(failures=life.failures + 1, failure=failure)
+    return life._replace(number=life.number + 1, history="", is_stopping=False, not_before_us=now_us + pause_us)
+
+
+def before_restart(life: Life, now_us: int) -> Life:
+    """Return the record when a domain is about to be replaced (Z5)."""
+    if life.history:
+        return life._replace(is_stopping=True)
+    return life._replace(not_before_us=max(life.not_before_us, now_us + PLANNED_PAUSE_US))
+
+
+def alarm_of(name: str, life: Life) -> str:
+    """Return the text of the condition `daemon_failing`, or an empty string."""
+    is_alarming = life.failure and life.failures >= FAILURES_ALARMING
+    return "daemon %s: %s" % (name, life.failure) if is_alarming else ""
+
+
+def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
+    """Return where the clock of a new life begins. cron only notes the time at its start, and then catches up (Z9)."""
+    return min(max(life.reached_us, now_us - CATCH_UP_US_MAX), now_us) if is_cron and life.reached_us else now_us
+
+
+def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:
+    """Return whether a daemon's timers fire at their exact times. Otherwise its clock leaps, and they are late (Z3)."""
+    return not has_state_changed and now_us - own_us <= WALK_US_MAX
+
+
+def first_budget(life: Life) -> int:
+    """Return the points of a life's first run. A run that has timed out must be shorter the next time (Z4)."""
+    return max(POINTS_FIRST >> 2 * min(life.failures, 8), 1)
+
+
+def next_budget(budget: int, cut_us: Optional[int], now_us: int) -> int:
+    """`cut_us` is the agreed time of the last run, if that was cut. The next follows at once, so it shows its length."""
+    if cut_us is None:
+        return min(budget, POINTS_FIRST)
+    if now_us - cut_us < _QUICK_US:
+        return min(4 * budget, POINTS_MAX)
+    return max(budget // 2, 1) if now_us - cut_us > _SLOW_US else budget
+
+
+def wait_ms(due_us: int, is_active: bool) -> int:
+    """Return the pause before the next run, given how far the next deadline is. Short ones are met in one walk."""
+    if due_us < WAIT_MS_MIN * 1000:
+        return WAIT_MS_MIN if is_active else WAIT_MS_MAX
+    return min(-(-due_us // 1000), WAIT_MS_MAX)

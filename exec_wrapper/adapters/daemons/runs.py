@@ -1,0 +1,275 @@
+"""Executes the gateway's `work` messages for daemons, and the answers to their calls."""
+
+import json
+import logging
+import os
+import signal
+import subprocess
+import time
+from collections import deque
+from typing import Deque, Dict, List, NamedTuple, Optional, Tuple
+
+from exec_wrapper.adapters.container.server import Launch
+from exec_wrapper.adapters.daemons import parking, rules
+from exec_wrapper.adapters.daemons.kept import Ending, KeptDaemon
+from exec_wrapper.adapters.daemons.rules import Life, Step
+from exec_wrapper.adapters.errors import JobFailed, RequestFailed, RequestTimeout, StartFailed
+from exec_wrapper.adapters.http.disk_guard import DiskGuard
+from exec_wrapper.adapters.http.upkeep import Upkeep
+from exec_wrapper.adapters.outside.execution import Execution, Job
+from exec_wrapper.adapters.outside.keeper import Keeper
+from exec_wrapper.adapters.outside.ledger import Verdict
+from exec_wrapper.adapters.outside.records import new_id
+from exec_wrapper.adapters.supervisor import Supervisor
+from exec_wrapper.protocol import http_messages as http
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import Process
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, DAEMON_LOST, Notice
+from exec_wrapper.service_adapter import RequestContext
+from exec_wrapper.stores.files.selection import selections
+
+_logger = logging.getLogger(__name__)
+
+_CHANGES_MAX = 256
+"""More than a rewind ever undoes."""
+_LAUNCH_PAUSE_S = 0.05
+_LOST_TEXT = DAEMON_LOST.rpartition(b"\n")[2].decode()
+_VOID_TEXT = "the outcome was void"
+
+
+class _Known(NamedTuple):
+    number: int
+    spec: Process
+    parked: Optional[int]
+    """Its index in `Container.lasting`, if the container starts it."""
+
+
+class Daemons:
+    """The daemons of one replica. It is an `Upkeep.Memory`."""
+
+    def __init__(self, upkeep: Upkeep, keeper: Keeper) -> None:
+        """Park those that the container starts. Call this before the application starts."""
+        self._upkeep, self._keeper, self._service = upkeep, keeper, upkeep.service
+        description, container = upkeep.description, upkeep.description.container
+        lasting = container.lasting if container and container.runs_daemons else []
+        specs: List[Tuple[Process, Optional[int]]] = [(one, None) for one in description.daemons]
+        for index, one in enumerate(lasting):
+            assert container is not None
+            parking.make_entry_file(description, index)
+            specs.append((Process(one.name, [], root=container.root), index))
+        self._service.shim.park([(one.digest, one.detaches) for one in lasting])
+        self._known = {spec.name: _Known(number, spec, index) for number, (spec, index) in enumerate(specs, 1)}
+        self._kept: Dict[str, KeptDaemon] = {}
+        self._own_leftovers: Dict[str, List[str]] = {}
+        self._changes: Deque[int] = deque(maxlen=_CHANGES_MAX)
+        """The sequence numbers of the last updates."""
+        self._may_have_lost_files: List[str] = []
+        self._alarm, self._alarm_version = "", -1
+
+    def __bool__(self) -> bool:
+        """Whether the service has any."""
+        return bool(self._known)
+
+    # ── what happens to the state ──
+
+    def note_update(self, sequence: int) -> None:
+        """A request has changed the state."""
+        self._changes.append(sequence)
+
+    def forget_from(self, sequence: int) -> None:
+        """The requests from this one on are undone. A daemon that has run since then may remember their changes (Z2)."""
+        while self._changes and self._changes[-1] >= sequence:
+            self._changes.pop()
+        for name in [name for name, one in self._kept.items() if one.sequence >= sequence]:
+            self._kill(name)
+        self._may_have_lost_files = list(self._kept)
+
+    def _kill(self, name: str) -> None:
+        if (daemon := self._kept.pop(name, None)) is not None:
+            daemon.kill()
+        for inner in self._own_leftovers.pop(name, ()):
+            assert self._service.container is not None
+            self._service.container.tree.remove(inner)
+
+    def _own_history(self, name: str) -> Optional[str]:
+        """An undo or an update may have replaced a file that the daemon has open."""
+        if name in self._may_have_lost_files:
+            self._may_have_lost_files.remove(name)
+            paths = self._kept[name].open_paths() if name in self._kept else []
+            gone = [path.removesuffix(" (deleted)") for path in paths if path.endswith(" (deleted)")]
+            if any(store.holds(path) for store in selections(self._upkeep.description) for path in gone):
+                self._kill(name)
+        return self._kept[name].history if name in self._kept else None
+
+    # ── the records ──
+
+    def _life(self, name: str) -> Life:
+        return rules.read_life(self._keeper.store, name)
+
+    def waiting(self, timestamp_us: int) -> Dict[str, str]:
+        """Return the token of the next step of each daemon that has one."""
+        lives = ((name, self._life(name)) for name in self._known)
+        return {m.DAEMON + name: life.token for name, life in lives if rules.is_due(life, timestamp_us)}
+
+    def prepare_restart(self, timestamp_us: int) -> Verdict:
+        """Have all daemons stop gracefully in their next runs. The status is 202 until they have."""
+        lives = {name: rules.before_restart(self._life(name), timestamp_us) for name in self._known}
+        status = (202, b"Accepted") if any(life.history for life in lives.values()) else (200, b"OK")
+        changed = {rules.key_of(name): m.pack(life) for name, life in lives.items() if life != self._life(name)}
+        return Verdict(http.HttpReply(*status, [], []), dict(changed))
+
+    def take_notices(self, repeats: bool = False) -> List[Notice]:
+        """Return the condition about failing daemons, if it has changed."""
+        if self._alarm_version == self._keeper.store.version and not repeats:
+            return []
+        texts = filter(None, (rules.alarm_of(name, self._life(name)) for name in self._known))
+        earlier, self._alarm, self._alarm_version = self._alarm, "; ".join(texts), self._keeper.store.version
+        return [Notice(DAEMON_FAILING, self._alarm)] if self._alarm != ("" if repeats else earlier) else []
+
+    # ── steps ──
+
+    def plan(self, execution: Execution) -> Tuple[Step, Optional[Verdict]]:
+        """Return the step for a message, and its verdict unless it needs `run` or the daemon is lost."""
+        job, now_us = execution.request.job, execution.ordered.timestamp_us
+        assert job is not None
+        name, ledger = job.worker.removeprefix(m.DAEMON), self._keeper.ledger
+        if name not in self._known:
+            return Step.NOTHING, ledger.fail(
+                execution, http.error_reply(404, "unknown-worker", "There is no such daemon.")
+            )
+        life = self._life(name)
+        step = rules.choose_step(life, job.token, job.failure, now_us, self._own_history(name))
+        if step not in (Step.NOTHING, Step.FAIL):
+            return step, None
+        writes = {}
+        if step is Step.FAIL:
+            self._kill(name)
+            life = self._ended(name, life, now_us, job.failure)
+            writes[rules.key_of(name)] = m.pack(life)
+        verdict = ledger.end_run(execution, _reply(life.token if rules.is_due(life, now_us) else "", 0), None, "")
+        return step, verdict._replace(writes={**verdict.writes, **writes})
+
+    def _ended(self, name: str, life: Life, now_us: int, failure: str) -> Life:
+        """A difference between replicas is reported by their managers."""
+        failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
+        if failure:
+            _logger.warning("daemon %s is restarted: %s", name, failure)
+        if failure and failure != _LOST_TEXT and "replicas differ" not in failure:
+            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, "daemon %s is restarted: %s" % (name, failure)))
+        return rules.ended(life, now_us, failure)
+
+    def run(self, execution: Execution, step: Step) -> Verdict:
+        """Start or continue a daemon. The stores then have its changes, which `state.peek` has already read.
+
+        Raises:
+            RequestFailed: the daemon was killed, and the caller must undo its changes.
+            UnsupportedChange: likewise.
+        """
+        job, context = execution.request.job, execution.ordered
+        assert job is not None
+        name, now_us = job.worker.removeprefix(m.DAEMON), context.timestamp_us
+        before = life = self._life(name)
+        if step is Step.START:
+            life = rules.begun(life, now_us)
+        life = rules.recovered(life, now_us)._replace(is_stopping=life.is_stopping or job.token.startswith(m.STOP))
+        try:
+            daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
+            has_changed = bool(self._changes) and self._changes[-1] > daemon.sequence
+            ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
+            has_written = bool(self._upkeep.state.peek() or execution.deferred or daemon.calls or execution.resume)
+        except BaseException:
+            self._kill(name)
+            raise
+        if has_written or life != before or ending.has_exited:
+            life = life._replace(history=new_id(context, 0), reached_us=daemon.time_us)
+        daemon.history, daemon.sequence, daemon.cut_us = (
+            life.history,
+            context.sequence,
+            now_us if ending.is_cut else None,
+        )
+        call = next(((one.call, one.rule) for one in daemon.calls), None)
+        if ending.has_exited:
+            self._kill(name)
+            status, call = 0 if life.is_stopping else daemon.exit_status, None
+            life = self._ended(name, life, now_us, "it has exited with status %d" % status if status else "")
+        pause_ms = 0 if ending.is_cut else rules.wait_ms(ending.due_us, has_changed or has_written)
+        reply = _reply(life.token if life.history else "", pause_ms)
+        verdict = self._keeper.ledger.end_run(execution, reply, call, life.token)
+        return (
+            verdict if life == before else verdict._replace(writes={**verdict.writes, rules.key_of(name): m.pack(life)})
+        )
+
+    def _run(self, daemon: KeptDaemon, execution: Execution, stops: bool, has_changed: bool) -> Ending:
+        upkeep, context, description = self._upkeep, execution.ordered, self._upkeep.description
+        exits, disk = upkeep.exits, DiskGuard(description)
+        deadline_s = time.monotonic() + description.request_timeout_ms / 1000
+        await_server = self._service.await_served(deadline_s)
+
+        def check() -> None:
+            disk.check()
+            if time.monotonic() > deadline_s:
+                raise RequestTimeout("the daemon has not become idle in time")
+
+        def serve() -> None:
+            await_server(check)
+
+        daemon.follow_clock(context.timestamp_us)
+        daemon.budget = rules.next_budget(daemon.budget, daemon.cut_us, context.timestamp_us)
+        answer = execution.take_answer() or m.NO_ANSWER  # Without one, the call has expired or was abandoned.
+        walks = not daemon.calls and rules.may_walk(daemon.time_us, context.timestamp_us, has_changed)
+        with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request():
+            with self._service.shim.request(daemon.time_us, context.seed):
+                if daemon.calls:
+                    exits.answer(daemon.calls.pop(0), answer)
+                while True:
+                    ending = daemon.run(context.timestamp_us, walks, stops, check, serve)
+                    if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
+                        break
+                    call = daemon.calls.pop(0)
+                    exits.answer(call, exits.refuse_call(call.call, "the call is too large to be stored"))
+        if not self._service.are_databases_running():
+            raise RequestFailed("a database has exited")
+        return ending
+
+    def _start(self, name: str, life: Life, context: RequestContext) -> KeptDaemon:
+        self._kill(name)
+        (number, spec, index), launcher = self._known[name], self._service.launcher
+        launch = None if index is None else self._await_launch(index)
+        container = self._service.container
+        if container:
+            leftovers = container.spec.leftovers
+            self._own_leftovers[name] = [one for one in leftovers if not os.path.lexists(container.tree.resolve(one))]
+
+        def spawn(tag: int, supervisor: Supervisor) -> "subprocess.Popen[bytes]":
+            if launch is not None:
+                return launcher.repeat(spec, launch, tag, supervisor)
+            return launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
+
+        time_us = rules.first_time_us(life, context.timestamp_us, parking.is_cron((launch or spec).command))
+        stop_signal = signal.Signals[spec.stop_signal]
+        try:
+            self._kept[name] = KeptDaemon(self._upkeep, number, spawn, stop_signal, time_us, rules.first_budget(life))
+        except StartFailed as error:
+            raise JobFailed(str(error)) from error
+        return self._kept[name]
+
+    def _await_launch(self, index: int) -> Launch:
+        """The container may start its daemons a while after its server."""
+        description = self._upkeep.description
+        deadline_s = time.monotonic() + description.request_timeout_ms / 2000
+        while (launch := parking.parked_launch(description, index)) is None:
+            if time.monotonic() > deadline_s:
+                raise JobFailed("the container has not started it as it did during the build")
+            with self._service.paced():
+                time.sleep(_LAUNCH_PAUSE_S)
+        return launch
+
+
+def is_for_daemon(job: Optional[Job]) -> bool:
+    """Return whether a `work` message, or the answer to a call, is for a daemon."""
+    return job is not None and job.worker.startswith(m.DAEMON)
+
+
+def _reply(token: str, wait_ms: int) -> http.HttpReply:
+    body = json.dumps({"next": token, "wait_ms": wait_ms})
+    return http.HttpReply(200, b"OK", [b"Content-Type: application/json"], [body.encode()])
