@@ -8,8 +8,15 @@ static bool is_stray(void) {
     return is_application() && (!open_generation() || (self.is_timer && !has_accepted()));
 }
 
+/* A copy, because the C library's name points into the arguments, which many servers overwrite with a title. */
+static char program_name[sizeof page->stray_program];
+
+__attribute__((constructor)) static void copy_program_name(void) {
+    snprintf(program_name, sizeof program_name, "%s", program_invocation_short_name);
+}
+
 static void report_stray(void) {
-    snprintf(page->stray_program, sizeof page->stray_program, "%s", program_invocation_short_name);
+    memcpy(page->stray_program, program_name, sizeof program_name);
     __atomic_store_n(&page->stray_pid, REAL(getpid)(), __ATOMIC_SEQ_CST);
 }
 

@@ -183,3 +183,10 @@ def test_a_master_that_reads_its_signals_from_a_socket_pair_does_not_join_the_re
         assert child.stdout.readline() == b"\n"
         with shim.request(NOW_S * 1_000_000, SEED):
             assert int(child.communicate(b"\n")[0]) == child.pid
+
+
+def test_a_stray_writer_is_named_although_it_has_overwritten_its_arguments(shim: Shim, tmp_path: Path) -> None:
+    code = "name = ctypes.c_char_p.in_dll(c, 'program_invocation_name')\n"
+    code += "ctypes.memset(name, 0, len(name.value)); os.mkdir('new')"
+    subprocess.run([sys.executable, "-Sc", PRELUDE + code], env=shim.preloaded({}), cwd=tmp_path, check=True)
+    assert str(shim.take_stray_writer()).startswith(f"{Path(sys.executable).name} (pid ")
