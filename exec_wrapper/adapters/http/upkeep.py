@@ -88,6 +88,7 @@ class Upkeep:
         self.lanes = Lanes(description, self.service, self.state.stores.values(), self.lane_count)
         self.exits = ServiceExits(description, self.service.shim, self.lanes.refuse)
         self.service.exits = self.exits
+        self.service.shim.set_file_times = self._set_file_times
         self._send_notice: Callable[[Notice], bool] = lambda _notice: False
         self.unreplicated = UnreplicatedFiles(description, self.service.container, self._notify_now)
 
@@ -111,6 +112,11 @@ class Upkeep:
     def _notify_now(self, notice: Notice) -> None:
         if not self._send_notice(notice):
             self.notices.append(notice)
+
+    def _set_file_times(self, times_s: Dict[Tuple[int, int, int], int]) -> None:
+        for store in self.state.stores.values():
+            if isinstance(store, FileStore):
+                store.set_times(times_s)
 
     def begin_request(self, context: RequestContext) -> None:
         """Let each database store restore the canonical order of its rows."""

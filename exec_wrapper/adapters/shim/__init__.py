@@ -27,7 +27,7 @@ STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
 """In an image with a container: a `sendmail` that needs nothing from the container."""
 _JAVA_OPTIONS = _HOOKS / "java.options"
 """The builder adds this file, and the agent that it loads, to an image with a JVM."""
-_PAGE_BYTES = 12288
+_PAGE_BYTES = 49152
 _IDS_MAX = 64
 _MONOTONIC_EPOCH_NS = 10**18
 """As in preload/clocks.c."""
@@ -51,6 +51,10 @@ _SEGMENT = struct.Struct("<I4xQ16xQ")
 
 class _Sleep(ctypes.Structure):
     _fields_ = (("thread", c_int64), ("due_ns", c_int64))
+
+
+class _ForeignFile(ctypes.Structure):
+    _fields_ = (("device", c_uint64), ("inode", c_uint64), ("user", c_uint64), ("time_s", c_int64))
 
 
 class _Ids(ctypes.Structure):
@@ -151,6 +155,8 @@ class _Page(ctypes.Structure):
         ("unknown_host", c_char * 272),
         ("database_ports", c_uint16 * 2),
         ("database_threads", c_uint32 * 128),
+        ("foreign_count", c_uint32),
+        ("foreign_files", _ForeignFile * 1024),
         ("sql", SqlFields),
     )
 
@@ -231,6 +237,8 @@ class Shim:
         """That of lane 0, unless this is it."""
         self.fixes_addresses = False
         """Whether `preloaded` asks for `Description.fixed_addresses`."""
+        self.set_file_times: Callable[[Dict[Tuple[int, int, int], int]], None] = lambda _times: None
+        """Called after a request that could not give some files the agreed time; see `FileStore.set_times`."""
         self._path = _page_path(run_directory, lane)
         run_directory.mkdir(parents=True, exist_ok=True)
         self._path.unlink(missing_ok=True)
@@ -275,10 +283,14 @@ class Shim:
             yield
         finally:
             self._page.generation = 0
+            if self._page.foreign_count and self.access == READ_WRITE:
+                files = self._page.foreign_files[: self._page.foreign_count]
+                # Two threads may have listed a file at once. The shim then keeps the first entry up to date.
+                self.set_file_times({(one.device, one.inode, one.user): one.time_s for one in reversed(files)})
 
     def begin(self, timestamp_us: int, seed: bytes) -> None:
         """Publish a request's time and seed until the next request."""
-        self._memory[_PER_REQUEST] = _ZEROS
+        self._memory[_PER_REQUEST], self._page.foreign_count = _ZEROS, 0
         self._page.pid_offset = int.from_bytes(self._publish(timestamp_us, seed)[:3], "big")
         if self._page.monotonic_offset_ns:
             self.set_monotonic_clock(timestamp_us)

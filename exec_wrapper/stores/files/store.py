@@ -7,7 +7,7 @@ write through a memory mapping is seen only when the file is closed, and a chang
 import logging
 import os
 import shutil
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, NoReturn, Optional, Sequence, Set, Tuple
 from urllib.parse import quote
@@ -141,6 +141,16 @@ class FileStore:
         with self._reporting():
             difference = self._compare(doubts)
             return self._accept(difference) if difference.entries else _NO_CHANGE
+
+    def set_times(self, times_s: Mapping[Tuple[int, int, int], int]) -> None:
+        """Set the modification times of files that have changed since the last capture, by device, inode and owner."""
+        self._doubts = self._take_doubts()
+        with self._reporting():
+            for path in map(self._tree.absolute, self._read_entries(self._doubts)[0]):
+                with suppress(FileNotFoundError):
+                    status = os.lstat(path)
+                    if (time_s := times_s.get((status.st_dev, status.st_ino, status.st_uid))) is not None:
+                        os.utime(path, (time_s, time_s), follow_symlinks=False)
 
     def revert(self) -> None:
         """Undo what has changed since the last capture. Unlike `capture` and `apply`, this needs no free space."""

@@ -12,6 +12,7 @@
 #define STREAM_SLOTS 1000
 #define SETTING_COUNT 3
 #define TIMEOUT_COUNT 5
+#define FOREIGN_FILES_MAX 1024
 #define REDIS_PORT 6379
 
 /* A program may find a function in the shim that its own C library lacks. */
@@ -90,6 +91,8 @@ struct shared_page {
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */
     uint16_t database_ports[2];              /* see database_port.c; 0 if unused */
     uint32_t database_threads[DATABASE_THREAD_SLOTS]; /* see `note_served_lane`; only in the page of lane 0 */
+    uint32_t foreign_count;                           /* see `note_foreign_file` */
+    struct foreign_file { uint64_t device, inode, user; int64_t time_s; } foreign_files[FOREIGN_FILES_MAX];
 
     /* See sql.c. Only the page of lane 0 has the first two. */
     _Alignas(int64_t) uint32_t next_oid;

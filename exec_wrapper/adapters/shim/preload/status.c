@@ -57,11 +57,32 @@ static uint64_t find_identity(const struct stat *status, int directory, const ch
     return identity;
 }
 
+static struct foreign_file *find_foreign_file(const struct stat *real) {
+    for (uint32_t at = 0; at < page->foreign_count && at < FOREIGN_FILES_MAX; at++) {
+        struct foreign_file *file = &page->foreign_files[at];
+        if (file->inode == real->st_ino && file->device == real->st_dev && file->user == real->st_uid) return file;
+    }
+    return NULL;
+}
+
+/* Only its owner can give a file the agreed time. So the page lists the files of other users that the request has
+ * changed: `stat` shows the time from there, and the adapter sets it at the end of the request. */
+static void note_foreign_file(int directory, const char *path, int flags) {
+    struct stat real;
+    if (REAL(syscall)(SYS_newfstatat, directory, path, &real, flags) || !S_ISREG(real.st_mode)) return;
+    struct foreign_file noted = {real.st_dev, real.st_ino, real.st_uid, agreed_wall_ns() / SECOND_NS};
+    struct foreign_file *known = find_foreign_file(&real);
+    uint32_t at = known ? known - page->foreign_files : count(&page->foreign_count);
+    if (at < FOREIGN_FILES_MAX) page->foreign_files[at] = noted;
+}
+
 static void make_canonical(struct stat *status, int directory, const char *path, int flags) {
     bool is_directory = S_ISDIR(status->st_mode), is_file = S_ISREG(status->st_mode);
     if (in_request()) {
         /* The time of a directory or a link is not replicated. "Now" makes a cache of its content expire. */
         if (!is_file && !is_fixed(status)) status->st_mtime = agreed_wall_ns() / SECOND_NS;
+        struct foreign_file *foreign = is_file ? find_foreign_file(status) : NULL;
+        if (foreign) status->st_mtime = foreign->time_s;
         status->st_atim = status->st_ctim = status->st_mtim = (struct timespec){status->st_mtime, 0};
     }
     if (!is_file && !is_directory && !S_ISLNK(status->st_mode)) return;

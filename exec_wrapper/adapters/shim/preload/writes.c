@@ -1,5 +1,5 @@
 /* Writes to files. A file gets the agreed time after every write, which needs no table of descriptors that `dup` or
- * `exec` could defeat. A write through a memory mapping, or to another user's file, keeps the real time.
+ * `exec` could defeat. A write through a memory mapping keeps the real time.
  */
 
 /* Whole seconds: the disk of a virtual machine stores no more. */
@@ -12,7 +12,7 @@ static void stamp(int fd) {
     note_write(fd);
     if (!in_application()) return;
     int saved = errno;
-    REAL(futimens)(fd, AGREED_TIMES);
+    if (REAL(futimens)(fd, AGREED_TIMES) && errno == EPERM) note_foreign_file(fd, "", AT_EMPTY_PATH);
     errno = saved;
 }
 
@@ -40,7 +40,8 @@ ALIAS(fallocate64, fallocate) ALIAS(posix_fallocate64, posix_fallocate) ALIAS(pw
 
 int truncate(const char *path, off_t size) {
     int result = checked(REAL(truncate)(path, size));
-    if (!result && in_application()) REAL(utimensat)(AT_FDCWD, path, AGREED_TIMES, 0);
+    if (!result && in_application() && REAL(utimensat)(AT_FDCWD, path, AGREED_TIMES, 0) && errno == EPERM)
+        note_foreign_file(AT_FDCWD, path, 0);
     return result;
 }
 ALIAS(truncate64, truncate)
@@ -123,12 +124,18 @@ static const struct timespec *with_agreed_now(const struct timespec *times, stru
 int utimensat(int directory, const char *path, const struct timespec times[2], int flags) {
     struct timespec agreed[2];
     int result = REAL(utimensat)(directory, path, with_agreed_now(times, agreed), flags);
-    return result && errno == EPERM ? REAL(utimensat)(directory, path, times, flags) : checked(result);
+    if (!result || errno != EPERM) return checked(result);
+    result = REAL(utimensat)(directory, path, times, flags);
+    if (!result && in_application()) note_foreign_file(directory, path, flags);
+    return result;
 }
 int futimens(int fd, const struct timespec times[2]) {
     struct timespec agreed[2];
     int result = REAL(futimens)(fd, with_agreed_now(times, agreed));
-    return result && errno == EPERM ? REAL(futimens)(fd, times) : checked(result);
+    if (!result || errno != EPERM) return checked(result);
+    result = REAL(futimens)(fd, times);
+    if (!result && in_application()) note_foreign_file(fd, "", AT_EMPTY_PATH);
+    return result;
 }
 int utime(const char *path, const struct utimbuf *times) {
     return times ? checked(REAL(utime)(path, times)) : utimensat(AT_FDCWD, path, NULL, 0);
