@@ -46,6 +46,7 @@ _WORKER_COUNT: Final = re.compile(
     r"(\b(?:gunicorn|uvicorn|hypercorn|granian|uwsgi|fastapi)\b(?:\\\n|[^;&|\n])*?"
     r"[ \0](?:-w|--workers|--processes)[ =\0]?)[0-9]+\b"
 )
+_UWSGI_LIMIT: Final = re.compile(r"(?:--|uwsgi-)(harakiri|max-requests|max-worker-lifetime|reload-on-(?:as|rss))\b")
 _WORKER_VARIABLES: Final = ("WEB_CONCURRENCY", "GUNICORN_WORKERS", "UVICORN_WORKERS", "UWSGI_PROCESSES")
 _ONE_WORKER: Final = "now starts one worker process, because a replica executes writes one at a time"
 
@@ -199,6 +200,10 @@ def _convert_command(draft: Draft) -> None:
         limits = option_values(command, "-t", "--timeout") if command[:1] == ["gunicorn"] else []
         if limits and re.fullmatch("[0-9]{2,9}", limits[-1]) and int(limits[-1]) > 30:
             draft.description["request_timeout_s"] = min(int(limits[-1]), 3600)
+    settings = " ".join([*given, *service["environment"]]).lower().replace("_", "-")
+    if "uwsgi" in settings and (limits := sorted(set(_UWSGI_LIMIT.findall(settings)))):
+        reason = "the cell switches uWSGI's limits off, because a worker that ends counts as a crash"
+        draft.notes.add("dropped", name, ", ".join(limits), reason)
     if re.search(r"--reload\b|\b(runserver|nodemon|run dev)\b", " ".join(given)):
         draft.notes.add("check", name, "command", "starts a development server; prefer the command for production")
 

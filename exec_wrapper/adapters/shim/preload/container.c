@@ -84,6 +84,22 @@ static void reduce_workers(char *command, char *end) {
     }
 }
 
+/* These end a worker, which counts as a crash. `harakiri` even compares a request's agreed time with the real clock. */
+static const char *const uwsgi_limits[] = {
+    "harakiri", "mule-harakiri", "spooler-harakiri", "max-requests", "max-worker-lifetime", "idle",
+    "reload-on-as", "reload-on-rss", "evil-reload-on-as", "evil-reload-on-rss",
+};
+
+/* uWSGI takes options from arguments, variables and files in several formats. It has read all of them when it binds a
+ * socket, and has not forked yet. It exports these two functions for its plug-ins. */
+static void lift_uwsgi_limits(void) {
+    char *(*given)(const char *) = EXPORTED("uwsgi_get_exported_opt");
+    int (*set)(const char *, const char *) = given ? EXPORTED("uwsgi_manage_opt") : NULL;
+    if (!set) dlerror(); /* The program must not find our error. */
+    for (size_t index = 0; set && index < sizeof uwsgi_limits / sizeof *uwsgi_limits; index++)
+        if (given(uwsgi_limits[index])) set(uwsgi_limits[index], "0");
+}
+
 /* ---- The server's port, and how the server was started. An additional lane repeats that, on another port. ---- */
 
 /* Servers overwrite their arguments and environment with a title, so this copies them at the start. */
@@ -128,6 +144,7 @@ static bool narrow_to_loopback(union internet_address *own) {
 
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) __asm__("bind");
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) {
+    if (container.kept_count) lift_uwsgi_limits();
     if (!container.kept_count || !address || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
         return REAL(syscall)(SYS_bind, fd, address, size);
     union internet_address own = {0};

@@ -382,3 +382,8 @@ def test_a_secret_with_several_lines_is_passed_whole_or_its_change_is_reported(v
     name = description["secret_environment"]["JWT_KEY"]
     assert ensure_secrets(Path("sites/shop/secrets"), [], [name])[name] == passed.encode()
     assert ("line ends change" in output) == (value != passed)
+
+
+def test_the_limits_of_uwsgi_are_reported_as_dropped() -> None:
+    _, output = convert(web(command="uwsgi --harakiri 10 shop.ini", environment=["UWSGI_MAX_REQUESTS=5"]))
+    assert "web: harakiri, max-requests: the cell switches" in output.partition("Dropped:")[2]
