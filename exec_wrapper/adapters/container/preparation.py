@@ -24,6 +24,16 @@ _notes = logging.getLogger(NOTES_LOGGER)
 
 _SCHEDULERS = ("cron", "crond", "anacron", "fcron", "supercronic", "go-crond", "yacron")
 _SENDMAIL_PATHS = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
+_SHIM_LIBRARIES = ("libdl.so.2", "libpthread.so.0")
+"""The shim for glibc is linked against these; see `shim.portable`."""
+_LIBRARY_DIRECTORIES = (
+    "/lib/x86_64-linux-gnu",
+    "/usr/lib/x86_64-linux-gnu",
+    "/lib64",
+    "/usr/lib64",
+    "/lib",
+    "/usr/lib",
+)
 _PID_BYTES_MAX = 16
 _FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
 _FPM_SETTINGS = {b"pm": b"static", b"pm.max_children": b"1", b"pm.max_requests": b"0"}
@@ -86,6 +96,7 @@ def prepare_tree(description: Description) -> Description:
     sendmail = Path(description.shim_path).with_name("spare-sendmail")
     for inner in _SENDMAIL_PATHS if sendmail.exists() else ():
         tree.write(inner, sendmail.read_bytes(), 0o755)
+    _supply_libraries(tree)
     stores = [prepare_volume(container, spec) for spec in description.stores]
     paths = [spec.options["path"] for spec in stores if spec.kind == "files"]
     for index, path in enumerate(paths):
@@ -103,6 +114,19 @@ def prepare_tree(description: Description) -> Description:
     scratch = [tree.resolve(one) for one in description.scratch_directories if not tree.contains(one)]
     processes = [_with_real_socket(tree, one) for one in description.processes]
     return replace(description, stores=stores, processes=processes, scratch_directories=scratch)
+
+
+def _supply_libraries(tree: Tree) -> None:
+    """Since glibc 2.34, libc has the functions of these libraries, so a slim image may lack them."""
+
+    def directories_with(name: str) -> List[str]:
+        return [one for one in _LIBRARY_DIRECTORIES if os.path.isfile(tree.resolve("%s/%s" % (one, name)))]
+
+    for directory in directories_with("libc.so.6")[:1]:
+        for name in (one for one in _SHIM_LIBRARIES if not directories_with(one)):
+            link = Path(tree.resolve(directory), name)
+            link.unlink(missing_ok=True)
+            link.symlink_to("libc.so.6")
 
 
 def _with_real_socket(tree: Tree, process: Process) -> Process:
