@@ -77,7 +77,10 @@ GATEWAY_PREFIX = b"POST /.spare/outside HTTP/1.1\r\n"
 GATEWAY_PREFIX_BYTES = len(GATEWAY_PREFIX)
 CONTINUATION_PREFIX = GATEWAY_PREFIX + b"X-Spare-Continues: 1\r\n"
 """Begins a gateway's message whose result depends on a daemon's memory, which a correct domain may lack."""
-DAEMON_LOST = b"HTTP/1.1 409 Conflict\r\nX-Spare-Error: daemon-lost\r\nContent-Length: 33\r\n\r\na replica has not kept its memory"
+DAEMON_LOST = (
+    b"HTTP/1.1 409 Conflict\r\nX-Spare-Error: daemon-lost\r\nContent-Length: 33\r\n\r\n"
+    b"a replica has not kept its memory"
+)
 """The reply of such a domain. It has no update."""
 new_tuple = tuple.__new__
 """`new_tuple(Class, fields)` builds a `NamedTuple` in half the time of `Class(*fields)`; for hot paths."""

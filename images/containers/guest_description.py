@@ -75,6 +75,7 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
             excluded=container.volumes or [],
             emptied=container.emptied,
             writable=container.writable,
+            runs_daemons=container.daemons,
         ),
         processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],

@@ -222,6 +222,8 @@ class Container(Struct, frozen=True):
     """Directories that lose the image's files before `[[file]]` is applied, as under a bind mount."""
     writable: list[GuestPath] = []
     """Directories that are created, or given to the container's user if it cannot write to them."""
+    daemons: bool = False
+    """Whether the lasting processes that the container starts beside its server, including cron, run as daemons."""
 
 
 class Replies(Struct, frozen=True):
@@ -501,6 +503,10 @@ class ServiceDescription(Struct, frozen=True):
     java: Java | None = None
     nfs: Nfs | None = None
     daemon: list[Daemon] = []
+    stray_changes: Literal["undo", "refuse"] = "undo"
+    """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
+    settle_s: Annotated[int, Meta(ge=1, le=300)] | None = None
+    """This much of the application's time passes at once after each reply. Its writes belong to that request."""
 
     @property
     def variable_owners(self) -> "dict[tuple[str | int, ...], ServiceDescription | Daemon]":
@@ -515,9 +521,6 @@ class ServiceDescription(Struct, frozen=True):
             tables[kind, "init_secret_environment"] = database.init_secret_environment if database else {}
         return {(*at, variable): name for at, table in tables.items() for variable, name in table.items()}
 
-    stray_changes: Literal["undo", "refuse"] = "undo"
-    """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
-
     @property
     def served_database(self) -> str | None:
         """The name of the database and of its owner, if the service speaks PostgreSQL's protocol instead of HTTP."""
@@ -526,7 +529,8 @@ class ServiceDescription(Struct, frozen=True):
     @property
     def has_rules(self) -> bool:
         """Whether the service needs a gateway."""
-        return self.mail is not None or bool(self.outside or self.worker or self.daemon)
+        runs_daemons = bool(self.daemon or (self.container and self.container.daemons))
+        return self.mail is not None or runs_daemons or bool(self.outside or self.worker)
 
 
 # -- the shipped descriptions --------------------------------------------------------------------------------

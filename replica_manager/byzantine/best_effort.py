@@ -31,6 +31,8 @@ from agreement.pbft.messages import AgreementState, Command, Head
 from agreement.pbft.state import Accepted, Delivery
 from agreement.storage import Put
 from exec_wrapper.protocol.wire import (
+    CONTINUATION_PREFIX,
+    DAEMON_LOST,
     Execute,
     Executed,
     FromWrapper,
@@ -80,6 +82,7 @@ RUNNING_MAX = 16
 ANSWERED_BYTES_MAX = 32 * 1024 * 1024
 SESSION = SETTLE_SESSION
 _TOO_LARGE = "its update has {size} bytes, and [limits] request_bytes_max leaves room for {limit}"
+_DAEMON_LOST = Verdict(EMPTY, sha256(DAEMON_LOST).digest())
 _CASES = {Outcome.VOID: "void", Outcome.DISPUTED: "reply_disputed"}
 
 
@@ -596,12 +599,22 @@ class BestEffort(Execution):
             answer, author = self._answers.popleft(), self._author
             if answer.verdict.update != decision.update:
                 self._answers.clear()
-            case = case or _dissent(answer.verdict, decision)
+            case = case or self._judge(answer.verdict, decision, given, author or feed)
         elif not case and is_new and feed.may_have_tried(operation.sequence):
             self._unchecked[operation.sequence] = (decision, given)
         if case and is_new:
             self._report(operation.sequence, case, given, author or feed, len(answer.update) if answer else 0)
         return answer.reply if answer is not None and answer.verdict.reply == decision.reply else None
+
+    @staticmethod
+    def _judge(verdict: Verdict, decision: Decision, given: Input | None, feed: Feed) -> str:
+        """Like `_dissent`. But it is no fault to have lost a daemon, or to have kept one that others have lost (Z8)."""
+        case = _dissent(verdict, decision)
+        if not (case and given and given.payload[: len(CONTINUATION_PREFIX)] == CONTINUATION_PREFIX):
+            return case
+        if verdict == _DAEMON_LOST:
+            feed.daemon_lost_us = given.time_us
+        return "" if _DAEMON_LOST in (verdict, Verdict(decision.update, decision.reply)) else case
 
     def _check_late_results(self, feed: TentativeFeed) -> None:
         """Compare the results that came after their settlement. Otherwise a slow domain could differ unnoticed."""
@@ -609,7 +622,7 @@ class BestEffort(Execution):
             sequence, verdict = feed.concluded.popleft()
             if sequence in self._unchecked:
                 decision, given = self._unchecked.pop(sequence)
-                if case := _dissent(verdict, decision):
+                if case := self._judge(verdict, decision, given, feed):
                     self._report(sequence, case, given, feed)
         if self._unchecked:
             self._unchecked = {sequence: one for sequence, one in self._unchecked.items() if sequence > feed.sent}

@@ -9,6 +9,8 @@ The schedule comes from the service, as the reply to a request that is signed in
 
 So is the report that ends the clients' writes after a loss. A server signs it if its own domain has reported one, so
 its `f + 1` signatures stand for `f + 1` domains.
+
+So is the graceful restart of the daemons, for a server whose domain has not kept them (Z8).
 """
 
 import contextlib
@@ -29,6 +31,7 @@ from exec_wrapper.protocol.operator_requests import (
     JOB,
     LOSSES,
     REPORT,
+    RESTART_JOB,
     SCHEDULE,
     OperatorRequest,
     decode_operator_request,
@@ -38,6 +41,7 @@ from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import Beacon, Cosigned
 from replica_manager.byzantine.replies import Replies
+from replica_manager.core.voting.disputes import RESTARTS_SUSPICIOUS
 from replica_manager.protocol.requests import Outcome
 
 KEY = b"core/j"
@@ -47,9 +51,12 @@ ASK_INTERVAL_US = 10_000_000
 """The schedule is requested at most once in this time. One server's wish suffices, and it may be faulty."""
 SIGNATURES_KEPT = 8
 """Per peer. A peer whose clock is ahead has moved on to a later request when this server signs one."""
+STOP_US = 15_000_000
+"""For this long after a planned restart, a daemon may still be stopping."""
 _SECOND_US = 1_000_000
 _ASK = (OperatorRequest(SCHEDULE).encode(),)
 _REPORT = (OperatorRequest(LOSSES, REPORT, ["1", "servers"]).encode(),)
+_RESTART = (OperatorRequest(JOB, RESTART_JOB).encode(),)
 _EXIT_STATUS = re.compile(rb"(?im)^%b: *(-?[1-9][0-9]{0,5})" % EXIT_STATUS_HEADER)
 _ERROR_STATUS = re.compile(rb"HTTP/1\.[01] ([45][0-9]{2})")
 _decode_schedule = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge=1)]]).decode
@@ -68,6 +75,8 @@ class Jobs:
         self._schedule: dict[str, int] | None = None
         self._after_us = 0
         """No job is due up to this time. It stands in for the session's number while the session is empty."""
+        self._restarts_us: list[int] = []
+        """The times of the last planned restarts of the daemons."""
         self._signatures: dict[int, deque[Cosigned]] = {}
         self._running: dict[int, tuple[Summary, tuple[bytes, ...]]] = {}
         """By session, the delivered request whose last result is still due, and its operations if they are known."""
@@ -116,12 +125,16 @@ class Jobs:
         for session, (summary, operations) in list(self._running.items()):
             if (results := self._replies.results_of(summary)) is not None:
                 del self._running[session]
+                if operations == _RESTART:
+                    self._on_restarted(serving)
+                    continue
                 for operation, result in zip(operations, results, strict=False):
                     self._on_result(operation, result)
         key = agreement.membership.server_keys.get(agreement.own)
         may_sign = agreement.membership.is_serving and key is not None and agreement.signatures.signer.can_sign(key)
         if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
-            for request in filter(None, (self._schedule_request(), self._loss_request(), self._job_request())):
+            shared = (self._schedule_request(), self._loss_request(), self._restart_request(serving))
+            for request in filter(None, (*shared, self._job_request())):
                 self._sign(request)
 
     def _last_us(self, session: int) -> int:
@@ -141,6 +154,26 @@ class Jobs:
         number = self._context.agreement.wall_us() // ASK_INTERVAL_US * ASK_INTERVAL_US + 1
         is_due = self.reports_loss and number > self._last_us(SCHEDULE_SESSION)
         return Request(OPERATOR, SCHEDULE_SESSION, number, 0, _REPORT) if is_due else None
+
+    def _restart_request(self, serving: Feed) -> Request | None:
+        """A peer's wish may be a lie, so those of all peers get one restart per server and `dissent_interval_ms`."""
+        agreement = self._context.agreement
+        number = agreement.wall_us() // ASK_INTERVAL_US * ASK_INTERVAL_US + 2
+        if number <= self._last_us(SCHEDULE_SESSION) or SCHEDULE_SESSION in self._running:
+            return None
+        request = Request(OPERATOR, SCHEDULE_SESSION, number, 0, _RESTART)
+        since_us = number - 1000 * self._context.settings.dissent_interval_ms
+        is_allowed = sum(one > since_us for one in self._restarts_us) < len(agreement.membership.servers)
+        return request if self._wants_restart(serving) or (is_allowed and self._signers(request)) else None
+
+    def _wants_restart(self, serving: Feed) -> bool:
+        return serving.daemon_lost_us > max(self._restarts_us, default=0) + STOP_US
+
+    def _on_restarted(self, serving: Feed) -> None:
+        agreement = self._context.agreement
+        serving.forced_restart_count += self._wants_restart(serving)
+        serving.is_outvoted |= serving.forced_restart_count >= RESTARTS_SUSPICIOUS
+        self._restarts_us = [*self._restarts_us[-len(agreement.membership.servers) :], agreement.wall_us()]
 
     def _job_request(self) -> Request | None:
         """Return the earliest of the jobs' latest runs. Runs that were missed merge, and none displaces a rarer job."""

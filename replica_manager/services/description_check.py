@@ -78,7 +78,7 @@ _NOT_WITH_SERVE: Final = (
     *WEB_SECTIONS,
     *("mariadb", "redis", "process", "worker", "daemon", "mail", "outside", "replies"),
     *("url", "state", "refuse", "warm_up", "reads", "body_mib_max", "restart_after"),
-    *("fixed_addresses", "agreed_monotonic_clock", "stray_changes"),
+    *("fixed_addresses", "agreed_monotonic_clock", "stray_changes", "settle_s"),
 )
 _WITH_NFS: Final = ("name", "summary", "release", "memory_mib", "disk_mib", "secrets", "nfs")
 _ADAPTER_VARIABLES: Final = ("LD_PRELOAD", "PYTHONHASHSEED")

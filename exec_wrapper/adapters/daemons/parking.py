@@ -74,7 +74,7 @@ def find_lasting(description: Description, container: RunningContainer, tag: int
     lasting: Dict[int, Lasting] = {}
     for launch, detaches in sorted(launches, key=lambda one: one[0].command):
         name = base = _name_of(launch)
-        while any(one.name == name for one in [*description.daemons, *lasting.values()]):
+        while name in [one.name for one in description.daemons] + [one.name for one in lasting.values()]:
             name = "%s-%d" % (base, int(name[len(base) + 1 :] or 1) + 1)
         lasting.setdefault(launch.digest, Lasting(name, launch.digest, detaches))
     kept = list(lasting.values())[:PARKED_MAX]
@@ -87,7 +87,7 @@ def find_lasting(description: Description, container: RunningContainer, tag: int
             )
     for name in sorted({*others, *(one.name for one in list(lasting.values())[PARKED_MAX:])}):
         _notes.warning(
-            "warning: the cell cannot run %s as a daemon; if it writes, switch it off there and describe it as [[daemon]]",
+            "warning: the cell cannot run %s as a daemon; if it writes, switch it off and describe it as [[daemon]]",
             name,
         )
     return kept

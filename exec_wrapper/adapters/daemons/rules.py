@@ -135,7 +135,7 @@ def first_budget(life: Life) -> int:
 
 
 def next_budget(budget: int, cut_us: Optional[int], now_us: int) -> int:
-    """`cut_us` is the agreed time of the last run, if that was cut. The next follows at once, so it shows its length."""
+    """`cut_us` is the agreed time of the last run, if that was cut. The next follows at once, and shows its length."""
     if cut_us is None:
         return min(budget, POINTS_FIRST)
     if now_us - cut_us < _QUICK_US:

@@ -77,7 +77,7 @@ class Daemons:
         self._changes.append(sequence)
 
     def forget_from(self, sequence: int) -> None:
-        """The requests from this one on are undone. A daemon that has run since then may remember their changes (Z2)."""
+        """The requests from this one on are undone. A daemon that has run since may remember their changes (Z2)."""
         while self._changes and self._changes[-1] >= sequence:
             self._changes.pop()
         for name in [name for name, one in self._kept.items() if one.sequence >= sequence]:
@@ -217,16 +217,16 @@ class Daemons:
         daemon.budget = rules.next_budget(daemon.budget, daemon.cut_us, context.timestamp_us)
         answer = execution.take_answer() or m.NO_ANSWER  # Without one, the call has expired or was abandoned.
         walks = not daemon.calls and rules.may_walk(daemon.time_us, context.timestamp_us, has_changed)
-        with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request():
-            with self._service.shim.request(daemon.time_us, context.seed):
-                if daemon.calls:
-                    exits.answer(daemon.calls.pop(0), answer)
-                while True:
-                    ending = daemon.run(context.timestamp_us, walks, stops, check, serve)
-                    if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
-                        break
-                    call = daemon.calls.pop(0)
-                    exits.answer(call, exits.refuse_call(call.call, "the call is too large to be stored"))
+        page = self._service.shim.request(daemon.time_us, context.seed)
+        with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:
+            if daemon.calls:
+                exits.answer(daemon.calls.pop(0), answer)
+            while True:
+                ending = daemon.run(context.timestamp_us, walks, stops, check, serve)
+                if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
+                    break
+                call = daemon.calls.pop(0)
+                exits.answer(call, exits.refuse_call(call.call, "the call is too large to be stored"))
         if not self._service.are_databases_running():
             raise RequestFailed("a database has exited")
         return ending

@@ -203,8 +203,7 @@ class Runner:
         if payload == _RESTART:
             self._upkeep.is_discard_planned = True
             self._upkeep.prepare_service()
-            if self._daemons:
-                return self._carry_out(self._daemons.prepare_restart(context.timestamp_us), context)
+            return self._carry_out(self._daemons.prepare_restart(context.timestamp_us), context)
         if isinstance(work, http.HttpReply):
             return self._carry_out(self._ledger.fail(execution, work), context)
         disturbed, deadline_s = b"", time.monotonic() + self._description.request_timeout_ms / 1000

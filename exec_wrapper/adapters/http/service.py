@@ -434,7 +434,7 @@ class Service:
             raise
 
     def await_served(self, deadline_s: float) -> Callable[[OnWait], None]:
-        """Call this when a daemon's run begins. The result waits until the application has served what that has asked."""
+        """Call this when a daemon's run begins. The result waits until the application has served its requests."""
         late_work = LateWork(self.shim, self.tag, self._database_ids, self.exits.serve, has_one_worker=False)
 
         def wait(on_wait: OnWait) -> None:

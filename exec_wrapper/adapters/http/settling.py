@@ -99,7 +99,7 @@ class Settling:
             self.settle(deadline_s, lambda: None, serve, list)
 
     def _runner(self, deadline_s: float, on_wait: Callable[[], None], serve: Callable[[], int]) -> Callable[[], int]:
-        """Return a function that waits until nothing is left to do at the present time, and returns the next deadline."""
+        """Return a function that waits until nothing is left to do now, and returns the next deadline."""
         supervisor, served = self.supervisor, serve()
 
         def check() -> None:

@@ -12,7 +12,7 @@ from typing import Never
 
 import msgspec
 
-from exec_wrapper.protocol.wire import GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, GATEWAY_PREFIX, GATEWAY_PREFIX_BYTES
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import REQUEST_LINE_BYTES_MAX, Outcome
 
@@ -39,6 +39,7 @@ class RequestRecord:
         "head",
         "is_complete",
         "is_contested",
+        "is_continuation",
         "is_from_gateway",
         "is_frozen",
         "is_held",
@@ -73,6 +74,8 @@ class RequestRecord:
         self.head = b""
         """The start of the payload after its release. A late vote may still dispute the request."""
         self.is_from_gateway = payload[:GATEWAY_PREFIX_BYTES] == GATEWAY_PREFIX
+        self.is_continuation = self.is_from_gateway and payload[: len(CONTINUATION_PREFIX)] == CONTINUATION_PREFIX
+        """Whether its result depends on the memory of a daemon, which a passive domain never has."""
         self.votes: dict[DomainId, bytes] = {}
         self.values: dict[bytes, tuple[bytes, bytes]] = {}
         """Digest → (reply, update), from local domains or fetched from peers."""

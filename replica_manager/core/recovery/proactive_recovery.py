@@ -41,6 +41,8 @@ NEXT_FACTOR = 2
 """A step may take this multiple of the slowest step so far, since all servers load the same snapshot."""
 FOLLOW_UP_MS = 2_000
 """Delay before the first early repetition; it doubles for each further one."""
+PREPARE_MS_MAX = 60_000
+"""How long a `Switch` waits for the service's daemons to stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,12 @@ class ProactiveRecovery:
         self._seen_ms = now_ms
         self._longest_ms = 0
         """The longest time between two steps of this recovery."""
+        self.prepares_switches = False
+        """Whether the service asks for `RESTART_JOB` before a domain is replaced (Z5). The shell sets this."""
+        self.unprepared: DomainId | None = None
+        """The fresh domain whose `Switch` waits for that job. The shell orders it, and then sets `prepared`."""
+        self.prepared: DomainId | None = None
+        self._unprepared_ms = 0
         self.last: dict[str, object] | None = None
         """The result of the latest recovery; None if none has ended since this process started."""
         self.asked: dict[int, int | None] = {}
@@ -149,6 +157,7 @@ class ProactiveRecovery:
         current = self._cell.recoveries.current
         is_lowest = self._server == min(self._cell.live_servers, default=-1)
         if current is None:
+            self.unprepared = None
             if is_lowest:
                 self._maybe_begin(now_ms, output)
             return
@@ -214,6 +223,12 @@ class ProactiveRecovery:
     def _maybe_switch(self, current: Recovery, renewal: Renewal, now_ms: int, output: CoreOutput) -> None:
         if not renewal.is_filled or renewal.switched_at or any(one.is_leaving for one in current.renewals):
             return
+        if self.prepares_switches and self.prepared != renewal.fresh:
+            if self.unprepared != renewal.fresh:
+                self.unprepared, self._unprepared_ms = DomainId(renewal.fresh), now_ms
+            if now_ms - self._unprepared_ms < PREPARE_MS_MAX:
+                return
+            self.prepared = self.unprepared
         if self._may_order(("switch", renewal.fresh, self._cell.roles_changed_at), now_ms):
             output.proposals.append(encode_entry(Switch(renewal.fresh, self._cell.sequence)))
 

@@ -15,7 +15,7 @@ from replica_manager.core.cell.entries import Dissented, encode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.output import CoreOutput, NamedEvent
-from replica_manager.core.voting.split_votes import VOID, is_disputed, update_of
+from replica_manager.core.voting.split_votes import LOST, VOID, is_disputed, update_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.peer_messages import FetchResult
 from replica_manager.protocol.reasons import DISSENT
@@ -27,6 +27,8 @@ REPORT_WAIT_MS = 500
 STANDSTILL_MS = 200
 """The time advances at least every 100 ms, unless the server stands still."""
 PROPOSE_AGAIN_MS = 2_000
+RESTARTS_SUSPICIOUS = 3
+"""A domain that forces this many restarts of daemons within the interval between replacements is a dissenter (Z8)."""
 EXCERPT_BYTES = 8
 """Bytes shown of each value, from the first difference on: enough to recognise a date, too few to leak a token."""
 _BLOCK_BYTES = 4096
@@ -63,6 +65,8 @@ class Disputes:
         self._cell = cell
         self.dissents: Counter[DomainId] = Counter()
         """Number of dissents of each domain that is neither retired nor suspected."""
+        self._restarts: dict[DomainId, list[int]] = {}
+        """When each domain has recently forced a restart of a daemon."""
         self.case_counts = dict.fromkeys(CASES, 0)
         self._reports: list[_Report] = []
         self._replaced_at = 0
@@ -76,8 +80,20 @@ class Disputes:
         dissenters = self._dissenters(record)
         for domain in dissenters:
             self.dissents[domain] += 1
-        if dissenters or record.failure is not None:
+        is_lost = record.is_continuation and LOST in record.votes.values()
+        if record.is_continuation and record.stable_digest == VOID:
+            self._note_restart(record, now_ms)
+        if dissenters or (record.failure is not None and not is_lost):
             self._report(record, cause, now_ms)
+
+    def _note_restart(self, record: RequestRecord, now_ms: int) -> None:
+        """A correct domain has lost a daemon when it has just become active. If none has, any voter may be the liar."""
+        since_ms = now_ms - self._settings.replace_interval_ms
+        self._restarts = {domain: times for domain, times in self._restarts.items() if times[-1] > since_ms}
+        for domain in [domain for domain, vote in record.votes.items() if vote == LOST] or record.votes:
+            self._restarts[domain] = [one for one in self._restarts.get(domain, ()) if one > since_ms] + [now_ms]
+            if len(self._restarts[domain]) >= RESTARTS_SUSPICIOUS and self._cell.is_counted(domain):
+                self.dissents[domain] += 1
 
     def on_late_vote(self, record: RequestRecord, domain: DomainId, now_ms: int) -> None:
         """Check a vote that arrives after the request was decided."""
@@ -89,6 +105,8 @@ class Disputes:
         """Return the domains that differ from a result, or an update, on which `T` domains agree."""
         result = record.stable_digest
         if result is None or result == VOID:
+            return []
+        if record.is_continuation and LOST in (result, *record.votes.values()):
             return []
         differs = (lambda vote: update_of(vote) != update_of(result)) if is_disputed(result) else result.__ne__
         return sorted(

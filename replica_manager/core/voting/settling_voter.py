@@ -287,9 +287,11 @@ class SettlingVoter(Voter):
     def _count_domains(self, record: RequestRecord, *, may_write: bool) -> VoteOutcome:
         counted, cell = self.counted_votes(record), self._cell
         silent = self._silent(Role.ACTIVE, counted), self._silent(Role.PASSIVE, counted)
-        return judge_split_votes(
+        outcome = judge_split_votes(
             counted.values(), cell.threshold, cell.f_prime, *silent, may_write=may_write, is_late=self._is_late(record)
         )
+        is_hopeless = record.is_continuation and isinstance(outcome, Diverged) and len(set(counted.values())) > 1
+        return Stable(VOID, ()) if is_hopeless else outcome  # Z8: a passive domain could not decide it.
 
     def _judge(self, record: RequestRecord, output: CoreOutput, *, is_serving: bool) -> None:
         state = self._open[record.sequence]

@@ -9,6 +9,7 @@ See docs/serve/environment.md#when-replicas-differ.
 from collections.abc import Iterable
 from hashlib import sha256
 
+from exec_wrapper.protocol.wire import DAEMON_LOST
 from replica_manager.core.voting.vote_count import DIGEST_BYTES, Diverged, Exceeded, Pending, Stable, VoteOutcome
 
 NO_UPDATE = sha256(b"").digest()
@@ -16,6 +17,8 @@ DISPUTED_REPLY = bytes(DIGEST_BYTES)
 """Replaces the reply's digest in a result where the domains agree only on the update."""
 VOID = b"\xff" * DIGEST_BYTES + NO_UPDATE
 """The result of a void request, which has no effect and no reply."""
+LOST = sha256(DAEMON_LOST).digest() + NO_UPDATE
+"""The vote of a domain that has not kept a daemon."""
 
 
 def split_digest(reply: bytes, update: bytes) -> bytes:

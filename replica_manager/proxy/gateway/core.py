@@ -191,7 +191,10 @@ class GatewayCore:
         self._run(now_ms)
 
     def stop(self) -> None:
-        """Begin no further poll, delivery or job. What has begun is completed; see `open_count`."""
+        """Begin no further poll, delivery or job. What has begun is completed, and daemons are stopped (Z5).
+
+        See `open_count`.
+        """
         self._is_stopped = True
 
     # -- outputs -----------------------------------------------------------------------------------------------
@@ -326,7 +329,8 @@ class GatewayCore:
         send = Send(self._ticket, claimed.kind, key, call)
         result = (yield from self._send_in_hold(send, call, claimed.timeout_ms)) if claimed.is_holding else (yield send)
         answer = _answer_of(result)
-        status = yield from self._tell(claim._replace(kind=m.RESUME, answer=m.pack(answer)), RESUMES_MAX)
+        resume = claim._replace(kind=m.RESUME, answer=m.pack(answer), continues=claimed.continues)
+        status = yield from self._tell(resume, RESUMES_MAX)
         if status is None:
             status = yield from self._tell(claim._replace(kind=m.ABANDON))
         if claimed.kind == m.EFFECT and (status is None or status.state in (m.ABANDONED, m.GONE)):
@@ -447,15 +451,22 @@ class GatewayCore:
 
     def _work(self, worker: str, job: str, failure: str = "") -> _Task[None]:
         """Run a job, or report its failure. Whatever follows is a new task, with a new place in the line."""
-        decided = yield from self._order(m.Message(m.WORK, worker, nonce=job, failure=failure), may_overtake=False)
+        continues = _continues_daemon(worker, job) and not failure
+        if continues and self._is_stopped:
+            job = job.replace(m.RUN, m.STOP)
+        message = m.Message(m.WORK, worker, nonce=job, failure=failure, continues=continues)
+        decided = yield from self._order(message, may_overtake=False)
         following = None
         if decided.status is not None:
             is_parked = decided.status.state == m.PARKED
             status = (yield from self._complete(decided.status, lambda: True)) if is_parked else decided.status
             decided = _Decided(*_outcome_of(status), None)
             if decided.reply.startswith(b"HTTP/1.1 200 "):
-                following = json.loads(decided.reply.partition(b"\r\n\r\n")[2])["next"]
-        if following and not self._is_stopped:
+                result = json.loads(decided.reply.partition(b"\r\n\r\n")[2])
+                following = result["next"]
+                if following and result.get("wait_ms") and not self._is_stopped:
+                    yield _Sleep(result["wait_ms"])
+        if following and (not self._is_stopped or _continues_daemon(worker, following)):
             self._start(self._work(worker, following))
         elif following is None and decided.has_failed and not failure:
             self._start(self._work(worker, job, decided.describe() or "the job has failed"))
@@ -464,6 +475,10 @@ class GatewayCore:
 
     def _note(self, kind: str, text: str) -> None:
         self._output.append(Noted(kind, text))
+
+
+def _continues_daemon(worker: str, token: str) -> bool:
+    return worker.startswith(m.DAEMON) and not token.startswith(m.START)
 
 
 def _outcome_of(status: m.Status | None) -> tuple[Outcome, bytes]:

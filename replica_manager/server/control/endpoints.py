@@ -90,6 +90,7 @@ async def open_endpoints(
     service = ServiceRequests(config, server, clock.wall_us)
     lifecycle.repeat(PERIODIC_TICK_S, service.tick)
     lifecycle.repeat(PERIODIC_TICK_S, service.report_losses)
+    lifecycle.repeat(PERIODIC_TICK_S, service.prepare_switch)
     control = start_management(
         config,
         MemberId.server(server_id),

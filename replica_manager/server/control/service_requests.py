@@ -7,6 +7,7 @@ its interval, so no server stores a schedule. When another server takes over, on
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ from exec_wrapper.protocol.operator_requests import (
     OUTBOX,
     QUOTA_BYTES_MAX,
     REPORT,
+    RESTART_JOB,
     SCHEDULE,
     OperatorRequest,
     encode_name_search,
@@ -179,6 +181,16 @@ class ServiceRequests:
                 outcome, _ = await asyncio.wait_for(submit(self._server, request), JOB_TIMEOUT_S)
             if outcome in (None, Outcome.UNAVAILABLE):
                 losses.unordered |= losses.counted & {domain}
+
+    async def prepare_switch(self) -> None:
+        """Have the service stop its daemons and report unsaved work, if a recovery waits for that (Z5)."""
+        recovery = self._server.core.parts.recovery
+        recovery.prepares_switches = self._server.service_watch.plans_restarts(self._server.active_domains)
+        if (fresh := recovery.unprepared) not in (None, recovery.prepared):
+            with contextlib.suppress(RequestRefused, TimeoutError):  # The next call retries.
+                reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, RESTART_JOB)), JOB_TIMEOUT_S)
+                if reply.status != HTTPStatus.ACCEPTED:
+                    recovery.prepared = fresh
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""

@@ -17,6 +17,7 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_FAILING,
+    PLANS_RESTARTS,
     REFUSE,
     REFUSED_ATTEMPT,
     REQUESTS_FAILING,
@@ -77,6 +78,7 @@ class _Claims:
     is_daemon_failing: bool = False
     counts_losses: bool = False
     is_refusing: bool = False
+    plans_restarts: bool = False
     scrub: str | None = None
     outbox: OutboxClaim = field(default_factory=OutboxClaim)
     store: StoreReport | None = None
@@ -146,6 +148,8 @@ class ServiceWatch:
                 self._record("daemon_failing", domain=domain, reason=text)
         elif notice.kind == STRAY_CHANGES:
             claims.counts_losses = text == REFUSE
+        elif notice.kind == PLANS_RESTARTS:
+            claims.plans_restarts = bool(text)
         elif notice.kind == WRITES_REFUSED:
             claims.is_refusing = bool(text)
         elif notice.kind == UNREPLICATED_FILE:
@@ -184,6 +188,10 @@ class ServiceWatch:
     def is_refusing(self, active: Iterable[str]) -> bool:
         """Return whether one of the `active` local domains says that it refuses writes."""
         return any(self._claims[one].is_refusing for one in active if one in self._claims)
+
+    def plans_restarts(self, active: Iterable[str]) -> bool:
+        """Return whether one of the `active` local domains asks for `RESTART_JOB` before it is replaced."""
+        return any(self._claims[one].plans_restarts for one in active if one in self._claims)
 
     def _is_new(self, kind: str, text: str) -> bool:
         """Return whether to record an event. Numbers, such as process ids, make no incident new, except in a path."""
