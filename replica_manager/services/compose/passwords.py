@@ -102,6 +102,9 @@ class Passwords:
             raise Refusal("a secret variable must be text without NUL; pass this one as a file, under `secrets`")
         return self.add_file(name, f"{value}\n".encode())
 
+    def add_variable(self, name: str, value: str) -> None:
+        self.variables[name] = self.add_value(name, value)
+
     def hide_in_command(self, words: list[str]) -> list[str]:
         """Return a command with the same effect, in which a shell takes the passwords from secret variables."""
         if (index := script_index(words)) == len(words) - 1 and self.hide_in_command(words[:index]) == words[:index]:
@@ -130,7 +133,7 @@ class Passwords:
 
     def _reference(self, value: str) -> str:
         name = f"COMMAND_SECRET_{sum(one.startswith('COMMAND_SECRET_') for one in self.variables) + 1}"
-        self.variables[name] = self.add_value(name, value)
+        self.add_variable(name, value)
         return f"${name}"
 
     def _spans(self, text: str) -> list[tuple[int, int]]:
