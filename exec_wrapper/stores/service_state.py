@@ -337,7 +337,7 @@ class ServiceState:
         """
         self._require_ahead(sequence)
         self._read_changes(self._names if names is None else names)
-        changes, self._included = {**self._included, **self._rejected}, {}
+        changes, self._included, self._gathered = {**self._gathered, **self._included, **self._rejected}, {}, {}
         self._rejected = changes
         update = join_updates({name: change.update for name, change in changes.items()})
         if update:
@@ -360,6 +360,16 @@ class ServiceState:
         """
         self._read_changes(self._names)
         return join_updates({name: change.update for name, change in self._rejected.items()})
+
+    def read_early(self) -> bool:
+        """Return whether the stores have changed. `discard` must follow, or a `capture` of stores that have not.
+
+        Raises:
+            UnsupportedChange: as for `capture`.
+        """
+        self._read_changes(self._names)
+        self._gathered, self._rejected = self._rejected, {}
+        return bool(self._gathered)
 
     def include(self, update: bytes, sequence: int) -> None:
         """Apply an update from `peek` to stores that are unchanged since then, as a part of the request `sequence`.

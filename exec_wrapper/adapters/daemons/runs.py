@@ -24,7 +24,7 @@ from exec_wrapper.adapters.supervisor import Supervisor
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import Process
-from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, DAEMON_LOST, Notice
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, DAEMON_FAILING, Notice
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.stores.files.selection import selections
 
@@ -33,7 +33,6 @@ _logger = logging.getLogger(__name__)
 _CHANGES_MAX = 256
 """More than a rewind ever undoes."""
 _LAUNCH_PAUSE_S = 0.05
-_LOST_TEXT = DAEMON_LOST.rpartition(b"\n")[2].decode()
 _VOID_TEXT = "the outcome was void"
 
 
@@ -150,16 +149,15 @@ class Daemons:
         return step, verdict._replace(writes={**verdict.writes, **writes})
 
     def _ended(self, name: str, life: Life, now_us: int, failure: str) -> Life:
-        """A difference between replicas is reported by their managers."""
         failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
         if failure:
-            _logger.warning("daemon %s is restarted: %s", name, failure)
-        if failure and failure != _LOST_TEXT and "replicas differ" not in failure:
-            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, "daemon %s is restarted: %s" % (name, failure)))
+            text = "daemon %s is restarted as after a crash, so a job in hand may be lost: %s" % (name, failure)
+            _logger.warning("%s", text)
+            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
         return rules.ended(life, now_us, failure)
 
     def run(self, execution: Execution, step: Step) -> Verdict:
-        """Start or continue a daemon. The stores then have its changes, which `state.peek` has already read.
+        """Start or continue a daemon. The stores then have its changes, and `state.read_early` has read them.
 
         Raises:
             RequestFailed: the daemon was killed, and the caller must undo its changes.
@@ -176,7 +174,7 @@ class Daemons:
             daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
             has_changed = bool(self._changes) and self._changes[-1] > daemon.sequence
             ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
-            has_written = bool(self._upkeep.state.peek() or execution.deferred or daemon.calls or execution.resume)
+            has_written = bool(self._upkeep.state.read_early() or execution.deferred or daemon.calls or execution.resume)
         except BaseException:
             self._kill(name)
             raise

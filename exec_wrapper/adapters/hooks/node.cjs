@@ -13,7 +13,9 @@ const LATE_WORK_MS_MAX = 5000;
 const POLL_MS = 5;
 const TICK_MS_MAX = 1000; // A tick that began this long before a request may still be under way.
 // See shim/preload/hooks.c.
-const [GET_REQUEST, BEGIN_TIMERS, END_TIMERS, HAS_AGREED_MONOTONIC] = [0, 1, 2, 6].map((call) => 0x53500000 + call);
+const [GET_REQUEST, BEGIN_TIMERS, END_TIMERS, HAS_AGREED_MONOTONIC, IS_SUPERVISED] = [0, 1, 2, 6, 10].map(
+  (call) => 0x53500000 + call,
+);
 
 let callShim = os.getPriority;
 try {
@@ -98,7 +100,7 @@ function asTick(callback) {
 }
 
 // This also sees the timers of `timers/promises`. Intervals never end, so they are not waited for.
-createHook({
+const timerHook = createHook({
   init(_id, type, _trigger, timer) {
     if (type !== "Timeout" || !timer._onTimeout || timer._onTimeout === watch) return;
     timer._onTimeout = callbackOf(timer); // `refresh` uses a timer again.
@@ -112,7 +114,7 @@ createHook({
       process.nextTick(watch, current);
     }
   },
-}).enable();
+});
 
 // Makes the adapter wait until the request's timers have fired. It sees other work for itself.
 function watch(request) {
@@ -127,7 +129,7 @@ function watch(request) {
 
 const emit = net.Server.prototype.emit;
 
-net.Server.prototype.emit = function (name, ...given) {
+function emitInRequest(name, ...given) {
   const number = name === "connection" && callShim(GET_REQUEST);
   if (!number) return emit.call(this, name, ...given);
   if (number === current.number) {
@@ -138,7 +140,12 @@ net.Server.prototype.emit = function (name, ...given) {
     current = { number, endMs: nowMs() + LATE_WORK_MS_MAX, timers: [] };
   }
   return causes.run(current, () => emit.call(this, name, ...given));
-};
+}
+
+if (!callShim(IS_SUPERVISED)) {
+  timerHook.enable();
+  net.Server.prototype.emit = emitInRequest;
+}
 
 // ---- The monotonic clock ----
 

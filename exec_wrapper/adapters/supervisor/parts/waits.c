@@ -65,7 +65,9 @@ static int64_t take_timeout(struct thread *one, struct user_regs_struct *call) {
     if (length_ns < 0 || (!length_ns && !is_absolute)) return -1;
     *place = 0;
     if (is_sleep) call->orig_rax = SYS_pause;
-    return is_absolute ? until(length_ns, is_wall) : length_ns;
+    if (!is_absolute) return length_ns;
+    /* Ruby waits again until its clock is past the deadline. */
+    return length_ns == (is_wall ? wall_ns() : now_ns) ? 1000 : until(length_ns, is_wall);
 }
 
 /* Returns whether the call was changed. One that the kernel repeats after a signal keeps its deadline. */

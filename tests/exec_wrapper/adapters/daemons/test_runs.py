@@ -1,0 +1,145 @@
+"""A daemon sees nothing that it could not see on an ordinary server that is sometimes restarted."""
+
+import os
+import random
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, CONTINUATION_PREFIX, DAEMON_FAILING
+from tests.exec_wrapper.adapters.daemons.conftest import HERE, WORKER, DaemonCell
+from tests.exec_wrapper.adapters.outside.replicas import HOOK, PAY
+from tests.tiers import long
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+BACKENDS = ["sqlite", pytest.param("redis", marks=pytest.mark.needs("module:redis")), "postgresql"]
+
+
+def alone(directory: Path, jobs: list[str]) -> list[str]:
+    """Return the results of the jobs on an ordinary clock, without an adapter."""
+    environment = {**os.environ, "DATA": str(directory), "BACKEND": "sqlite"}
+    script = f"from queue_site import *; create_tables(); [push('jobs', one) for one in {jobs!r}]"
+    subprocess.run([sys.executable, "-c", script], env=environment, cwd=HERE, check=True)
+    with subprocess.Popen(WORKER, env=environment) as worker, closing(sqlite3.connect(directory / "queue.db")) as db:
+        try:
+            until(lambda: db.execute("SELECT count(*) FROM done").fetchone() == (len(jobs),), "the jobs are done")
+        finally:
+            worker.kill()
+        return [text for (text,) in db.execute("SELECT text FROM done ORDER BY id")]
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("seed", [0, *map(long, range(1, 6))])
+def test_the_same_jobs_are_done_as_on_an_ordinary_clock(cell: DaemonCell, tmp_path: Path, backend: str, seed: int):
+    choose, jobs = random.Random(seed), []
+    cell.begin(backend)
+    faults = ["lie", "recovery", "crash of a replica", "restart of the gateway"]
+    for fault in choose.sample(faults, len(faults)):
+        kinds = ["{}", "len(rows('done')) + {}", "time.sleep(0.01) or {}", "str(uuid.uuid4()) and {}"]
+        new = [choose.choice(kinds).format(len(jobs) + number) for number in range(choose.randint(1, 15))]
+        jobs += new
+        cell.queue(*new)
+        if fault == "lie":
+            voids = cell.void_count
+            cell.lies_in = lambda payload, update: (
+                cell.void_count == voids and payload.startswith(CONTINUATION_PREFIX) and bool(update)  # noqa: B023
+            )
+        cell.wait(choose.choice([0.3, 1.1, 2]))
+        if fault == "restart of the gateway":
+            cell.gateway.stop()
+            cell.wait(15)
+            assert not cell.gateway.open_count and cell.rows("lives")[-1] == "stop"
+            cell.start_gateway()
+        elif fault != "lie":
+            cell.replace_replica(is_planned=fault == "recovery")
+        cell.wait_for(len(jobs))
+        cell.lies_in = lambda payload, update: False
+    assert cell.wait_for(len(jobs)) == alone(tmp_path, jobs)
+    assert cell.void_count <= 2
+    assert cell.active[0].state() == cell.active[1].state()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_an_idle_daemon_changes_nothing_and_starts_a_job_within_two_seconds(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend)
+    cell.wait(70)
+    updates, runs = len(cell.updates), cell.run_count
+    cell.wait(20)
+    assert len(cell.updates) == updates and cell.run_count - runs <= 21
+    queued_s = cell.now_us / 1e6
+    cell.queue("time.time()")
+    assert 0 < float(cell.wait_for(1)[0]) - queued_s < 2
+    assert not cell.void_count
+
+
+def test_a_schedule_in_memory_fires_once_for_each_period_beside_writes(cell: DaemonCell) -> None:
+    cell.begin(TICK_S="7")
+    for number in range(20):
+        cell.queue(str(number))
+        cell.wait(3.3)
+    ticks = list(map(int, cell.rows("ticks")))
+    assert len(ticks) >= 9 and ticks == list(range(ticks[0], ticks[0] + len(ticks)))
+    assert cell.rows("lives") == ["start"] and not cell.void_count
+
+
+@pytest.mark.parametrize("backend", ["sqlite", long("redis"), long("postgresql")])
+def test_each_of_a_hundred_jobs_makes_its_call_once(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend)
+    cell.queue(*(f"call({PAY!r}, '{number}')" for number in range(100)), f"(smtp(), call({HOOK!r}, 'x'))[0]")
+    assert cell.wait_for(101) == [*(f"200 {number}" for number in range(100)), "None"]
+    cell.wait(3)
+    assert [one.item.body for one in cell.sent if one.kind == m.EFFECT] == [b"%d" % number for number in range(100)]
+    assert sorted(one.kind for one in cell.sent if one.kind != m.EFFECT) == [m.DEFERRED, m.MAIL]
+    assert cell.rows("lives") == ["start"] and not cell.void_count
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_long_queue_is_cut_into_runs_and_a_planned_restart_loses_no_job(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend, TAKES_FIRST="1")
+    cell.wait(2)
+    cell.queue(*(f"time.sleep(0.01) or {number}" for number in range(600)))
+    cell.wait(2)
+    assert 0 < len(cell.rows()) < 600
+    cell.replace_replica(is_planned=True)
+    assert cell.wait_for(600) == list(map(str, range(600)))
+    assert cell.rows("lives") == ["start", "stop", "start"] and not cell.void_count
+    assert not cell.notices(BACKGROUND_SKIPPED)
+
+
+def test_a_restart_without_a_graceful_stop_is_reported(cell: DaemonCell) -> None:
+    cell.begin(TAKES_FIRST="1")
+    cell.queue("time.sleep(30)", "'next'")
+    cell.wait(5)
+    cell.replace_replica(is_planned=False)
+    assert cell.wait_for(1) == ["next"]
+    assert ["may be lost" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
+
+
+def test_a_run_does_not_end_in_a_transaction(cell: DaemonCell) -> None:
+    cell.begin()
+    cell.queue("[query('BEGIN IMMEDIATE'), push('ticks', 'a'), time.sleep(5), push('ticks', 'b'), query('COMMIT')][0]")
+    for _ in range(8):
+        cell.wait(0.5)
+        assert cell.rows("ticks") in ([], ["a", "b"])
+    assert cell.wait_for(1) == ["[]"]
+
+
+@pytest.mark.parametrize(
+    ("job", "text"), [("os._exit(3)", "status 3"), ("os.readlink('/proc/self/ns/net')", "replicas differ")]
+)
+def test_a_daemon_that_keeps_failing_raises_an_alarm_and_the_site_goes_on(cell: DaemonCell, job: str, text: str):
+    cell.begin()
+    cell.queue(job)
+    cell.wait(20)
+    assert text in cell.notices(DAEMON_FAILING)[-1]
+    assert cell.run_count < 40
+    cell.ask("query('DELETE FROM jobs')")
+    cell.queue("'works'")
+    cell.wait(130)
+    assert cell.rows() == ["works"] and cell.notices(DAEMON_FAILING)[-1] == ""
