@@ -187,7 +187,7 @@ def acknowledge(settings: Settings, output: str, yes: bool, dry_run: bool) -> in
     if output == "json":
         print_json({"servers": list(told), "with_losses": with_losses})
     else:
-        click.echo("the losses are acknowledged" if with_losses else "no server knows of a loss; clients can write")
+        click.echo("the losses are acknowledged, and clients can write")
     return ExitCode.DEGRADED if errors else ExitCode.OK
 
 
