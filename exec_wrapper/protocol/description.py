@@ -17,6 +17,8 @@ from exec_wrapper.errors import UsageError
 
 DESCRIPTION_PATH = Path("/etc/spare/service.json")
 CONTAINER_ROOT = "/srv/container"
+SETTLE_VARIABLE = "SPARE_SETTLE_MS"
+"""Replaces `Description.settle_ms`, so that a rehearsal can look at the timers of any service."""
 NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"

@@ -185,6 +185,12 @@ class Message(NamedTuple):
     """It lets a daemon run on, which only replicas that have kept that daemon can do; see `CONTINUATION_PREFIX`."""
 
 
+def work_message(worker: str, token: str, failure: str = "") -> Message:
+    """Return the message that runs a job or a daemon's step, or that reports its failure."""
+    continues = worker.startswith(DAEMON) and not (failure or token.startswith(START))
+    return Message(WORK, worker, nonce=token, failure=failure, continues=continues)
+
+
 def encode_message(message: Message, now_us: int, sign: Callable[[bytes], bytes]) -> bytes:
     """Return the HTTP request for a message. `now_us` is the wall clock, and `sign` makes an Ed25519 signature."""
     content = pack(message._replace(issued_us=now_us))

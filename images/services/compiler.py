@@ -265,7 +265,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         fixed_addresses=service.fixed_addresses,
         agreed_monotonic_clock=service.agreed_monotonic_clock,
         stray_changes=service.stray_changes,
-        settle_ms=service.settle_s and service.settle_s * 1000,
+        settle_ms=service.horizon_s and service.horizon_s * 1000,
         has_own_network=True,
         leaves_smtp_port=service.mail is None and bool(service.process),
         workers=list(guest_workers(service)),

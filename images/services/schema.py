@@ -19,6 +19,8 @@ SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
+SETTLE_S: Final = 5
+"""The value of `settle_s` in a new description, and its default with `[node]`."""
 
 
 def _text(pattern: str, description: str) -> Meta:
@@ -525,6 +527,11 @@ class ServiceDescription(Struct, frozen=True):
     def served_database(self) -> str | None:
         """The name of the database and of its owner, if the service speaks PostgreSQL's protocol instead of HTTP."""
         return self.postgresql.database if self.postgresql is not None and self.postgresql.serve else None
+
+    @property
+    def horizon_s(self) -> int | None:
+        """`settle_s`, or its default."""
+        return self.settle_s or (SETTLE_S if self.node else None)
 
     @property
     def has_rules(self) -> bool:

@@ -21,7 +21,7 @@ from images.containers.configuration import resolve
 from images.containers.fetch import open_container
 from images.errors import ImageError, RecipeInvalid
 from images.progress import Report
-from images.services.schema import DESCRIPTION_FILE, ServiceDescription
+from images.services.schema import DESCRIPTION_FILE, SETTLE_S, ServiceDescription
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.config.schema import HypervisorSection
 from replica_manager.services import container_programs
@@ -188,7 +188,9 @@ def _make_directory(directory: Path, mode: int, undo: ExitStack) -> None:
 
 
 def _write_site(directory: Path, draft: Draft, cell: str, undo: ExitStack) -> tuple[Path, ...]:
-    description, secrets = draft.description | {"stray_changes": "refuse"}, directory / SECRETS_DIRECTORY_NAME
+    description, secrets = draft.description, directory / SECRETS_DIRECTORY_NAME
+    description = description | {"stray_changes": "refuse", "settle_s": SETTLE_S}
+    description["container"] = description["container"] | {"daemons": True}
     contents = {directory / DESCRIPTION_FILE: render(description).encode(), directory / CELL_FILE: cell.encode()}
     contents |= {secrets / file: content for file, content in draft.passwords.files.items()}
     require_absent(contents)

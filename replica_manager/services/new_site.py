@@ -13,7 +13,7 @@ from exec_wrapper.errors import UsageError
 from exec_wrapper.stores.sql_servers import locale_name
 from images.services.compiler import source_files
 from images.services.gateway import GATEWAY_DIRECTORY_NAME, SIGNING_KEY, public_keys, secret_names
-from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, TEMPLATES
+from images.services.schema import DESCRIPTION_FILE, OWNER_PASSWORD, SETTLE_S, TEMPLATES
 from images.services.secrets import SECRETS_DIRECTORY_NAME, ensure_secrets
 from replica_manager.config.byzantine_rules import POSTGRES_CLIENT, REQUEST_BYTES_LIMIT
 from replica_manager.services.description_check import CELL_FILE, load_description
@@ -23,6 +23,9 @@ from replica_manager.system.manual import locate_pages
 _STRAY_CHANGES: Final = (
     "# SPARE cannot keep data that the service saves outside a request. Refuse writes then, instead of losing more.\n"
     'stray_changes = "refuse"'
+)
+_SETTLE: Final = (
+    f"# What its timers save within this time after a reply belongs to that request.\nsettle_s = {SETTLE_S}"
 )
 _CELL_NAME_CHARACTERS_MAX: Final = 24
 POSTGRES_PORT: Final = 6432
@@ -198,7 +201,7 @@ def create_site(
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
     if not client:
-        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_STRAY_CHANGES}", description, count=1)
+        description = re.sub(r"(?m)^name = .*", f"\\g<0>\n{_STRAY_CHANGES}\n{_SETTLE}", description, count=1)
     if url and not client:
         description = _with_url(description, url)
     if locale is not None:

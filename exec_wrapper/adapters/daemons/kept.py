@@ -112,7 +112,7 @@ class KeptDaemon:
         if not walks:
             supervisor.skip_to(end_ns)
         while True:
-            self._shim.name_daemon(self._number, holds_pops=is_cut or stops)
+            self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self._killed_at_ns == NEVER))
             report = self._await_idle(limit, on_wait, await_server)
             is_late = supervisor.now_ns >= self._killed_at_ns
             if report.state == ENDED or (is_late and self._may_pause()):
@@ -139,6 +139,7 @@ class KeptDaemon:
                 self.time_us = self._shim.time_us
                 return Ending(False, is_cut, max(report.due_ns - supervisor.now_ns, 0) // 1000)
             self._signal()
+            is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
 
     def follow_clock(self, now_us: int) -> None:

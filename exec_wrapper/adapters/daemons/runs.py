@@ -174,7 +174,9 @@ class Daemons:
             daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
             has_changed = bool(self._changes) and self._changes[-1] > daemon.sequence
             ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
-            has_written = bool(self._upkeep.state.read_early() or execution.deferred or daemon.calls or execution.resume)
+            has_written = bool(
+                self._upkeep.state.read_early() or execution.deferred or daemon.calls or execution.resume
+            )
         except BaseException:
             self._kill(name)
             raise

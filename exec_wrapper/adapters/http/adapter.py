@@ -2,6 +2,7 @@
 
 import os
 import time
+from dataclasses import replace
 from typing import List, Optional, Sequence, cast
 
 from exec_wrapper.adapters.http.runner import Runner
@@ -15,6 +16,7 @@ from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import (
     NO_READS_VARIABLE,
     OUTSIDE_STORE,
+    SETTLE_VARIABLE,
     Description,
 )
 from exec_wrapper.protocol.operator_requests import PREFIX
@@ -30,6 +32,8 @@ class GenericAdapter:
 
     def __init__(self, description: Description) -> None:
         """Start the service with its durable state, and warm it up."""
+        if SETTLE_VARIABLE in os.environ:
+            description = replace(description, settle_ms=int(os.environ[SETTLE_VARIABLE]))
         self.service, self.version, self.state_format = description.name, description.version, description.state_format
         upkeep = self._upkeep = Upkeep(description, clients=None)
         runner = self._runner = Runner(upkeep)

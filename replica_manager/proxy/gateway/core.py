@@ -451,10 +451,9 @@ class GatewayCore:
 
     def _work(self, worker: str, job: str, failure: str = "") -> _Task[None]:
         """Run a job, or report its failure. Whatever follows is a new task, with a new place in the line."""
-        continues = _continues_daemon(worker, job) and not failure
-        if continues and self._is_stopped:
-            job = job.replace(m.RUN, m.STOP)
-        message = m.Message(m.WORK, worker, nonce=job, failure=failure, continues=continues)
+        message = m.work_message(worker, job, failure)
+        if message.continues and self._is_stopped:
+            message = message._replace(nonce=job.replace(m.RUN, m.STOP))
         decided = yield from self._order(message, may_overtake=False)
         following = None
         if decided.status is not None:
@@ -466,7 +465,7 @@ class GatewayCore:
                 following = result["next"]
                 if following and result.get("wait_ms") and not self._is_stopped:
                     yield _Sleep(result["wait_ms"])
-        if following and (not self._is_stopped or _continues_daemon(worker, following)):
+        if following and (not self._is_stopped or m.work_message(worker, following).continues):
             self._start(self._work(worker, following))
         elif following is None and decided.has_failed and not failure:
             self._start(self._work(worker, job, decided.describe() or "the job has failed"))
@@ -475,10 +474,6 @@ class GatewayCore:
 
     def _note(self, kind: str, text: str) -> None:
         self._output.append(Noted(kind, text))
-
-
-def _continues_daemon(worker: str, token: str) -> bool:
-    return worker.startswith(m.DAEMON) and not token.startswith(m.START)
 
 
 def _outcome_of(status: m.Status | None) -> tuple[Outcome, bytes]:

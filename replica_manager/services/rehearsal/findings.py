@@ -48,6 +48,9 @@ class Cause(Enum):
     ADDRESSES = "address-order"
     MONOTONIC_CLOCK = "monotonic-clock"
     WORKERS = "several-workers"
+    UNSAVED = "unsaved-work"
+    SCHEDULER = "scheduler-in-server"
+    DAEMON = "daemon-cannot-run"
 
     @property
     def explanation(self) -> Explanation:
@@ -94,7 +97,19 @@ _EXPLANATIONS = {
     ),
     Cause.BACKGROUND: Explanation(
         "a thread or process changes the state after its request has finished",
-        "Do the work inside the request, or in a [[periodic]] job. A cell undoes such a change, so it is lost.",
+        "A cell undoes such a change, so it is lost. Set settle_s, or run the process as a daemon.",
+    ),
+    Cause.UNSAVED: Explanation(
+        "after the reply, the service still owes a write, which a cell would lose",
+        "Set settle_s to the time after which it saves, and have it save at least every 300 s.",
+    ),
+    Cause.SCHEDULER: Explanation(
+        "a timer in the server writes without a request, at times that depend on the age of a replica",
+        "Switch the timer off in the server, and run its work as a [[daemon]] or a [[periodic]] job. "
+        "If the file is not needed, list it under `state_exclude`.",
+    ),
+    Cause.DAEMON: Explanation(
+        "a background process does not do its work in a cell", "See docs/serve/background.md#what-cannot-run."
     ),
     Cause.UNCAPTURED: Explanation(
         "the state changed, but no update contains the change",
@@ -126,7 +141,7 @@ _EXPLANATIONS = {
     ),
     Cause.UNFINISHED: Explanation(
         "the request leaves a process or thread behind that does not finish, so it is undone",
-        "Switch the daemon off, start it as a [[process]], or raise request_timeout_s.",
+        "Start the process as a [[daemon]] instead, or raise request_timeout_s.",
     ),
     Cause.FIRST_REQUEST: Explanation(
         "a newly started process makes a change that an older one does not",
@@ -358,6 +373,7 @@ class Result:
             "SPARE had to undo a request.": not self.failure_count
             and causes & {Cause.FAILED_REQUEST, Cause.UNFINISHED},
             "The warm-up failed.": Cause.WARM_UP in causes,
+            "Some background work cannot run.": Cause.DAEMON in causes,
             "A cell would lose the files outside the stores.": any(one.unlisted_data for one in self.warnings),
             "The replay got other statuses than the recorded session.": Cause.COVERAGE in causes,
             "No client's request succeeded.": self.is_complete and not has_succeeded,

@@ -55,7 +55,8 @@ class CannedGateway:
             claimed = m.read_status(self._signed(claim, order)) if status.state == m.PARKED else None
             if claimed is None or claimed.state != m.CLAIMED:
                 break
-            call = m.unpack(m.Claimed, claimed.body).item
+            won = m.unpack(m.Claimed, claimed.body)
+            call, claim = won.item, claim._replace(continues=won.continues)
             assert isinstance(call, m.Call)
             self.note_call(call.describe(), number)
             prefix = max((one for one in self.answers if call.url.startswith(one)), key=len, default="")
@@ -85,7 +86,7 @@ class CannedGateway:
 
     def job(self, worker: str, token: str, failure: str = "") -> Callable[[int], bytes]:
         """Return what makes the request that runs a job of `poll`, or that reports its failure."""
-        return lambda now_us: self._encode(m.Message(m.WORK, worker, nonce=token, failure=failure), now_us)
+        return lambda now_us: self._encode(m.work_message(worker, token, failure), now_us)
 
     def note_call(self, call: str, number: int) -> None:
         """Record a call, given as `METHOD URL`."""

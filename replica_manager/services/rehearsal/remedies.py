@@ -25,6 +25,7 @@ class _Rank(IntEnum):
     STATE = auto()
     REPLIES = auto()
     EXCLUDED_LOG = auto()
+    SETTLE = auto()
     WARM_UP = auto()
     ONE_WORKER = auto()
     BARRIER = auto()
@@ -57,6 +58,7 @@ _WORKER_OPTION: Final = re.compile(
 _WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCESSES|WORKER_COUNT)")
 _HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
 _CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
+_HORIZONS_S: Final = (5, 15, 60, 300)
 _STATE_COST: Final = "These files become data. An existing cell needs `spare service dump` and `import`."
 
 
@@ -65,6 +67,7 @@ def propose(finding: Finding, result: Result, service: ServiceDescription, root:
     remedies = list(_more_state(finding, result, service, root))
     if finding.instances:
         remedies += [*_replies(finding), *_exclusions(finding, service), *_serial_work(finding, result, service)]
+        remedies += _settling(finding, service)
         remedies += [*_warm_up(finding, result, service), *_restarts(finding, service), *_agreed_values(finding)]
     return [one for one in remedies if not all(_has(service, setting) for setting in one.settings)]
 
@@ -173,6 +176,13 @@ def _replies(finding: Finding) -> Iterator[Remedy]:
     if finding.subject.removeprefix(places.HEADER).lower() in map(str.lower, dropped):
         cost = f"Clients no longer get {', '.join(dropped)}."
         yield Remedy((Setting(("replies", "drop_headers"), dropped, extends=True),), _Rank.REPLIES, cost)
+
+
+def _settling(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]:
+    for horizon_s in _HORIZONS_S if finding.cause in (Cause.UNSAVED, Cause.BACKGROUND) else ():
+        if horizon_s > (service.horizon_s or 0):
+            cost = f"After each reply, the application's timeouts of up to {horizon_s} s expire at once."
+            yield Remedy((Setting(("settle_s",), horizon_s),), _Rank.SETTLE, cost)
 
 
 def _warm_up(finding: Finding, result: Result, service: ServiceDescription) -> Iterator[Remedy]:

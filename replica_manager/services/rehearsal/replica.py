@@ -109,6 +109,8 @@ class Replica:
         self.wrapper = instance.start().connect()
         self.description = read_description(instance.path(str(DESCRIPTION_PATH)))
         self._observer: Observer | None = None
+        self.lives: set[int] = set()
+        """The daemons that it has kept, each by the number of the request that has started it."""
         self._start_files = frozenset(instance.written_files())
 
     def close(self) -> None:
@@ -120,6 +122,7 @@ class Replica:
     def restart(self) -> None:
         """Kill and restart all processes. The state reverts to that of the last `fill` or sync."""
         self.close()
+        self.lives.clear()
         self.instance.kill()
         try:
             self.wrapper = self.instance.start().connect()
@@ -141,15 +144,21 @@ class Replica:
     def fill(self, cursor: int) -> None:
         """Load the warm instance's state at `cursor` from a snapshot and the later updates, and sync it to disk."""
         start = max(known for known in self._transcript.snapshot_cursors if known <= cursor)
+        self.lives.clear()
         self.wrapper.set_state(start, self._transcript.snapshot(start))
         self.apply_until(cursor)
         self.wrapper.sync()
 
-    def compare_update(self, number: int, update: bytes) -> list[Difference]:
-        """Return the first rows and files in which an update differs from that of the warm instance."""
-        path = self._transcript.path("actual", 0)
-        path.write_bytes(update)
-        return self._compare("update", self._transcript.path("update", number), path)
+    def compare_updates(self, expected: bytes, actual: bytes) -> list[Difference]:
+        """Return the first rows and files in which two updates differ."""
+        paths = [self._transcript.path("compared", side) for side in range(2)]
+        paths[0].write_bytes(expected)
+        paths[1].write_bytes(actual)
+        return self._compare("update", *paths)
+
+    def scratch_path(self, name: str) -> Path:
+        """Return a file that is deleted with the transcript."""
+        return self._transcript.path(name, 0)
 
     def compare_state(self) -> list[Difference]:
         """Return the first rows and files in which the state differs from the warm instance's snapshot at this

@@ -4,6 +4,9 @@
     state-filled  executes every request, and loads the warm instance's snapshot before requests 1, 5, 17, 65, ...
     woken         alternates between applying the warm instance's updates and executing, like a passive replica
 
+The warm instance's timers then run ahead by a day, and so do those of a restarted one; see `futures`. Without
+`settle_s`, a further instance executes every request for that.
+
 With live traffic, a further instance repeats each request at once, so that a divergence shows while the operator works.
 
 The messages that answer a request's calls, empty the outbox and run jobs are requests too, and are compared likewise.
@@ -25,17 +28,27 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, Description
+from exec_wrapper.protocol.description import NO_READS_VARIABLE, OUTSIDE_STORE, SETTLE_VARIABLE, Description
 from exec_wrapper.protocol.http_messages import ERROR_HEADER, WORK_NOT_FINISHED
 from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
-from exec_wrapper.protocol.wire import SEED_BYTES, STRAY_CHANGE, UNLISTED_CALL, WARM_UP_FAILED
+from exec_wrapper.protocol.outside_messages import DAEMON
+from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    CONTINUATION_PREFIX,
+    SEED_BYTES,
+    STRAY_CHANGE,
+    UNLISTED_CALL,
+    UNSAVED_WORK,
+    WARM_UP_FAILED,
+)
 from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.service_encoding import split_update
 from replica_manager.records.events.wording import counted
 from replica_manager.records.state_files.state_file import StateFile
 from replica_manager.services.errors import InstanceFailed, InstanceStartFailed
 from replica_manager.services.instance import Instance
-from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal import futures, places
+from replica_manager.services.rehearsal.daemons import DaemonRuns
 from replica_manager.services.rehearsal.diagnosis import (
     Diagnosis,
     Observation,
@@ -63,7 +76,7 @@ from replica_manager.services.rehearsal.replica import Execution, Replica, Reque
 from replica_manager.services.rehearsal.report import announcement
 from replica_manager.services.rehearsal.session import Session, outcome_of
 
-WARM, FILLED, WOKEN, LIVE = "warm", "state-filled", "woken", "live"
+WARM, FILLED, WOKEN, LIVE, SETTLED = "warm", "state-filled", "woken", "live", "settled"
 DIVERGENCES_MAX: Final = 20
 _ERRATIC: Final = (Cause.RANDOM, Cause.MEMORY, Cause.ORDER, Cause.DURATION, Cause.CLOCK)
 """A divergence with such a cause may be absent from a rehearsal by chance."""
@@ -166,6 +179,11 @@ class Rehearsal:
         self._timestamp_us = 0
         self._live: Replica | None = None
         self._is_listening = False
+        self._daemons = DaemonRuns(self._poll, self._run_daemon, self._pass_time)
+        self._life = 0
+        self._lives: dict[int, int] = {}
+        """For each request that needs a daemon's memory, and for each start, the number of that start."""
+        self._starts: dict[str, int] = {}
 
     def run(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None = None) -> Result:
         """Rehearse the requests that `traffic` sends, and each periodic job once.
@@ -179,6 +197,7 @@ class Rehearsal:
                 self._run_warm(traffic, state)
                 self._run_filled()
                 self._run_woken()
+                self._run_settled()
                 self._rule_out_chance()
             except _Stopped:
                 self._result.is_complete = False
@@ -203,6 +222,10 @@ class Rehearsal:
             self._session.append(payload, *context, reply)
         if self.description.workers and has_written:
             self._run_jobs()
+        if self._has_daemons and has_written:
+            if any(start < self._transcript.snapshot_cursors[-1] for start in self._starts.values()):
+                self._daemons.stop()  # An instance that loads the snapshot can only repeat a new life.
+            self._daemons.run()
         return reply
 
     @contextmanager
@@ -246,7 +269,7 @@ class Rehearsal:
     def _run_jobs(self) -> None:
         tried: set[tuple[str, str]] = set()
         for _ in range(_JOB_ROUNDS_MAX):
-            jobs = [job for job in self._gateway.poll(self._order_next) if job not in tried]
+            jobs = [job for job in self._poll() if job not in tried and not job[0].startswith(DAEMON)]
             if not jobs:
                 return
             tried.update(jobs)
@@ -255,6 +278,29 @@ class Rehearsal:
                 reply = self._serve(f"worker {worker}", self._gateway.job(worker, token)(self._timestamp_us))
                 if split_reply(reply).status != 200:  # The job was undone, and would block its queue.
                     self._order_next(self._gateway.job(worker, token, "the job has failed in a rehearsal"))
+
+    @property
+    def _has_daemons(self) -> bool:
+        container = self.description.container
+        return bool(self.description.daemons or (container and container.runs_daemons and container.lasting))
+
+    def _poll(self) -> list[tuple[str, str]]:
+        return self._gateway.poll(self._order_next)
+
+    def _pass_time(self, seconds: float) -> None:
+        self._timestamp_us += round(seconds * 1e6)
+
+    def _run_daemon(self, worker: str, token: str) -> bytes | None:
+        """Take a daemon's step, and return the body of its reply. Return None if it has failed."""
+        self._timestamp_us += 1
+        payload = self._gateway.job(worker, token)(self._timestamp_us)
+        if not payload.startswith(CONTINUATION_PREFIX):
+            self._starts[worker] = self._transcript.cursor
+        self._life = self._lives[self._transcript.cursor] = self._starts.get(worker, 0)
+        reply = split_reply(self._serve(worker.replace(":", " "), payload))
+        if reply.status != 200:
+            self._order_next(self._gateway.job(worker, token, printable(reply.body.strip()) or "it has failed"))
+        return reply.body if reply.status == 200 else None
 
     def _order_next(self, make_payload: Callable[[int], bytes]) -> bytes:
         self._timestamp_us += 1
@@ -266,6 +312,8 @@ class Rehearsal:
         number = self._transcript.cursor
         if number - 1 >= _SNAPSHOT_FACTOR * max(self._transcript.snapshot_cursors[-1] - 1, 1):
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
+        if payload.startswith(CONTINUATION_PREFIX):
+            self._lives[number] = self._life
         self._origins.append(self._origin)
         self._steps.append(self._step)
         execution = self._execute(self._warm, number, request)
@@ -328,9 +376,44 @@ class Rehearsal:
             for job in self.description.periodic:
                 self.send(OperatorRequest(JOB, job.name).encode())
             self.send(encode_request("GET", "/", [("Host", self.description.host)]))
+            if self._has_daemons:
+                self._daemons.finish()
+            if (container := self.description.container) and not container.runs_daemons:
+                for one in container.lasting:
+                    self.warn(Cause.DAEMON, f"the container starts {one.name}; set daemons = true under [container]")
             del self._result.outcomes[step_count:]
             self._transcript.add_snapshot(self._warm.wrapper.take_state())
             self._result.record_count = sum(1 for _ in read_fields(self._transcript.snapshot(self._transcript.cursor)))
+            if self.description.settle_ms is not None:
+                self._check_future(self._warm)
+
+    def _run_settled(self) -> None:
+        """Find what the timers of a service without `settle_s` write after the reply, or still owe at the end."""
+        if self.description.settle_ms is not None or not self.description.http_address:
+            return
+        self._report(f"starting the {SETTLED} instance")
+        instance = self._make_instance()
+        instance.environment |= {NO_READS_VARIABLE: "1", SETTLE_VARIABLE: str(futures.SETTLE_MS)}
+        try:
+            with instance, closing(Replica(SETTLED, instance, self._transcript)) as replica:
+                replica.fill(1)
+                for finding in futures.late_writes(replica, self._transcript, self._lives):
+                    finding.request = self._origins[finding.number][1]
+                    self._add_future(replica, finding)
+                self._check_future(replica)
+        except InstanceFailed as error:
+            self.warn(Cause.DAEMON, f"the service's timers could not be examined: {error}")
+
+    def _check_future(self, replica: Replica) -> None:
+        for finding in futures.look_ahead(replica, self._timestamp_us + 1, self._seed):
+            self._add_future(replica, finding)
+        self._result.compared.add(self._sighting(WARM, 0))
+
+    def _add_future(self, replica: Replica, finding: Finding) -> None:
+        if finding.cause is Cause.DAEMON:
+            self._add_warning(finding)
+        else:
+            self._add_divergence(replica, self._locate(finding, finding.subjects))
 
     def _run_filled(self) -> None:
         cursors = self._transcript.snapshot_cursors
@@ -420,6 +503,10 @@ class Rehearsal:
                 evidence = "after this request or an earlier one, " + re.sub(r" \(pid \d+\)", "", notice.text)
                 finding = Finding(Cause.BACKGROUND, number - 1, last, evidence, detail=STRAY_CHANGE)
                 self._add_divergence(replica, self._locate(finding, places.labels_in(notice.text)))
+            elif notice.kind == UNSAVED_WORK:
+                self._add_future(replica, futures.finding_of(notice.text))
+            elif notice.kind == BACKGROUND_SKIPPED and replica is self._warm:
+                self.warn(Cause.DAEMON, notice.text, *self._origin)
             elif notice.kind == UNLISTED_CALL and replica is self._warm:
                 self._gateway.note_call(notice.text, self._origin[0])
         # A later warm-up, with the state that was given, overrides that of the start.
@@ -427,6 +514,7 @@ class Rehearsal:
             self.warn(Cause.WARM_UP, failure)
 
     def _apply(self, replica: Replica, number: int) -> None:
+        replica.lives.discard(self._lives.get(number, 0))
         try:
             replica.apply_until(number + 1)
             self._result.compared.add(self._sighting(replica.name, number))
@@ -445,13 +533,18 @@ class Rehearsal:
 
     def _replay(self, replica: Replica, number: int) -> bool:
         """Execute and compare a request. Return whether the replica had to load the warm instance's next state."""
+        if (life := self._lives.get(number)) == number:
+            replica.lives.add(number)
+        elif life is not None and life not in replica.lives:
+            self._apply(replica, number)
+            return False
         request, expected = self._transcript.request(number), self._transcript.execution(number)
         if replica is not self._live:
             time.sleep(min(max(expected.observation.end_s + _REAL_TIME_GAP_S - time.time(), 0), _REAL_TIME_GAP_S))
         actual = self._execute(replica, number, request)
         differences = compare_replies(expected.reply, actual.reply)
         if actual.update != expected.update:
-            differences += replica.compare_update(number, actual.update)
+            differences += replica.compare_updates(expected.update, actual.update)
         is_new = bool(differences) and self._add_difference(replica, number, differences, expected, actual)
         if actual.update != expected.update:
             if not is_new:
@@ -485,6 +578,8 @@ class Rehearsal:
         essential = [one for one in differences if not places.is_disposable(places.file_of(one.place, stores))]
         main = essential or differences
         diagnosis = cause_from_evidence(main, expected.observation, actual.observation)
+        if number in self._lives:  # A restart would lose the daemon, so no experiment is possible.
+            diagnosis = diagnosis or (Cause.RANDOM, "two copies of the daemon differ")
         cause, evidence = diagnosis or (Cause.RANDOM, "")
         finding = Finding(cause, number, request, evidence, excerpts=list(map(Excerpt.of, differences)))
         self._locate(finding, [one.place for one in main + differences])
@@ -536,7 +631,8 @@ class Rehearsal:
 
     def _sighting(self, instance: str, number: int) -> tuple[str, int]:
         """A repeated rehearsal has no live instance, but its state-filled one executes the same requests."""
-        return instance if instance in (WARM, WOKEN) else FILLED, self._steps[min(number, len(self._steps) - 1)]
+        name = {WARM: WARM, SETTLED: WARM, WOKEN: WOKEN}.get(instance, FILLED)
+        return name, self._steps[min(number, len(self._steps) - 1)]
 
     def _has_strays(self, differences: Sequence[Difference]) -> bool:
         subjects = {places.subject_of(one.place, self.description.stores) for one in differences}

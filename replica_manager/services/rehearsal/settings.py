@@ -18,7 +18,7 @@ class Setting(NamedTuple):
     """A value for one key."""
 
     key: tuple[str | int, ...]
-    value: bool | str | tuple[str, ...]
+    value: bool | int | str | tuple[str, ...]
     extends: bool = False
     """The value's items are added to those that the list already has."""
 

@@ -45,14 +45,20 @@ class DaemonCell(Cell):
         (backend, command, variables), plain = self._kind, self.describe()
         place = Path(plain.run_directory).parent
         server = plain.processes[0]
-        processes = [replace(server, command=[*server.command[:-1], "queue_site:application"], working_directory=str(HERE))]
+        processes = [
+            replace(server, command=[*server.command[:-1], "queue_site:application"], working_directory=str(HERE))
+        ]
         stores, variables = list(plain.stores), {"BACKEND": backend, **variables}
         if backend == "redis":
             variables["REDIS_HOST"], servers, store = native_redis(place, plain.run_directory)
             processes, stores = [*servers, *processes], [*stores, store]
         if backend == "postgresql":
             server, store = postgresql_server("shop", "shop", {}, f"{place}/db", f"{place}/sockets", port=5432)
-            processes, stores, variables["DSN"] = [server, *processes], [*stores, store], "host=127.0.0.1 user=shop password=any"
+            processes, stores, variables["DSN"] = (
+                [server, *processes],
+                [*stores, store],
+                "host=127.0.0.1 user=shop password=any",
+            )
         description: Description = replace(
             plain,
             processes=processes,

@@ -54,7 +54,8 @@ def test_the_same_jobs_are_done_as_on_an_ordinary_clock(cell: DaemonCell, tmp_pa
         if fault == "restart of the gateway":
             cell.gateway.stop()
             cell.wait(15)
-            assert not cell.gateway.open_count and cell.rows("lives")[-1] == "stop"
+            assert not cell.gateway.open_count
+            assert cell.rows("lives")[-1] == "stop"
             cell.start_gateway()
         elif fault != "lie":
             cell.replace_replica(is_planned=fault == "recovery")
@@ -71,7 +72,8 @@ def test_an_idle_daemon_changes_nothing_and_starts_a_job_within_two_seconds(cell
     cell.wait(70)
     updates, runs = len(cell.updates), cell.run_count
     cell.wait(20)
-    assert len(cell.updates) == updates and cell.run_count - runs <= 21
+    assert len(cell.updates) == updates
+    assert cell.run_count - runs <= 21
     queued_s = cell.now_us / 1e6
     cell.queue("time.time()")
     assert 0 < float(cell.wait_for(1)[0]) - queued_s < 2
@@ -84,8 +86,10 @@ def test_a_schedule_in_memory_fires_once_for_each_period_beside_writes(cell: Dae
         cell.queue(str(number))
         cell.wait(3.3)
     ticks = list(map(int, cell.rows("ticks")))
-    assert len(ticks) >= 9 and ticks == list(range(ticks[0], ticks[0] + len(ticks)))
-    assert cell.rows("lives") == ["start"] and not cell.void_count
+    assert len(ticks) >= 9
+    assert ticks == list(range(ticks[0], ticks[0] + len(ticks)))
+    assert cell.rows("lives") == ["start"]
+    assert not cell.void_count
 
 
 @pytest.mark.parametrize("backend", ["sqlite", long("redis"), long("postgresql")])
@@ -96,7 +100,8 @@ def test_each_of_a_hundred_jobs_makes_its_call_once(cell: DaemonCell, backend: s
     cell.wait(3)
     assert [one.item.body for one in cell.sent if one.kind == m.EFFECT] == [b"%d" % number for number in range(100)]
     assert sorted(one.kind for one in cell.sent if one.kind != m.EFFECT) == [m.DEFERRED, m.MAIL]
-    assert cell.rows("lives") == ["start"] and not cell.void_count
+    assert cell.rows("lives") == ["start"]
+    assert not cell.void_count
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -108,7 +113,8 @@ def test_a_long_queue_is_cut_into_runs_and_a_planned_restart_loses_no_job(cell: 
     assert 0 < len(cell.rows()) < 600
     cell.replace_replica(is_planned=True)
     assert cell.wait_for(600) == list(map(str, range(600)))
-    assert cell.rows("lives") == ["start", "stop", "start"] and not cell.void_count
+    assert cell.rows("lives") == ["start", "stop", "start"]
+    assert not cell.void_count
     assert not cell.notices(BACKGROUND_SKIPPED)
 
 
@@ -142,4 +148,5 @@ def test_a_daemon_that_keeps_failing_raises_an_alarm_and_the_site_goes_on(cell: 
     cell.ask("query('DELETE FROM jobs')")
     cell.queue("'works'")
     cell.wait(130)
-    assert cell.rows() == ["works"] and cell.notices(DAEMON_FAILING)[-1] == ""
+    assert cell.rows() == ["works"]
+    assert cell.notices(DAEMON_FAILING)[-1] == ""

@@ -36,7 +36,9 @@ def start(sites: Sites, language: str, interval_s: float = 2, port: int = 0, **c
     path = description.http_address.removeprefix("unix:")
     command = write_saver(language, Path(path).parent)
     variables = {"SOCKET": path, "INTERVAL_MS": str(round(interval_s * 1000))}
-    process = replace(description.processes[0], command=command, environment=variables, prepare_command=["rm", "-f", path])
+    process = replace(
+        description.processes[0], command=command, environment=variables, prepare_command=["rm", "-f", path]
+    )
     return sites.start(replace(description, processes=[process]))
 
 
@@ -108,4 +110,5 @@ def test_a_child_may_sleep_beyond_the_horizon_but_not_beyond_the_timeout(spawner
     late = Path(spawner._description.environment["NOTES"], "late")
     assert int(late.read_text()) == context.timestamp_us // 10**6 + 40
     refused = execute(spawner, get("/?400"))
-    assert refused.reply.startswith(b"HTTP/1.1 5") and not refused.update
+    assert refused.reply.startswith(b"HTTP/1.1 5")
+    assert not refused.update

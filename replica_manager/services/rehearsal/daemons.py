@@ -1,0 +1,55 @@
+"""Decides when the daemons run during a rehearsal, as the gateway does in a cell. No I/O."""
+
+import json
+from collections.abc import Callable
+from typing import Final
+
+from exec_wrapper.protocol.outside_messages import DAEMON, RUN, START, STOP
+
+_ROUNDS_MAX: Final = 20
+"""The steps of one daemon in a row. Jobs may queue further jobs without end."""
+_RESTART_S: Final = 3.5
+"""Longer than the pause after a planned stop."""
+_FINAL_PAUSES_S: Final = (1, 2, 8, 60, 1, 3600, 1)
+"""They let the work that the traffic has queued begin, and the schedules of a minute and of an hour fire."""
+
+
+class DaemonRuns:
+    """`step` takes a worker and a token, and returns the body of the reply, or None after a failure."""
+
+    def __init__(
+        self,
+        poll: Callable[[], list[tuple[str, str]]],
+        step: Callable[[str, str], bytes | None],
+        pass_time: Callable[[float], None],
+    ) -> None:
+        self._poll, self._step, self._pass_time = poll, step, pass_time
+
+    def run(self) -> None:
+        """Let each daemon reach the present time."""
+        for worker, token in self._daemons():
+            for _ in range(_ROUNDS_MAX):
+                result = json.loads(self._step(worker, token) or "{}")
+                if not (token := result.get("next", "")) or result["wait_ms"]:
+                    break
+
+    def stop(self) -> None:
+        """Stop all gracefully. The next `run` starts them again."""
+        for worker, token in self._daemons():
+            for _ in range(_ROUNDS_MAX):
+                if not token or token.startswith(START):
+                    break
+                token = json.loads(self._step(worker, token.replace(RUN, STOP)) or "{}").get("next", "")
+        self._pass_time(_RESTART_S)
+
+    def finish(self) -> None:
+        """Give each daemon a last life, which the other instances can repeat."""
+        self.stop()
+        self.run()
+        for pause_s in _FINAL_PAUSES_S:
+            self._pass_time(pause_s)
+            self.run()
+        self.stop()
+
+    def _daemons(self) -> list[tuple[str, str]]:
+        return [job for job in self._poll() if job[0].startswith(DAEMON)]

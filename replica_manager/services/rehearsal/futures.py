@@ -1,0 +1,74 @@
+"""Finds the writes that a service's timers still owe, and the timers that write without a cause.
+
+Given the same stores and the same future, a used instance and a fresh one must write the same. The *future* is a leap
+of the clock by a second, a minute, an hour and a day, and then a graceful stop.
+"""
+
+import re
+from collections.abc import Container, Iterator
+from typing import Final
+
+from exec_wrapper.protocol.operator_requests import FUTURE_JOB, JOB, OperatorRequest
+from exec_wrapper.protocol.wire import UNSAVED_WORK
+from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal.findings import Cause, Difference, Finding
+from replica_manager.services.rehearsal.messages import printable, split_reply
+from replica_manager.services.rehearsal.replica import Replica, Transcript, read_parts, write_parts
+
+SETTLE_MS: Final = 5000
+"""The horizon for a service without `settle_s`. Its hooks wait as long for a request's own timers."""
+_COMPARISONS_MAX: Final = 3
+_LEAP, _STOP = (OperatorRequest(JOB, FUTURE_JOB, arguments).encode() for arguments in ((), ["stop"]))
+
+
+def finding_of(notice: str) -> Finding:
+    """Return the finding for the text of an `UNSAVED_WORK`."""
+    return _finding(Cause.UNSAVED, f"before a restart, {notice}", places.labels_in(notice))
+
+
+def late_writes(replica: Replica, transcript: Transcript, skipped: Container[int]) -> Iterator[Finding]:
+    """Execute all requests on an instance that settles. Yield what it writes and the warm instance has not."""
+    comparison_count = 0
+    for number in range(1, transcript.cursor):
+        if number in skipped:
+            replica.apply_until(number + 1)
+            continue
+        expected, actual = transcript.update(number), replica.wrapper.execute(*transcript.request(number)).update
+        if len(actual) > len(expected) and comparison_count < _COMPARISONS_MAX:
+            comparison_count += 1
+            if late := [one.place for one in replica.compare_updates(expected, actual) if one.expected is None]:
+                evidence = f"within {SETTLE_MS // 1000} s after the reply, it changes {', '.join(late)}"
+                yield _finding(Cause.UNSAVED, evidence, late, number)
+        yield from (finding_of(one.text) for one in replica.wrapper.take_notices() if one.kind == UNSAVED_WORK)
+
+
+def look_ahead(replica: Replica, timestamp_us: int, seed: bytes) -> Iterator[Finding]:
+    """Compare the future of a supervised instance with the one that it has after a restart."""
+    wrapper, cursor = replica.wrapper, replica.wrapper.cursor
+    write_parts(path := replica.scratch_path("present"), wrapper.take_state())
+    used = [wrapper.execute(one, timestamp_us, seed) for one in (_LEAP, _STOP)]
+    if split_reply(used[0].reply).status == 404:  # The image is from release 0.4.0 or earlier.
+        return
+    wrapper.set_state(cursor, read_parts(path))
+    fresh = [wrapper.execute(one, timestamp_us, seed) for one in (_LEAP, _STOP)]
+    replies = [split_reply(one.reply) for one in (*used, *fresh)]
+    if failed := next((one for one in replies if one.status != 200), None):
+        yield Finding(Cause.DAEMON, 0, "", f"the service's timers could not be examined: {printable(failed.body)}")
+        return
+    names = [re.sub(r" \(pid \d+\)", "", printable(one.body)) or "a process" for one in replies]
+    scheduled = _places(replica.compare_updates(b"", fresh[0].update))
+    if scheduled:
+        yield _finding(Cause.SCHEDULER, f"within a day, {names[2]} changes {', '.join(scheduled)}", scheduled)
+    for at, when in enumerate(("within a day", "when it is stopped")):
+        differences = replica.compare_updates(used[at].update, fresh[at].update)
+        if owed := [one for one in _places(differences) if one not in scheduled]:
+            evidence = f"{when}, {names[at]} changes {', '.join(owed)} as a restarted process does not"
+            yield _finding(Cause.UNSAVED, evidence, owed)
+
+
+def _places(differences: list[Difference]) -> list[str]:
+    return [one.place for one in differences]
+
+
+def _finding(cause: Cause, evidence: str, labels: list[str], number: int = 0) -> Finding:
+    return Finding(cause, number, "", evidence, subjects=labels, detail=cause.value)
