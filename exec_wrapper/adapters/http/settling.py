@@ -93,10 +93,12 @@ class Settling:
         supervisor.halt()
 
     def leap(self, deadline_s: float, serve: Callable[[], int]) -> None:
-        """Fire every timer that is due within a day at least once, and let the work that follows settle."""
+        """Fire every timer that is due within a day, and let the work that follows settle. End as they fire again."""
         for length_s in LEAPS_S:
             self.supervisor.skip_to(self.supervisor.now_ns + length_s * SECOND_NS)
             self.settle(deadline_s, lambda: None, serve, list)
+        self.supervisor.skip_to(self.supervisor.now_ns + LEAPS_S[-1] * SECOND_NS)
+        self._runner(deadline_s, lambda: None, serve)()
 
     def _runner(self, deadline_s: float, on_wait: Callable[[], None], serve: Callable[[], int]) -> Callable[[], int]:
         """Return a function that waits until nothing is left to do now, and returns the next deadline."""

@@ -36,7 +36,7 @@ def late_writes(replica: Replica, transcript: Transcript, skipped: Container[int
         expected, actual = transcript.update(number), replica.wrapper.execute(*transcript.request(number)).update
         if len(actual) > len(expected) and comparison_count < _COMPARISONS_MAX:
             comparison_count += 1
-            if late := [one.place for one in replica.compare_updates(expected, actual) if one.expected is None]:
+            if late := _places([one for one in replica.compare_updates(expected, actual) if one.expected is None]):
                 evidence = f"within {SETTLE_MS // 1000} s after the reply, it changes {', '.join(late)}"
                 yield _finding(Cause.UNSAVED, evidence, late, number)
         yield from (finding_of(one.text) for one in replica.wrapper.take_notices() if one.kind == UNSAVED_WORK)
@@ -62,12 +62,20 @@ def look_ahead(replica: Replica, timestamp_us: int, seed: bytes) -> Iterator[Fin
     for at, when in enumerate(("within a day", "when it is stopped")):
         differences = replica.compare_updates(used[at].update, fresh[at].update)
         if owed := [one for one in _places(differences) if one not in scheduled]:
-            evidence = f"{when}, {names[at]} changes {', '.join(owed)} as a restarted process does not"
+            evidence = f"{when}, {names[at]} changes {', '.join(owed)}; a restarted process does not do the same"
             yield _finding(Cause.UNSAVED, evidence, owed)
 
 
+def repeat_after_timers(replica: Replica, transcript: Transcript, number: int) -> None:
+    """Execute a request when the timers have just fired, so that none saves its write by chance."""
+    request = transcript.request(number)
+    replica.fill(number)
+    replica.wrapper.execute(_LEAP, request.timestamp_us, request.seed)
+    replica.wrapper.execute(*request)
+
+
 def _places(differences: list[Difference]) -> list[str]:
-    return [one.place for one in differences]
+    return list(dict.fromkeys(one.place.removesuffix(" (metadata)") for one in differences))
 
 
 def _finding(cause: Cause, evidence: str, labels: list[str], number: int = 0) -> Finding:

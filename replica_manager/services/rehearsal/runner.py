@@ -386,6 +386,9 @@ class Rehearsal:
             self._result.record_count = sum(1 for _ in read_fields(self._transcript.snapshot(self._transcript.cursor)))
             if self.description.settle_ms is not None:
                 self._check_future(self._warm)
+                for write in [one for one in self._result.outcomes if one.has_written or one.is_change][-1:]:
+                    futures.repeat_after_timers(self._warm, self._transcript, write.number)
+                    self._check_future(self._warm)
 
     def _run_settled(self) -> None:
         """Find what the timers of a service without `settle_s` write after the reply, or still owe at the end."""

@@ -32,11 +32,14 @@ ORDER_US = 5000
 class DaemonCell(Cell):
     """A request on which the replicas differ is void, and both rewind."""
 
-    def begin(self, backend: str = "sqlite", command: list[str] = WORKER, count: int = 2, **variables: str) -> None:
-        self._kind = backend, command, variables
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self.sent: list[core.Send] = []
         self.void_count = self.run_count = 0
         self.lies_in: Callable[[bytes, bytes], bool] = lambda payload, update: False
+
+    def begin(self, backend: str = "sqlite", command: list[str] = WORKER, count: int = 2, **variables: str) -> None:
+        self._kind = backend, command, variables
         self.active = [self.fresh() for _ in range(count)]
         self.ask("create_tables()")
         self.start_gateway()
@@ -73,6 +76,7 @@ class DaemonCell(Cell):
         nonces = map(str, itertools.count(self.now_us))
         seal = lambda message: m.encode_message(message, self.now_us, KEY.sign)  # noqa: E731
         self.gateway = core.GatewayCore(seal, nonces.__next__, True, True, self.now_us // 1000)
+        self._pending: list[core.Output] = []
 
     def decide(self, payload: bytes) -> tuple[Outcome, bytes]:
         self.now_us += ORDER_US
@@ -105,7 +109,6 @@ class DaemonCell(Cell):
     def wait(self, seconds: float) -> None:
         """Let the gateway work for this long."""
         end_us, gateway = self.now_us + round(seconds * 1e6), self.gateway
-        self._pending: list[core.Output] = getattr(self, "_pending", [])
         while self.now_us < end_us:
             self._pending += gateway.take_output()
             if not self._pending:
@@ -127,9 +130,13 @@ class DaemonCell(Cell):
             self.wait(1)
         return done
 
-    def replace_replica(self, is_planned: bool) -> None:
-        while is_planned and self.decide(OperatorRequest(JOB, RESTART_JOB).encode())[1].startswith(b"HTTP/1.1 202"):
+    def stop_daemons(self) -> None:
+        while self.decide(OperatorRequest(JOB, RESTART_JOB).encode())[1].startswith(b"HTTP/1.1 202"):
             self.wait(0.5)
+
+    def replace_replica(self, is_planned: bool) -> None:
+        if is_planned:
+            self.stop_daemons()
         old, new = self.active.pop(0), self.fresh()
         new.set_state(old.cursor() - 1, 1, iter(old.state()))
         old.stop()

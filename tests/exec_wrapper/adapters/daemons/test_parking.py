@@ -1,0 +1,101 @@
+"""The daemons that a container starts by itself run inside ordered requests, whatever starts them."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, STRAY_CHANGE
+from tests.containers.local_images import PYTHON, Files
+from tests.exec_wrapper.adapters.container.conftest import SERVER, Box, box  # noqa: F401
+from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
+from tests.exec_wrapper.adapters.outside.replicas import KEY
+from tests.tiers import long
+
+pytestmark = pytest.mark.slow
+
+MANAGERS = (*PYTHON, "busybox", "cron", "s6", "supervisor", "tzdata", "uwsgi-core", "uwsgi-plugin-python3")
+POLLER = """\
+import os, pathlib, sys, time
+if "--detach" in sys.argv and os.fork():
+    sys.exit()
+while True:
+    for job in pathlib.Path("/data").glob("*.job"):
+        job.with_suffix(".done").write_text(f"{os.getuid()} {os.getcwd()} {os.environ['COLOUR']}")
+        job.unlink()
+    time.sleep(1)
+"""
+RUN = "env COLOUR=red gosu app python3 /app/poller.py"
+SUPERVISORD = f"""\
+[supervisord]
+nodaemon=true
+logfile=/dev/null
+logfile_maxbytes=0
+pidfile=/tmp/pid
+[program:web]
+command={SERVER}
+[program:poller]
+command=python3 /app/poller.py
+user=app
+environment=COLOUR=red
+"""
+STARTS: dict[str, tuple[str, Files]] = {
+    "shell": (f"{RUN} &\nexec {SERVER}", {}),
+    "detached": (f"{RUN} --detach\nexec {SERVER}", {}),
+    "supervisord": ("exec supervisord -c /etc/all.conf", {"etc/all.conf": SUPERVISORD}),
+    "s6": (
+        "exec s6-svscan /srv",
+        {"srv/web/run": f"#!/bin/sh\ncd /app; exec {SERVER}", "srv/poller/run": f"#!/bin/sh\ncd /app; exec {RUN}"},
+    ),
+    "uwsgi": (f"exec uwsgi-core -M --plugin python313 --http-socket :80 -w main --attach-daemon '{RUN}'", {}),
+}
+Begin = Callable[..., DaemonCell]
+
+
+@pytest.fixture
+def begin(box: Box, cell: DaemonCell) -> Begin:  # noqa: F811
+    def start(script: str, files: Files, packages: tuple[str, ...], **changes: Any) -> DaemonCell:
+        keys = [KEY.public_key().public_bytes_raw().hex()]
+        plain = box.describe(
+            script, {"app/poller.py": POLLER, **files}, packages=packages, gateway_keys=keys, **changes
+        )
+        cell.active = [box.start(replace(plain, container=replace(plain.container, runs_daemons=True))).adapter]
+        cell.start_gateway()
+        return cell
+
+    return start
+
+
+@pytest.mark.parametrize("settle_ms", [5000, long(None)])
+@pytest.mark.parametrize("starter", ["shell", *map(long, list(STARTS)[1:])])
+def test_a_daemon_runs_only_in_its_runs_and_as_it_was_started(begin: Begin, starter: str, settle_ms: int | None):
+    cell = begin(*STARTS[starter], PYTHON if starter == "shell" else MANAGERS, settle_ms=settle_ms)
+    assert [one.name for one in cell.active[0]._description.container.lasting] == ["poller"]
+    for number in range(2):
+        cell.ask(f"Path('/data/{number}.job').touch() or time.sleep(1.5)")
+        assert not cell.ask(f"Path('/data/{number}.done').exists()")
+        cell.wait(3)
+        assert cell.ask(f"repr(Path('/data/{number}.done').read_text())") == "1000 /app red"
+    assert not [one for one in cell.active[0].take_notices() if one.kind in (STRAY_CHANGE, BACKGROUND_SKIPPED)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("program", "table", "user"),
+    [("cron", "etc/cron.d/jobs", "root "), ("busybox crond -c /crontabs", "crontabs/root", "")],
+)
+def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(begin: Begin, program: str, table: str, user: str):
+    lines = f"* * * * * {user}date +\\%H:\\%M >>/data/minutes\n2 9 * * * {user}date +\\%Z >>/data/daily\n"
+    lines = lines if user else lines.replace("\\%", "%")
+    files = {table: lines, "etc/localtime": {"type": b"2", "linkname": "/usr/share/zoneinfo/Asia/Tokyo"}}
+    pam = {"etc/pam.d/cron": "".join(f"{kind} required pam_permit.so\n" for kind in ("auth", "account", "session"))}
+    cell = begin(f"{program}\nexec {SERVER}", files | pam, (*MANAGERS, "libpam-modules"), settle_ms=5000)
+    cell.now_us = int(datetime(2031, 5, 5, 0, 0, 20, tzinfo=UTC).timestamp()) * 10**6
+    cell.start_gateway()
+    cell.wait(98)
+    cell.stop_daemons()  # The pause after a planned stop includes 9:02.
+    cell.wait(130)
+    assert cell.ask("Path('/data/minutes').read_text().split()") == ["09:01", "09:02", "09:03", "09:04"]
+    assert cell.ask("Path('/data/daily').read_text().split()") == ["JST"]
