@@ -53,6 +53,7 @@ nav:
       - serve/environment.md
       - serve/databases.md
       - serve/mail-calls-jobs.md
+      - serve/background.md
       - serve/postgresql.md
       - serve/postgresql-transactions.md
       - serve/postgresql-sessions.md
