@@ -182,9 +182,14 @@ class Partition:
         freezers = [freezer for group in self._groups(container) if (freezer := freezer_of(group)) is not None]
         if not freezers:
             raise HypervisorError(f"Container {container} cannot be suspended: it has exited.")
-        for freezer in freezers:
-            freezer.set(True)
-        if not wait_for(lambda: all(freezer.is_done for freezer in freezers), FREEZE_TIMEOUT_S, _FREEZE_POLL_S):
+
+        def is_frozen() -> bool:
+            """The v1 freezer wakes a traced thread, which then stops for its tracer. Only another write freezes it."""
+            for freezer in freezers:
+                freezer.set(True)
+            return all(freezer.is_done for freezer in freezers)
+
+        if not wait_for(is_frozen, FREEZE_TIMEOUT_S, _FREEZE_POLL_S):
             self.thaw(container)
             raise HypervisorError(
                 f"Container {container} did not freeze within {FREEZE_TIMEOUT_S:g} s; a process may be "
