@@ -255,6 +255,37 @@ def test_groups_of_both_versions_freeze_thaw_and_end_what_is_in_them(directory: 
         own.freeze("s0.g1")
 
 
+TRACED_SLEEPER = """
+import ctypes, os, signal, sys
+open(sys.argv[1], "w").write("0")
+ptrace, TRACEME, SYSCALL = ctypes.CDLL(None).ptrace, 0, 24
+if not (child := os.fork()):
+    ptrace(TRACEME, 0, 0, 0), signal.raise_signal(signal.SIGTRAP), print(flush=True), signal.pause()
+while os.waitpid(child, 0):
+    ptrace(SYSCALL, child, 0, 0)
+"""
+
+
+@pytest.mark.parametrize("hierarchy", freezing_hierarchies(), ids=lambda one: one.directory.name)
+def test_a_traced_process_freezes_with_its_tracer(directory: Path, hierarchy: Hierarchy) -> None:
+    own = Partition(directory / "s0" / "hv", [hierarchy])
+    group = own.directories[0] / "lxc-1-s0.g1.libvirt-lxc"
+    group.mkdir(parents=True)
+    with subprocess.Popen(
+        [sys.executable, "-c", TRACED_SLEEPER, group / "cgroup.procs"], stdout=subprocess.PIPE
+    ) as one:
+        try:
+            one.stdout.readline()
+            for _ in range(20):
+                own.freeze("s0.g1")
+                own.thaw("s0.g1")
+                time.sleep(0.01)
+        finally:
+            own.kill()
+            one.wait()
+            own.remove()
+
+
 @pytest.mark.parametrize("hierarchy", freezing_hierarchies(), ids=lambda one: one.directory.name)
 def test_thawing_a_group_that_goes_at_that_moment_does_nothing(hierarchy: Hierarchy) -> None:
     """libvirt removes it when the last process has ended; the manager that thaws it must not end of that."""
