@@ -109,7 +109,7 @@ class KeptDaemon:
         limit = self._point_count + (1 if stops and self._killed_at_ns == NEVER else self.budget)
         last_limit = self._point_count + _POINTS_FACTOR * self.budget
         is_cut = False
-        if not walks:
+        if not walks and self.history:  # A new daemon sees its first time before the leap (Z9).
             supervisor.skip_to(end_ns)
         while True:
             self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self._killed_at_ns == NEVER))
@@ -128,7 +128,7 @@ class KeptDaemon:
                     self._refuse_calls()
                     continue
             elif supervisor.now_ns < (until_ns := end_ns if self._killed_at_ns == NEVER else self._killed_at_ns):
-                supervisor.skip_to(min(report.due_ns, until_ns))
+                supervisor.skip_to(min(report.due_ns, until_ns) if walks or until_ns != end_ns else end_ns)
                 continue
             elif not self._may_pause():
                 if report.due_ns > end_ns + ahead_ns:

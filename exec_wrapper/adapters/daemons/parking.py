@@ -24,6 +24,8 @@ LASTING_S = 3.0
 _CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron)( |$)")
 _IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
 _SHELLS = frozenset(["sh", "bash", "dash", "ash"])
+_WATCHERS = frozenset(["s6-supervise", "runsv", "supervise"])
+_LOOP = re.compile(r"\b(while|until|for|sleep)\b")
 _UNNAMING = re.compile(r"(python|php|node|ruby|perl|java|bundle|exec|manage|artisan|run|busybox)[0-9.]*|(ba|da|a)?sh")
 _ACCEPTS = 0x10000
 _notes = logging.getLogger(NOTES_LOGGER)
@@ -112,6 +114,8 @@ def _look(
             others += [] if children or infos[one].name in _IDLE_PROGRAMS else ["the static program " + infos[one].name]
         elif os.path.basename(launch.command[0]) in _IDLE_PROGRAMS:
             continue
+        elif children and _only_waits(launch):
+            pending += children
         elif launch.process_id == one:
             found.append((launch, False))
         elif _is_shell(launch):
@@ -172,6 +176,12 @@ def _unix_listeners() -> Set[str]:
 
 def _is_shell(launch: Launch) -> bool:
     return os.path.basename(launch.command[0]).lstrip("-") in _SHELLS
+
+
+def _only_waits(launch: Launch) -> bool:
+    """Whether a process only waits for its child. That child is the daemon, and must get the stop signal."""
+    is_one_line = _is_shell(launch) and launch.command[1:2] == ["-c"] and not _LOOP.search(" ".join(launch.command))
+    return is_one_line or os.path.basename(launch.command[0]) in _WATCHERS
 
 
 def _name_of(launch: Launch) -> str:
