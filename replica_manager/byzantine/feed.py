@@ -61,10 +61,11 @@ class Feed:
         self.suspicion = ""
         """Why its state may be wrong."""
         self.is_outvoted = False
+        """Whether one of its results was not the settled one. That is no suspicion, as correct domains differ too."""
         self.daemon_lost_us = 0
         """The time of the last run that has gone on without this domain, because it has not kept the daemon."""
         self.forced_restart_count = 0
-        """Whether one of its results was not the settled one. That is no suspicion, as correct domains differ too."""
+        """How often the daemons were restarted for that reason."""
         self.deadly = self.deaths = 0
         """The oldest unanswered sequence number when it last stopped, and how often it has stopped there."""
         self.is_held = False

@@ -222,6 +222,7 @@ class ProactiveRecovery:
 
     def _maybe_switch(self, current: Recovery, renewal: Renewal, now_ms: int, output: CoreOutput) -> None:
         if not renewal.is_filled or renewal.switched_at or any(one.is_leaving for one in current.renewals):
+            self.unprepared = self.prepared = None  # The daemons start again while another server switches.
             return
         if self.prepares_switches and self.prepared != renewal.fresh:
             if self.unprepared != renewal.fresh:

@@ -27,8 +27,10 @@ REPORT_WAIT_MS = 500
 STANDSTILL_MS = 200
 """The time advances at least every 100 ms, unless the server stands still."""
 PROPOSE_AGAIN_MS = 2_000
-RESTARTS_SUSPICIOUS = 3
-"""A domain that forces this many restarts of daemons within the interval between replacements is a dissenter (Z8)."""
+RESTARTS_SUSPICIOUS, RESTARTS_WINDOW_MS = 3, 600_000
+"""A domain that forces this many restarts of daemons within this time is a dissenter (Z8)."""
+SAME_RESTART_MS = 15_000
+"""Void runs within this time count as one restart, since one loss makes a run of each daemon and gateway void."""
 EXCERPT_BYTES = 8
 """Bytes shown of each value, from the first difference on: enough to recognise a date, too few to leak a token."""
 _BLOCK_BYTES = 4096
@@ -88,12 +90,14 @@ class Disputes:
 
     def _note_restart(self, record: RequestRecord, now_ms: int) -> None:
         """A correct domain has lost a daemon when it has just become active. If none has, any voter may be the liar."""
-        since_ms = now_ms - self._settings.replace_interval_ms
+        since_ms = now_ms - RESTARTS_WINDOW_MS
         self._restarts = {domain: times for domain, times in self._restarts.items() if times[-1] > since_ms}
         for domain in [domain for domain, vote in record.votes.items() if vote == LOST] or record.votes:
-            self._restarts[domain] = [one for one in self._restarts.get(domain, ()) if one > since_ms] + [now_ms]
-            if len(self._restarts[domain]) >= RESTARTS_SUSPICIOUS and self._cell.is_counted(domain):
-                self.dissents[domain] += 1
+            earlier = [one for one in self._restarts.get(domain, ()) if one > since_ms]
+            if not earlier or now_ms - earlier[-1] >= SAME_RESTART_MS:
+                self._restarts[domain] = [*earlier, now_ms]
+                if len(earlier) + 1 >= RESTARTS_SUSPICIOUS and self._cell.is_counted(domain):
+                    self.dissents[domain] += 1
 
     def on_late_vote(self, record: RequestRecord, domain: DomainId, now_ms: int) -> None:
         """Check a vote that arrives after the request was decided."""
@@ -106,12 +110,13 @@ class Disputes:
         result = record.stable_digest
         if result is None or result == VOID:
             return []
-        if record.is_continuation and LOST in (result, *record.votes.values()):
-            return []
+        votes = record.votes
+        if record.is_continuation and LOST in (result, *votes.values()):
+            if result == LOST or is_disputed(result):  # It may rest on domains that have not run the daemon.
+                return []
+            votes = {domain: vote for domain, vote in votes.items() if vote != LOST}
         differs = (lambda vote: update_of(vote) != update_of(result)) if is_disputed(result) else result.__ne__
-        return sorted(
-            domain for domain, vote in record.votes.items() if differs(vote) and self._cell.is_counted(domain)
-        )
+        return sorted(domain for domain, vote in votes.items() if differs(vote) and self._cell.is_counted(domain))
 
     def advance(self, now_ms: int, output: CoreOutput, *, is_serving: bool) -> None:
         """Emit the reports that are due, and propose to replace a dissenter if the interval has passed."""

@@ -330,7 +330,7 @@ class GatewayCore:
         result = (yield from self._send_in_hold(send, call, claimed.timeout_ms)) if claimed.is_holding else (yield send)
         answer = _answer_of(result)
         resume = claim._replace(kind=m.RESUME, answer=m.pack(answer), continues=claimed.continues)
-        status = yield from self._tell(resume, RESUMES_MAX)
+        status = yield from self._tell(resume, 1 if claimed.continues else RESUMES_MAX)  # A failure ends a daemon (Z6).
         if status is None:
             status = yield from self._tell(claim._replace(kind=m.ABANDON))
         if claimed.kind == m.EFFECT and (status is None or status.state in (m.ABANDONED, m.GONE)):

@@ -10,7 +10,7 @@ from msgspec.structs import replace as replace_fields
 from agreement.pbft.membership import OPERATOR, Server
 from agreement.pbft.messages import Checkpoint, Command, Forward
 from exec_wrapper.protocol.operator_requests import PREFIX
-from exec_wrapper.protocol.wire import Execute, Executed, Rewound
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, DAEMON_LOST, Execute, Executed, Rewound
 from replica_manager.byzantine import settlement
 from replica_manager.byzantine.messages import StateFetched, StateOffer, StateWanted
 from replica_manager.byzantine.settings import Application
@@ -33,6 +33,7 @@ class Domain(RewindingDomain):
 
     `vary KEY abcd` stores another letter on each server, and `mumble KEY abcd` appends one to the reply of a write.
     `boot KEY` stores a value that differs after every boot. `die` and `hang` stop the domain; `bomb KEY` does so later.
+    With the letter `-`, `vary a` replies that the daemon is lost.
     """
 
     def __init__(self, name, disk, _image):
@@ -48,6 +49,10 @@ class Domain(RewindingDomain):
         return [] if self.is_hanging else super().receive(frame)
 
     def _execute(self, frame):
+        if frame.payload.startswith(CONTINUATION_PREFIX):
+            frame = frame._replace(payload=frame.payload.removeprefix(CONTINUATION_PREFIX))
+        if frame.payload.startswith(b"vary a ") and frame.payload[7 + server_of(self.name)] == ord("-"):
+            return super()._execute(frame._replace(payload=b"get a"))._replace(reply=DAEMON_LOST)
         command, key, *rest = frame.payload.split(b" ")
         letter = rest[0][server_of(self.name) :][:1] if rest else b""
         self.is_doomed = command == b"bomb"
@@ -165,6 +170,24 @@ def test_an_outvoted_domain_is_replaced_and_its_disk_is_not_kept(mode):
     assert [len(server.seen("domain_replaced")) for server in cell.servers] == [0, 1, 0, 0]
     assert cell[1].core._domains.disks.others == ()
     assert read(cell, b"a") == b"x"
+
+
+@pytest.mark.parametrize(
+    ("operation", "lost", "outvoted"),
+    [
+        (CONTINUATION_PREFIX + b"vary a x-xx", [1], []),
+        (CONTINUATION_PREFIX + b"vary a ---x", [], []),
+        (CONTINUATION_PREFIX + b"vary a x-xy", [1], [3]),
+        (b"vary a x-xx", [], [1]),
+    ],
+    ids=["lost by one", "kept by one", "a lie beside a loss", "no continuation"],
+)
+def test_neither_losing_nor_keeping_a_daemon_is_a_dissent(operation, lost, outvoted):
+    cell = make_cell()
+    assert outcome_of(cell, cell.submit(operation)) is Outcome.ANSWERED
+    feeds = [server.core._domains.serving for server in cell.servers]
+    assert [number for number, feed in enumerate(feeds) if feed.daemon_lost_us] == lost
+    assert [number for number, feed in enumerate(feeds) if feed.is_outvoted] == outvoted
 
 
 def test_a_client_that_has_every_domain_outvoted_gets_them_replaced_one_at_a_time():

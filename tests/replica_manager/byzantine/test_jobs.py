@@ -10,7 +10,7 @@ import pytest
 from agreement.pbft.certificates import Signatures, joint_request, statement
 from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, Reconfigure, Request
-from exec_wrapper.protocol.operator_requests import PREFIX, SCHEDULE, decode_operator_request
+from exec_wrapper.protocol.operator_requests import PREFIX, RESTART_JOB, SCHEDULE, decode_operator_request
 from exec_wrapper.protocol.wire import Execute, Executed, FromWrapper, ToWrapper
 from replica_manager.byzantine import jobs
 from replica_manager.byzantine.messages import Beacon, Cosigned
@@ -125,3 +125,38 @@ def test_a_lost_write_is_reported_to_the_service_only_if_f_plus_one_servers_know
     cell[2].core.note_loss(is_reported=True)
     cell.run(3000)
     assert (runs(cell, "report"), runs(cell, "often")) == ([3], [1, 2, 3, 4, 5])
+
+
+def lose_daemon(cell: Cell, server: int, duration_ms: int) -> None:
+    """The server's domain has no daemon in any run during this time."""
+    for _ in range(0, duration_ms, 1000):
+        cell[server].core._domains.serving.daemon_lost_us = cell.wall_us()
+        cell.run(1000)
+
+
+@pytest.fixture
+def _short_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "ASK_INTERVAL_US", 1_000_000)
+    monkeypatch.setattr(jobs, "STOP_US", 1_500_000)
+
+
+@pytest.mark.usefixtures("_short_restarts")
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+def test_a_server_that_has_lost_a_daemon_gets_one_graceful_restart(mode: str) -> None:
+    cell = wrapped_cell(mode)
+    cell.run(2000)
+    assert runs(cell, RESTART_JOB) == []
+    lose_daemon(cell, 2, 2000)
+    cell.run(4000)
+    assert (runs(cell, RESTART_JOB), cell[2].core._domains.serving.is_outvoted) == ([2], False)
+
+
+@pytest.mark.usefixtures("_short_restarts")
+def test_a_domain_that_keeps_losing_daemons_is_outvoted_and_its_peers_limit_the_restarts() -> None:
+    cell = wrapped_cell()
+    lose_daemon(cell, 2, 4000)
+    feeds = [server.core._domains.serving for server in cell.servers]
+    assert (len(runs(cell, RESTART_JOB)), feeds[2].is_outvoted) == (2, False)
+    lose_daemon(cell, 2, 12_000)
+    assert [feed.is_outvoted for feed in feeds] == [False, False, True, False]
+    assert len(runs(cell, RESTART_JOB)) == len(cell.servers)

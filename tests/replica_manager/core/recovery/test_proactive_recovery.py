@@ -24,6 +24,7 @@ from replica_manager.core.execution.power import Power
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.recovery.proactive_recovery import (
     ORDER_AGAIN_MS,
+    PREPARE_MS_MAX,
     ProactiveRecovery,
     RecoverySettings,
 )
@@ -225,6 +226,40 @@ def test_no_server_switches_while_an_old_domain_of_another_one_is_leaving() -> N
     assert bench.tick(START_MS) == []
     current.finish(leaving)
     assert bench.tick(START_MS) == [Switch(FRESH, 0)]
+
+
+def preparing() -> tuple[Bench, Recovery]:
+    """Server 0 could switch, but the service has daemons (Z5)."""
+    bench = Bench()
+    bench.recovery.prepares_switches = True
+    current = bench.begin(Renewal(0, FRESH, is_filled=True), point=9)
+    assert (bench.tick(START_MS), bench.recovery.unprepared) == ([], FRESH)
+    return bench, current
+
+
+def test_a_switch_waits_until_the_daemons_have_stopped() -> None:
+    bench, current = preparing()
+    bench.recovery.prepared = OLD
+    assert bench.tick(START_MS + 1) == []
+    bench.recovery.prepared = FRESH
+    assert bench.tick(START_MS + 2) == [Switch(FRESH, 0)]
+    current.renewals[0].switched_at = 8
+    assert (bench.tick(START_MS + 3), bench.recovery.unprepared) == ([], None)
+
+
+def test_a_daemon_that_does_not_stop_delays_a_switch_only_for_a_while() -> None:
+    bench, _ = preparing()
+    assert bench.tick(START_MS + PREPARE_MS_MAX - 1) == []
+    assert bench.tick(START_MS + PREPARE_MS_MAX) == [Switch(FRESH, 0)]
+
+
+def test_the_daemons_are_stopped_again_if_another_server_has_switched_first() -> None:
+    bench, current = preparing()
+    bench.recovery.prepared = FRESH
+    current.renewals.append(leaving := Renewal(1, "s1.g3", 1, True, "s1.g1", "s1.g2", 8))
+    assert bench.tick(START_MS + 1) == []
+    current.finish(leaving)
+    assert (bench.tick(START_MS + PREPARE_MS_MAX), bench.recovery.unprepared) == ([], FRESH)
 
 
 def test_a_server_switches_only_once() -> None:

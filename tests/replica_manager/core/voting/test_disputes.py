@@ -2,6 +2,7 @@
 
 import pytest
 
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, DAEMON_LOST
 from replica_manager.core.cell.entries import CellEntry, Dissented, decode_entry
 from replica_manager.core.cell.rollouts import RollOut
 from replica_manager.core.cell.state import CellState
@@ -11,13 +12,15 @@ from replica_manager.core.voting.disputes import (
     CASES,
     PROPOSE_AGAIN_MS,
     REPORT_WAIT_MS,
+    RESTARTS_WINDOW_MS,
+    SAME_RESTART_MS,
     STANDSTILL_MS,
     Disputes,
     DisputeSettings,
     describe_difference,
     first_difference,
 )
-from replica_manager.core.voting.split_votes import DISPUTED_REPLY, VOID, split_digest, update_of
+from replica_manager.core.voting.split_votes import DISPUTED_REPLY, LOST, NO_UPDATE, VOID, split_digest, update_of
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.peer_messages import FetchResult
 from replica_manager.protocol.reasons import DISSENT
@@ -31,6 +34,7 @@ RIGHT, OTHER_REPLY, OTHER_UPDATE = (b"reply", b"update"), (b"replied", b"update"
 AGREED = split_digest(*RIGHT)
 DISPUTED = DISPUTED_REPLY + update_of(AGREED)
 NOW_MS, INTERVAL_MS = 70_000, 60_000
+GET, NOT_KEPT = b"GET /a HTTP/1.1\r\n\r\n", (DAEMON_LOST, b"")
 
 
 class Bench:
@@ -40,14 +44,16 @@ class Bench:
         self.cell = CellState(1, 100, determinism="best-effort")
         self.disputes = Disputes(0, DisputeSettings(replace_interval_ms=INTERVAL_MS), self.cell)
 
-    def decide(self, votes: dict[DomainId, Value], result: bytes = AGREED) -> RequestRecord:
-        """Decide a request at `NOW_MS`. This server has the values of all votes."""
-        record = RequestRecord(5, ClientId(bytes(24)), 1, 1, bytes(32), b"GET /a HTTP/1.1\r\n\r\n")
+    def decide(
+        self, votes: dict[DomainId, Value], result: bytes = AGREED, payload: bytes = GET, now_ms: int = NOW_MS
+    ) -> RequestRecord:
+        """Decide a request. This server has the values of all votes."""
+        record = RequestRecord(5, ClientId(bytes(24)), 1, 1, bytes(32), payload)
         record.votes = {domain: split_digest(*value) for domain, value in votes.items()}
         record.values = {split_digest(*value): value for value in votes.values()}
         record.stable_digest = result
         record.failure = {VOID: Outcome.VOID, DISPUTED: Outcome.DISPUTED}.get(result)
-        self.disputes.on_result(record, "timeout", NOW_MS)
+        self.disputes.on_result(record, "timeout", now_ms)
         return record
 
     def dissent(self, *domains: DomainId) -> None:
@@ -234,3 +240,60 @@ def test_a_dissenter_that_is_proving_a_new_image_is_replaced_first_and_at_once(
     bench.cell.settlement.replaced_at = 1
     bench.cell.roll_outs.current = RollOut(1, 5, 2, {0: "new"}, {0: "old"}, proving=proving)
     assert bench.proposed() == expected
+
+
+# -- daemons (Z8) --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("votes", "result", "dissenters"),
+    [
+        ({A0: RIGHT, A1: NOT_KEPT}, VOID, []),
+        ({A0: RIGHT, A1: RIGHT, P1: NOT_KEPT}, AGREED, []),
+        ({A0: RIGHT, A1: NOT_KEPT, P1: NOT_KEPT}, LOST, []),
+        ({A0: RIGHT, A1: (b"idle", b""), P1: NOT_KEPT}, DISPUTED_REPLY + NO_UPDATE, []),
+        ({A0: RIGHT, A1: RIGHT, P0: OTHER_UPDATE, P1: NOT_KEPT}, AGREED, [P0]),
+    ],
+)
+def test_neither_losing_nor_keeping_a_daemon_is_a_dissent(
+    votes: dict[DomainId, Value], result: bytes, dissenters: list[DomainId]
+) -> None:
+    bench = Bench()
+    bench.decide(votes, result, CONTINUATION_PREFIX)
+    assert (list(bench.disputes.dissents), len(bench.advance().events)) == (dissenters, len(dissenters))
+
+
+def test_a_lost_daemon_excuses_no_vote_on_another_request() -> None:
+    bench = Bench()
+    bench.decide({A0: RIGHT, A1: NOT_KEPT, P1: RIGHT})
+    assert bench.disputes.dissents == {A1: 1}
+
+
+@pytest.mark.parametrize(
+    ("second", "payload", "pause_ms", "dissenters"),
+    [
+        (NOT_KEPT, CONTINUATION_PREFIX, SAME_RESTART_MS, [A1]),
+        (OTHER_UPDATE, CONTINUATION_PREFIX, SAME_RESTART_MS, [A0, A1]),
+        (NOT_KEPT, CONTINUATION_PREFIX, RESTARTS_WINDOW_MS // 2 - 1, [A1]),
+        (NOT_KEPT, CONTINUATION_PREFIX, RESTARTS_WINDOW_MS // 2, []),
+        (OTHER_UPDATE, GET, SAME_RESTART_MS, []),
+    ],
+    ids=["lost", "differing", "slowly", "too slowly", "no run"],
+)
+def test_a_domain_that_keeps_forcing_restarts_is_replaced(
+    second: Value, payload: bytes, pause_ms: int, dissenters: list[DomainId]
+) -> None:
+    bench = Bench()
+    for number in range(3):
+        assert not bench.disputes.dissents
+        bench.decide({A0: RIGHT, A1: second}, VOID, payload, NOW_MS + number * pause_ms)
+    assert list(bench.disputes.dissents) == dissenters
+    assert bench.proposed(NOW_MS + 2 * pause_ms) == [Dissented(one, 0) for one in dissenters[:1]]
+
+
+def test_a_new_domain_that_lacks_many_daemons_forces_only_one_restart() -> None:
+    """Otherwise its successor would be replaced for the same reason, and so on for ever."""
+    bench = Bench()
+    for now_ms in range(NOW_MS, NOW_MS + SAME_RESTART_MS, 1000):
+        bench.decide({A0: RIGHT, A1: NOT_KEPT}, VOID, CONTINUATION_PREFIX, now_ms)
+    assert not bench.disputes.dissents

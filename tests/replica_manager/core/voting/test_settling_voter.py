@@ -6,7 +6,7 @@ Source: docs/internals/rules.md, L14.
 import pytest
 
 from agreement.changes import ServerLeft
-from exec_wrapper.protocol.wire import Executed
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, DAEMON_LOST, GATEWAY_PREFIX, Executed
 from replica_manager.core.cell.entries import CellEntry, Fragment, Settle, SettleImage, Void, decode_entry
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
@@ -461,3 +461,31 @@ def test_a_request_that_a_peer_has_voided_gets_only_a_cause_that_its_votes_show(
         bench.hear((b"ok", update.encode()), domain)
     bench.voter.record_notice(1, VOID)
     assert bench.reported() == [("void", cause)]
+
+
+# -- daemons (Z8) ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("other", "reports"), [(OTHER_WRITE, [("void", "disagreement")]), ((DAEMON_LOST, b""), [])])
+def test_a_differing_continuation_is_void_without_the_passive_domains(other: Value, reports: list[object]) -> None:
+    bench = Bench(payload=CONTINUATION_PREFIX)
+    feed = bench.answer(A0, WRITE)
+    bench.hear(other, A1)
+    assert (bench.proposed(), bench.findings) == ([Void(1, "disagreement")], [])
+    bench.voter.on_decided(Void(1, "disagreement"))
+    assert (bench.reported(), feed.rewinding_to) == (reports, 1)
+
+
+def test_the_passive_domains_decide_any_other_message_of_a_gateway() -> None:
+    bench = Bench(payload=GATEWAY_PREFIX + b"Host: localhost\r\n")
+    bench.answer(A0, WRITE)
+    bench.hear(OTHER_WRITE, A1)
+    assert (bench.proposed(), bench.findings) == ([], [Verdict(1, "diverged")])
+
+
+def test_a_continuation_that_only_lacks_votes_is_not_void() -> None:
+    bench = Bench(payload=CONTINUATION_PREFIX)
+    bench.answer(A0, WRITE)
+    assert (bench.proposed(), bench.findings) == ([], [])
+    bench.retire(A1)
+    assert (bench.proposed(), bench.findings) == ([], [Verdict(1, "short")])

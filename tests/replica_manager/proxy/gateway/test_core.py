@@ -7,6 +7,7 @@ import pytest
 
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.wire import DAEMON_LOST
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.gateway import core, line
 from replica_manager.proxy.gateway.core import Failure, GatewayCore, Noted, Order, Reply, Send
@@ -237,3 +238,63 @@ def test_jobs_follow_each_other_and_a_failure_is_reported_once(gateway: Gateway)
     assert (message(report).nonce, message(report).failure[:19]) == ("2", "The service crashed")
     assert gateway.decide(report, Outcome.VOID) == []
     assert gateway.core.open_count == 0
+
+
+# -- daemons ---------------------------------------------------------------------------------------------------------
+
+DAEMON = m.DAEMON + "worker"
+
+
+def ran(token: str, wait_ms: int = 0) -> m.Status:
+    return m.Status(m.ENDED, body=OK + b'{"next": "%b", "wait_ms": %d}' % (token.encode(), wait_ms))
+
+
+def step_of(order: Order) -> tuple[str, bool]:
+    return message(order).nonce, message(order).continues
+
+
+def test_a_daemon_runs_again_after_the_pause_that_it_asks_for(gateway: Gateway) -> None:
+    (start,) = gateway.listed(m.Listing(jobs=[(DAEMON, "start.0")]))
+    (run,) = gateway.decide(start, ran("run.1"))
+    assert gateway.decide(run, ran("run.1", 300)) == []
+    (again,) = gateway.wait()
+    assert [*map(step_of, (start, run, again))] == [("start.0", False), ("run.1", True), ("run.1", True)]
+    assert (gateway.now_ms, gateway.decide(again, ran("", 300)), gateway.core.open_count) == (300, [], 0)
+
+
+@pytest.mark.parametrize(
+    ("result", "failure"), [(Outcome.VOID, "the outcome was void"), (DAEMON_LOST, "a replica has not kept its memory")]
+)
+def test_the_report_of_a_failed_run_needs_no_daemon(gateway: Gateway, result: Outcome | bytes, failure: str) -> None:
+    (run,) = gateway.listed(m.Listing(jobs=[(DAEMON, "run.1")]))
+    (report,) = gateway.decide(run, result)
+    assert (step_of(report), message(report).failure) == (("run.1", False), failure)
+    assert [*map(step_of, gateway.decide(report, ran("start.2")))] == [("start.2", False)]
+
+
+def test_the_answer_to_a_daemon_is_a_continuation_and_is_not_repeated_after_a_failure(gateway: Gateway) -> None:
+    (run,) = gateway.listed(m.Listing(jobs=[(DAEMON, "run.1")]))
+    (claim,) = gateway.decide(run, PARKED)
+    (send,) = gateway.decide(claim, CLAIMED._replace(body=m.pack(m.Claimed(m.LOOKUP, m.pack(CALL), continues=True))))
+    (resume,) = gateway.sent(send, m.Answer(200))
+    assert (gateway.decide(resume, Outcome.UNAVAILABLE), gateway.core.open_count) == ([], 1)
+    (resume,) = gateway.wait()
+    (abandon,) = gateway.decide(resume, Outcome.VOID)
+    kinds = [(message(one).kind, message(one).continues) for one in (claim, resume, abandon)]
+    assert kinds == [(m.CLAIM, False), (m.RESUME, True), (m.ABANDON, False)]
+
+
+@pytest.mark.parametrize("last", ["", "start.2"])
+def test_a_gateway_that_stops_runs_a_daemon_until_it_has_stopped_and_starts_none(gateway: Gateway, last: str) -> None:
+    (order,) = gateway.listed(m.Listing(jobs=[(DAEMON, "start.0")]))
+    gateway.core.stop()
+    for _ in range(2):
+        (order,) = gateway.decide(order, ran("run.1", 1000))
+        assert step_of(order) == ("stop.1", True)
+    assert (gateway.decide(order, ran(last)), gateway.core.open_count) == ([], 0)
+
+
+def test_a_gateway_that_stops_begins_no_further_job_of_a_worker(gateway: Gateway) -> None:
+    (work,) = gateway.listed(m.Listing(jobs=[("rq", "run.1")]))
+    gateway.core.stop()
+    assert (step_of(work), gateway.decide(work, ran("run.2")), gateway.core.open_count) == (("run.1", False), [], 0)
