@@ -33,6 +33,8 @@ _SETTINGS = {
     # Trimming with ~ removes whole nodes, whose bounds would otherwise depend on a replica's history.
     "stream-node-max-entries": "1",
     "hz": "1",
+    # That thread computes its deadlines from the server's clock, so it would spin, and the server would never be idle.
+    "jemalloc-bg-thread": "no",
     "loglevel": "warning",
     # A crash report would quote the last command, which may contain users' secrets.
     "crash-log-enabled": "no",

@@ -262,3 +262,13 @@ def test_a_write_that_misses_the_log_is_never_reported_as_no_change(disk: Path, 
             client.call(b"SET", b"b", bytes(1 << 22))
         with pytest.raises(StoreError):
             instance.store.capture()
+
+
+def test_no_thread_of_the_allocator_waits_on_the_clock(one: Instance) -> None:
+    names = [
+        path.read_text()
+        for server in one.service.database_servers()
+        for path in Path(f"/proc/{server}/task").glob("*/comm")
+    ]
+    assert "bio_lazy_free\n" in names
+    assert "jemalloc_bg_thd\n" not in names
