@@ -2,17 +2,19 @@
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from exec_wrapper.adapters.outside import ledger
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Periodic
-from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, RESTART_JOB, OperatorRequest
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control import service_requests
-from replica_manager.server.control.service_requests import due_jobs
+from replica_manager.server.control.service_requests import ServiceRequests, due_jobs
 from tests.exec_wrapper.adapters.http.conftest import Sites
 from tests.exec_wrapper.conftest import shim_library  # noqa: F401 - a fixture
 from tests.operations.live_cell import LiveCell
@@ -42,6 +44,29 @@ def test_a_job_waits_for_the_end_of_a_hold(monkeypatch: pytest.MonkeyPatch) -> N
     for kind, busy_count in ((JOB, service_requests.BUSY_ATTEMPTS_MAX), (COMMAND, 1)):
         with pytest.raises(RequestRefused, match="Nothing was changed"):
             order(kind, busy_count)
+
+
+def test_a_switch_is_prepared_once_the_service_says_that_its_daemons_have_stopped(monkeypatch) -> None:
+    recovery = SimpleNamespace(prepares_switches=False, unprepared=None, prepared=None)
+    server: Any = SimpleNamespace(
+        core=SimpleNamespace(parts=SimpleNamespace(recovery=recovery)),
+        service_watch=SimpleNamespace(plans_restarts=lambda active: active == ["s0.g1"]),
+        active_domains=["s0.g1"],
+    )
+    results = [(Outcome.VOID, b""), *((Outcome.ANSWERED, b"HTTP/1.1 %d X\r\n\r\n" % one) for one in (202, 200))]
+
+    async def submit(_: object, request: OperatorRequest) -> tuple[Outcome, bytes]:
+        assert request == OperatorRequest(JOB, RESTART_JOB)
+        return results.pop(0)
+
+    def tick() -> tuple[int, str | None]:
+        asyncio.run(ServiceRequests(None, server, int).prepare_switch())  # type: ignore[arg-type]
+        return len(results), recovery.prepared
+
+    monkeypatch.setattr(service_requests, "submit", submit)
+    assert (tick(), recovery.prepares_switches) == ((3, None), True)
+    recovery.unprepared = "s0.g3"
+    assert [tick() for _ in range(4)] == [(2, None), (1, None), (0, "s0.g3"), (0, "s0.g3")]
 
 
 @pytest.mark.slow
