@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 from tests.simulation.cell.history import History, Operation, Unordered
@@ -31,6 +32,8 @@ class SimulatedClient:
         self._left = count
         self._think_us = think_us
         self.nondeterministic_share = 0.0
+        self.continues = False
+        """Whether its nondeterministic requests are the runs of a daemon."""
         self.is_to_kill = False
         """Whether its next request kills every domain that executes it."""
         self._reads = servers[0].options.reads
@@ -98,6 +101,7 @@ class SimulatedClient:
         payload = b"get " + key if kind < 0.3 else (b"set " if kind < 0.5 else b"append ") + key + b" " + value
         if self.nondeterministic_share and draw.random() < self.nondeterministic_share:
             payload = b" ".join((draw.choice(list(CHOICES)), key, value))
+            payload = CONTINUATION_PREFIX + key + b" " + value if self.continues else payload
         if self.is_to_kill:
             self.is_to_kill = False
             is_read = reads is not None and draw.random() < reads.lethal_share

@@ -3,6 +3,8 @@
 import random
 
 from exec_wrapper.protocol.wire import (
+    CONTINUATION_PREFIX,
+    DAEMON_LOST,
     Execute,
     Executed,
     FromWrapper,
@@ -23,11 +25,14 @@ CHOICES = {b"coin": 2, b"noise": 40, b"flip": 2, b"salt": 40, b"stamp": 40, b"ma
 
 def choices_of(payload: bytes) -> int:
     """Return how many results a request has."""
-    return CHOICES.get(payload.split(b" ", 1)[0], 1)
+    return 4 if payload.startswith(CONTINUATION_PREFIX) else CHOICES.get(payload.split(b" ", 1)[0], 1)
 
 
 def resolve(payload: bytes, choice: int) -> tuple[bytes, bytes]:
     """Return the deterministic request that one result of `payload` amounts to, and what is appended to its reply."""
+    if payload.startswith(CONTINUATION_PREFIX):  # The daemon is lost, or has one of two results.
+        run = payload.removeprefix(CONTINUATION_PREFIX)
+        return (b"set %b-%d" % (run, choice % 2), b"") if choice else (b"get nothing", DAEMON_LOST)
     command, key, *rest = payload.split(b" ", 2)
     read, write, mark = b"get " + key, b" ".join([b"set", key, *rest]), b"|%d" % choice
     match command:

@@ -6,6 +6,7 @@ from itertools import chain
 
 import pytest
 
+from replica_manager.core.voting import disputes
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.roles import Role
@@ -50,6 +51,23 @@ def test_other_clients_see_no_error(f, fault):
     assert all(b" c0." in one.payload for one in failed)
     assert all(run.history.events[case] for case in ("void", "reply_disputed", "update_dissent", "domain_rewound"))
     assert fault is None or run.servers[0].core.cell.domains[faulty].role is Role.RETIRED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("f", "fault"), [(1, None), (1, WrongUpdate), long(1, Silence), long(2, None), long(2, WrongReply)]
+)
+def test_the_runs_of_a_daemon_need_no_passive_domain_and_harm_no_client(f, fault, monkeypatch):
+    """Z8. Each domain loses the daemon or differs at random, so one of them is replaced."""
+    monkeypatch.setattr(disputes, "SAME_RESTART_MS", 0)
+    run = Run(1, replace(attacked(f), is_faulty=fault is not None))
+    run.clients[0].continues = True
+    if fault is not None:
+        run.world.after(300_000, lambda: run.servers[0].misbehave(DomainId("s0.g1"), fault(run.world.random)))
+    run.go()
+    failed = [one for one in run.history.operations if one.failure is not None]
+    assert {(one.failure.name, b" c0." in one.payload) for one in failed} == {("VOID", True)}
+    assert fault or (run.history.dissenters and not run.history.events["vote_diverged"])
 
 
 def test_reads_on_which_the_active_domains_agree_are_not_in_the_log():

@@ -1,5 +1,6 @@
 """Rules that are removed one at a time, to show that random seeds and the checker notice."""
 
+from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.outside.execution import Execution
 from exec_wrapper.adapters.outside.ledger import Ledger, _Parked, _Turn
@@ -58,5 +59,10 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
     "G9-no-signature": (edit(messages.decode_message, "content and is_signed", "content or is_signed"), "false answer"),
     "G10-workers-are-kept": (edit(Execution.call, "self.has_called = True", "pass"), "replicas differ"),
     "G11-forged-status": (edit(rewrite_reply, "not _OWN_HEADER.search(line)", "True"), "executed twice|does not end"),
+    "Z2-any-history": (edit(rules.choose_step, "own_history == life.history", "own_history"), "daemon remembers"),
+    "Z5-no-stop": (edit(GatewayCore._work, " or m.work_message(worker, following).continues", ""), "gracefully"),
+    "Z6-changes-are-undone": (edit(Ledger.end_run, "keeps_changes=True", "keeps_changes=False"), "daemon remembers"),
+    "Z7-any-life": (edit(rules.choose_step, "number != str(life.number) or ", ""), "ended another life"),
+    "Z8-plain-resume": (edit(GatewayCore._make_call, ", continues=claimed.continues", ""), "no continuation"),
 }
 """Each removal, and a pattern for the violation that it must cause."""

@@ -58,7 +58,9 @@ class Cell:
         on_ordered: Callable[[bytes], None],
         on_stable: Callable[[shop.State, Entry], None],
         has_cold_replica: bool,
+        daemon: shop.Daemon | None,
     ) -> None:
+        self._daemon = daemon
         self.stable = shop.State({}, {})
         self._clock = clock
         self._random = random
@@ -112,7 +114,7 @@ class Cell:
         self._clock.after(self._random.randrange(5, 60), self._decide)
 
     def _execute(self, state: shop.State, payload: bytes, context: RequestContext, quirk: str) -> shop.Result:
-        result = shop.execute(state, payload, context, self._cache, quirk)
+        result = shop.execute(state, payload, context, self._cache, quirk, self._daemon)
         if self._has_cold_replica:
             other = state._replace(records=dict(reversed(state.records.items())))
             its_result = shop.execute(other, payload, context._replace(wants_update=False), {}, quirk)

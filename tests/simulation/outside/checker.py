@@ -4,6 +4,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.wire import DAEMON_LOST
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.gateway.core import Send
 from tests.simulation.outside import shop
@@ -59,7 +60,7 @@ class Checker:
         after, now_us = entry.result.state, entry.context.timestamp_us
         status = m.read_status(entry.result.reply)
         state = status.state if status else "answered"
-        self._events.add("reply: " + state)
+        self._events.add("lost daemon" if entry.result.reply == DAEMON_LOST else "reply: " + state)
         if entry.payload.startswith(b"GET /r/"):
             require(entry.result.reply.startswith(b"HTTP/1.1 200 "), "a read was not answered")
         if status and state in (m.PARKED, m.CLAIMED):
@@ -109,6 +110,9 @@ class Checker:
                     count = self.deliveries[name, recipient]
                     require(count == 1 if is_faultless else count, f"the {key} was delivered {count} times")
                     self._events.update(["repeated delivery"] * (count > 1))
+            elif kind == "row" and name == value:
+                require(not is_faultless or f"paid {name} 0" in rows, f"the task {name} was not completed")
+                self._events.add("task")
             elif kind == "queued":
                 require(row_counts[name] + (f"dead {name}" in rows) == 1, f"the job {name} was not run exactly once")
                 self._events.add("dead job" if f"dead {name}" in rows else "job")

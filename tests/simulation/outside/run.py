@@ -5,6 +5,7 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
+from exec_wrapper.adapters.daemons import rules
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest
 from replica_manager.protocol.requests import Outcome
@@ -30,6 +31,7 @@ EVENTS = (
     *(f"reply: {state}" for state in (m.PARKED, m.BUSY, m.TAKEN, m.ENDED, m.ABANDONED, m.GONE, m.REFUSED)),
     *("effect abandoned", "effect sent after its request was abandoned", "hold ended without a gateway"),
     *("repeated delivery", "reply: renewed", "job", "dead job", "note: shunned", "note: restored", "no faults"),
+    *("lost daemon", "task"),
 )
 """What a campaign must reach."""
 ORDERS = ("wp", "wmpm", "lwph", "wpp", "wpl")
@@ -48,6 +50,8 @@ class Options(NamedTuple):
     gateways: int
     rates: dict[str, float]
     has_cold_replica: bool
+    tasks: int = 0
+    """With any, the shop has a daemon. A cold replica would not have kept it."""
 
 
 def draw_options(seed: int) -> Options:
@@ -55,7 +59,13 @@ def draw_options(seed: int) -> Options:
     share = random.choice([0, 0.15, 0.15, 0.3, 0.3, 0.3, 0.6, 0.6])
     rates = {fault: rate for fault, rate in RATES.items() if random.random() < share}
     duration_ms = random.choice([200, 1500, 4000] * 4 + [45_000])  # The longest outlasts the pause before a probe.
-    return Options(random.randint(1, 3), random.randint(2, 5), duration_ms, random.randint(1, 2), rates, seed % 5 == 0)
+    counts = random.randint(1, 3), random.randint(2, 5)
+    return Options(*counts, duration_ms, random.randint(1, 2), rates, seed % 5 == 0, 3 if seed % 5 == 1 else 0)
+
+
+def _may_hold(send: core.Send) -> bool:
+    """Whether it goes to the side that requests call during a hold. A daemon's call holds no write (Z6)."""
+    return isinstance(send.item, m.Call) and send.item.url.startswith(shop.PAY) and send.item.url != shop.TASK_PAYMENT
 
 
 class _Gateway:
@@ -102,7 +112,10 @@ class _Gateway:
         if isinstance(output, core.Order):
             world.cell.submit(output.payload, partial(self._on_decided, output.ticket))
         elif isinstance(output, core.Send):
-            require(not (output.kind == m.EFFECT and self._suspects_silence), "a silent side stops writes again")
+            require(
+                not (output.kind == m.EFFECT and self._suspects_silence and _may_hold(output)),
+                "a silent side stops writes again",
+            )
             delay_ms, result = world.remote(output)
             world.clock.after(delay_ms, partial(self.input, partial(self._on_sent, output, result)))
             world.disturb(self)
@@ -120,7 +133,7 @@ class _Gateway:
 
     def _on_sent(self, send: core.Send, result: m.Answer | core.Failure, now_ms: int) -> None:
         is_silent = isinstance(result, core.Failure) and result.may_be_sent
-        if isinstance(send.item, m.Call) and send.item.url.startswith(shop.PAY):
+        if _may_hold(send):
             self._suspects_silence = is_silent or (self._suspects_silence and send.kind != m.PROBE)
         self.core.on_sent(send.ticket, result, now_ms)
 
@@ -132,7 +145,10 @@ class World:
         self.clock = Clock()
         self.events: set[str] = set() if options.rates else {"no faults"}
         self.checker = Checker(self.events)
-        self.cell = Cell(self.clock, self.random, self.happens, self._leak, self._on_stable, options.has_cold_replica)
+        daemon = shop.Daemon() if options.tasks else None
+        self.cell = Cell(
+            self.clock, self.random, self.happens, self._leak, self._on_stable, options.has_cold_replica, daemon
+        )
         self._trace = trace
         self._rates = dict(options.rates)
         self._actions: dict[str, tuple[str, str]] = {}
@@ -140,7 +156,8 @@ class World:
 
     def run(self) -> None:
         options, random = self.options, self.random
-        for action in random.choices(ORDERS, k=options.orders) + random.choices(OTHERS, k=options.others):
+        actions = random.choices(ORDERS, k=options.orders) + random.choices(OTHERS, k=options.others)
+        for action in actions + ["d"] * options.tasks:
             self.clock.after(random.randrange(options.duration_ms), partial(self._request, action))
         self.clock.after(options.duration_ms + random.choice([1000, 10_000, 120_000]), self._rates.clear)
         self.clock.run_until(options.duration_ms + 100)
@@ -148,18 +165,23 @@ class World:
             require(self.clock.now_ms < options.duration_ms + SETTLE_MS_MAX, "the work does not end")
             if any(key.startswith("failed.") for key in self.cell.stable.records):
                 self.cell.submit(OperatorRequest(OUTBOX, "retry", ["failed"]).encode(), lambda *_: None)
+            if options.tasks and not self._rates and self._is_settled(but_daemon=True):
+                for gateway in self._gateways:
+                    gateway.core.stop()
             self.clock.run_until(self.clock.now_ms + 500 + self.clock.now_ms // 10)
         self.checker.at_end(self.cell.stable, not options.rates)
         if not options.rates:
             require(all(told.is_success for told in self.checker.told.values()), "a request failed without a fault")
+            life = rules.read_life(self.cell.stable.records, shop.DAEMON)
+            require(not (life.history or life.failures), "the daemon was not stopped gracefully")
 
-    def _is_settled(self) -> bool:
+    def _is_settled(self, but_daemon: bool = False) -> bool:
         rows, records = self.cell.stable
         return (
-            not self.cell.open_count
-            and all(key.startswith("ended.") for key in records)
-            and not any(key.startswith("job ") for key in rows)
-            and all(one.is_alive and not one.core.open_count and not one.clients for one in self._gateways)
+            (but_daemon or not (self.cell.open_count or any(one.core.open_count for one in self._gateways)))
+            and all(key.startswith(("ended.", "daemon.")) for key in records)
+            and not any(key.startswith(("job ", "task ")) for key in rows)
+            and all(one.is_alive and not one.clients for one in self._gateways)
         )
 
     def happens(self, fault: str) -> bool:

@@ -7,12 +7,17 @@ import json
 from hashlib import blake2b
 from typing import NamedTuple
 
+from exec_wrapper.adapters.daemons import rules
+from exec_wrapper.adapters.daemons.rules import Step
+from exec_wrapper.adapters.daemons.runs import is_for_daemon
 from exec_wrapper.adapters.http.framings import rewrite_reply
 from exec_wrapper.adapters.outside.execution import Execution, Job
 from exec_wrapper.adapters.outside.ledger import Ledger, Verdict
+from exec_wrapper.adapters.outside.records import new_id
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, DAEMON_LOST
 from exec_wrapper.service_adapter import RequestContext
 
 PAY, TOKEN, HOOK = "https://pay.test/v1/", "https://login.test/token", "https://hook.test/"
@@ -22,6 +27,7 @@ RULES = [
     OutsideRule(TOKEN, ["POST"], m.LOOKUP, CALL_TIMEOUT_MS),
     OutsideRule(HOOK, ["POST"], m.DEFERRED, CALL_TIMEOUT_MS),
 ]
+DAEMON, TASK_PAYMENT = "daemon", PAY + "tasks"
 CRASHES, FORGETS_ORDER, ASKS_MORE = "crashes", "forgets the order", "asks for another amount"
 QUIRKS = (CRASHES, FORGETS_ORDER, ASKS_MORE)
 """How a replay can differ from the first execution, for example after the roll-out of a new image."""
@@ -66,16 +72,35 @@ class _Crashed(Exception):
     pass
 
 
-def execute(state: State, payload: bytes, context: RequestContext, cache: dict[str, str], quirk: str = "") -> Result:
+def execute(
+    state: State,
+    payload: bytes,
+    context: RequestContext,
+    cache: dict[str, str],
+    quirk: str = "",
+    daemon: "Daemon | None" = None,
+) -> Result:
     """Execute one ordered request. `cache` is the memory of the replica's worker."""
+    life = rules.read_life(state.records, DAEMON)
+
+    def waiting(now_us: int) -> dict[str, str]:
+        jobs = {"worker": token} if (token := _next_job(state.rows)) else {}
+        return jobs | ({m.DAEMON + DAEMON: life.token} if daemon and rules.is_due(life, now_us) else {})
+
     ledger = Ledger(
         state.records,
         RULES,
         REQUEST_TIMEOUT_MS,
         lambda data, signature: sign(data) == signature,
-        lambda now_us: {"worker": token} if (token := _next_job(state.rows)) else {},
+        waiting,
     )
     rows, verdict = state.rows, ledger.begin(payload, context)
+    if daemon and not isinstance(verdict, Verdict) and is_for_daemon(verdict.request.job):
+        changed = dict(rows)
+        if (stepped := daemon.step(ledger, verdict, life, changed)) is None:
+            require(payload.startswith(CONTINUATION_PREFIX), "a message that needs the daemon is no continuation")
+            return Result(state, DAEMON_LOST, "")
+        rows, verdict = changed if stepped.keeps_changes else rows, stepped
     if not isinstance(verdict, Verdict):
         execution, shop = verdict, _Shop(verdict, dict(rows), cache, quirk if verdict.resume else "")
         try:
@@ -107,6 +132,51 @@ def write(records: dict[str, bytes], verdict: Verdict) -> None:
 
 def _next_job(rows: dict[str, str]) -> str:
     return min((f"{key[4:]} {value}" for key, value in rows.items() if key.startswith("job ")), default="")
+
+
+class Daemon:
+    """A replica's kept daemon, and what `Daemons` does with it. It takes each row `task TAG`, and pays for it."""
+
+    def __init__(self) -> None:
+        self.history: str | None = None
+        self._in_hand = self._last_row = ""
+
+    def step(self, ledger: Ledger, execution: Execution, before: rules.Life, rows: dict[str, str]) -> Verdict | None:
+        """Return None if the replica has lost the daemon."""
+        job, now_us, life, call = execution.request.job, execution.ordered.timestamp_us, before, None
+        assert job is not None
+        step = rules.choose_step(life, job.token, job.failure, now_us, self.history)
+        if step is Step.LOST:
+            return None
+        if step is Step.FAIL:
+            require(job.token.endswith(f".{life.number}"), "a report has ended another life")
+            life = rules.ended(life, now_us, job.failure)
+        elif step is not Step.NOTHING:
+            if step is Step.START:
+                life, self._in_hand, self._last_row = rules.begun(life, now_us), "", rows.get("last task", "")
+            stops, earlier = job.token.startswith(m.STOP), dict(rows)
+            call = self._run(execution, rows, stops)
+            if rows != earlier or life != before or execution.resume:
+                life = life._replace(history=new_id(execution.ordered, 0))
+            self.history = life.history
+            life = rules.ended(life._replace(is_stopping=True), now_us, "") if stops else life
+        body = json.dumps({"next": life.token if rules.is_due(life, now_us) else "", "wait_ms": 1000})
+        verdict = ledger.end_run(execution, http.HttpReply(200, b"OK", [], [body.encode()]), call, life.token)
+        changed = {rules.key_of(DAEMON): m.pack(life)} if life != before else {}
+        return verdict._replace(writes={**verdict.writes, **changed})
+
+    def _run(self, execution: Execution, rows: dict[str, str], stops: bool) -> tuple[m.Call, OutsideRule] | None:
+        require(rows.get("last task", "") == self._last_row, "a daemon remembers what has not happened")
+        answer = execution.take_answer()
+        if answer and answer.status == 200:
+            rows["paid " + self._in_hand] = answer.body.decode()
+        task = min((key for key in rows if key.startswith("task ")), default="")
+        if stops or not task:
+            return None
+        tag = rows.pop(task)
+        self._in_hand, self._last_row = tag + " 0", tag
+        rows["row " + tag] = rows["last task"] = tag
+        return m.Call("POST", TASK_PAYMENT, [], f"{self._in_hand},row {tag},1".encode()), RULES[0]
 
 
 class _Shop:
@@ -177,6 +247,8 @@ class _Shop:
                 require(answer.body.isdigit(), f"the lookup {name} has a false answer")
                 require(int(answer.body) <= self._context.timestamp_us, "a token is not yet valid")
                 self._cache[name] = answer.body.decode()
+        elif letter == "d":  # Leave a task for the daemon.
+            self.rows["task " + tag] = tag
         elif letter == "f":  # Forge a status.
             self._headers.append(b"X-Spare-Outside: busy 0 0")
         elif letter == "c":
