@@ -104,6 +104,7 @@ nav:
               - internals/rules/planned-work.md
               - internals/rules/recovery.md
               - internals/rules/outside.md
+              - internals/rules/daemons.md
               - internals/rules/versions.md
           - pbft and rebft:
               - internals/rules/pbft-assumptions.md
