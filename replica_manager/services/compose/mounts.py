@@ -117,6 +117,7 @@ def _convert(draft: Draft, name: str, mount: Mount) -> str:
         raise Refusal("a domain cannot use the host's sockets or devices; remove it if the application runs without")
     if mount["type"] not in ("bind", "volume", "tmpfs"):
         raise Refusal("only the types bind, volume and tmpfs are supported; copy the files in the Dockerfile")
+    is_input = mount["type"] == "bind" and mount.get("read_only")
     if is_within(target, "/run/secrets") and draft.project.files.is_file(source):
         _add_file(draft, target, source)
     elif target in (*_SCRATCH, "/var/log") or (is_within(target, *_SCRATCH) and not source):
@@ -127,7 +128,7 @@ def _convert(draft: Draft, name: str, mount: Mount) -> str:
         raise Refusal("this directory is empty whenever a domain starts; use a path such as /data, or remove the mount")
     elif mount["type"] == "volume" and posixpath.basename(target) in ("node_modules", ".venv", "vendor", "bundle"):
         return "the libraries come from the image"
-    elif posixpath.basename(target) in ("log", "logs") or is_within(target, "/var/log"):
+    elif not is_input and (posixpath.basename(target) in ("log", "logs") or is_within(target, "/var/log")):
         if is_within(target, *draft.description.get("state", [])):
             draft.append("state_exclude", checked(target, GuestPath))
         is_file = draft.project.files.is_file(source)

@@ -389,3 +389,10 @@ def test_a_secret_with_several_lines_is_passed_whole_or_its_change_is_reported(v
 def test_the_limits_of_uwsgi_are_reported_as_dropped() -> None:
     _, output = convert(web(command="uwsgi --harakiri 10 shop.ini", environment=["UWSGI_MAX_REQUESTS=5"]))
     assert "web: harakiri, max-requests: the cell switches" in output.partition("Dropped:")[2]
+
+
+def test_logs_that_the_application_only_reads_are_copied() -> None:
+    Path("logs").mkdir()
+    Path("logs/access.log").touch()
+    description, _ = convert(web(volumes=["./logs:/srv/logs:ro"]))
+    assert [file["path"] for file in description["file"]] == ["/srv/logs"]
