@@ -110,6 +110,7 @@ def prepare_tree(description: Description) -> Description:
         if not os.path.isdir(path):
             _give_state_file(path, account)
     _configure_servers(tree)
+    _configure_sessions(tree)
     scratch = [tree.resolve(one) for one in description.scratch_directories if not tree.contains(one)]
     processes = [_with_real_socket(tree, one) for one in description.processes]
     return replace(description, stores=stores, processes=processes, scratch_directories=scratch)
@@ -234,6 +235,13 @@ def _configure_servers(tree: Tree) -> None:
             for key, value in _FPM_SETTINGS.items():
                 text = re.sub(rb"(?m)^[ \t]*%s[ \t]*=.*" % re.escape(key), b"%s = %s" % (key, value), text)
             tree.write(inner, text)
+
+
+def _configure_sessions(tree: Tree) -> None:
+    """pam_loginuid writes to /proc, which is read-only. cron would then skip every job, and tell only syslog."""
+    for inner, _ in list(tree.files("/etc/pam.d")):
+        if b"pam_loginuid" in (text := tree.read(inner)):
+            tree.write(inner, re.sub(rb"(?m)^.*\bpam_loginuid\.so", rb"# Disabled by SPARE: \g<0>", text))
 
 
 def check_processes(container: RunningContainer, is_accepted: bool, tag: int) -> None:

@@ -91,6 +91,7 @@ def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(begin: Begin,
     lines = lines if user else lines.replace("\\%", "%")
     files = {table: lines, "etc/localtime": {"type": b"2", "linkname": "/usr/share/zoneinfo/Asia/Tokyo"}}
     pam = {"etc/pam.d/cron": "".join(f"{kind} required pam_permit.so\n" for kind in ("auth", "account", "session"))}
+    pam["etc/pam.d/cron"] += "session required pam_loginuid.so\n"
     cell = begin(f"{program}\nexec {SERVER}", files | pam, (*MANAGERS, "libpam-modules"), settle_ms=5000)
     cell.now_us = int(datetime(2031, 5, 5, 0, 0, 20, tzinfo=UTC).timestamp()) * 10**6
     cell.start_gateway()
