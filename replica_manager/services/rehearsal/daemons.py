@@ -10,18 +10,24 @@ _ROUNDS_MAX: Final = 20
 """The steps of one daemon in a row. Jobs may queue further jobs without end."""
 _RESTART_S: Final = 3.5
 """Longer than the pause after a planned stop."""
-_FINAL_PAUSES_S: Final = (1, 2, 8, 60, 1, 3600, 1)
+_FINAL_PAUSES_S: Final = (1, 2, 8, 60, 1, 3600)
 """They let the work that the traffic has queued begin, and the schedules of a minute and of an hour fire."""
+_HOUR_S: Final = 3600
+_PAST_THE_HOUR_S: Final = 2.5
+"""After a leap, cron runs a line such as `*/10 * * * *` only if the present minute matches it."""
 
 
 class DaemonRuns:
-    """`step` takes a worker and a token, and returns the body of the reply, or None after a failure."""
+    """`step` takes a worker and a token, and returns the body of the reply, or None after a failure.
+
+    `pass_time` takes seconds, and returns the new time in seconds since the epoch.
+    """
 
     def __init__(
         self,
         poll: Callable[[], list[tuple[str, str]]],
         step: Callable[[str, str], bytes | None],
-        pass_time: Callable[[float], None],
+        pass_time: Callable[[float], float],
     ) -> None:
         self._poll, self._step, self._pass_time = poll, step, pass_time
 
@@ -47,6 +53,9 @@ class DaemonRuns:
         self.stop()
         self.run()
         for pause_s in _FINAL_PAUSES_S:
+            now_s = self._pass_time(pause_s)
+            self.run()
+        for pause_s in (-now_s % _HOUR_S + _PAST_THE_HOUR_S, 1):
             self._pass_time(pause_s)
             self.run()
         self.stop()

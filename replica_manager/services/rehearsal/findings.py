@@ -335,6 +335,8 @@ class Result:
     """The number of requests with each HTTP method."""
     store_writes: dict[str, int] = field(default_factory=dict)
     """For each store that the description lists, the number of requests that changed it."""
+    daemon_writes: dict[str, int] = field(default_factory=dict)
+    """For each daemon, the number of its runs that changed the state."""
     contacts: list[Contact] = field(default_factory=list)
     missing_rules: str = ""
     """The lines of `service.toml` that would allow the contacts that have no rule."""

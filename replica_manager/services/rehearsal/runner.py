@@ -287,8 +287,9 @@ class Rehearsal:
     def _poll(self) -> list[tuple[str, str]]:
         return self._gateway.poll(self._order_next)
 
-    def _pass_time(self, seconds: float) -> None:
+    def _pass_time(self, seconds: float) -> float:
         self._timestamp_us += round(seconds * 1e6)
+        return self._timestamp_us / 1e6
 
     def _run_daemon(self, worker: str, token: str) -> bytes | None:
         """Take a daemon's step, and return the body of its reply. Return None if it has failed."""
@@ -297,7 +298,10 @@ class Rehearsal:
         if not payload.startswith(CONTINUATION_PREFIX):
             self._starts[worker] = self._transcript.cursor
         self._life = self._lives[self._transcript.cursor] = self._starts.get(worker, 0)
+        name, write_count = worker.removeprefix(DAEMON), self._result.write_count
         reply = split_reply(self._serve(worker.replace(":", " "), payload))
+        writes = self._result.daemon_writes
+        writes[name] = writes.get(name, 0) + self._result.write_count - write_count
         if reply.status != 200:
             self._order_next(self._gateway.job(worker, token, printable(reply.body.strip()) or "it has failed"))
         return reply.body if reply.status == 200 else None
