@@ -369,6 +369,25 @@ def test_a_round_that_only_one_replica_has_canceled_is_ordered_and_takes_effect_
     assert value(session, ALL) == expected
 
 
+def test_two_members_get_advisory_locks_if_one_also_sets_a_savepoint(replicas, sessions, threads, monkeypatch):
+    first, second, third = sessions(3)
+    run(first, "BEGIN", BUMP(1))
+    run(second, "BEGIN", BUMP(2))
+    queued, is_held, may_continue, submit = threading.Semaphore(0), threading.Event(), threading.Event(), Rounds.submit
+    replicas.before_request = lambda _: is_held.set() or may_continue.wait()
+    answers = [threads.submit(third.execute, BUMP(3))]
+    is_held.wait()
+    monkeypatch.setattr(Rounds, "submit", lambda *arguments: (submit(*arguments), queued.release())[0])
+    texts = {first: "SELECT pg_advisory_xact_lock(1)", second: "SAVEPOINT s; SELECT pg_advisory_xact_lock(2)"}
+    for session, text in texts.items():
+        answers.append(threads.submit(run, session, text, "COMMIT"))
+        queued.acquire()
+    may_continue.set()
+    for answer in answers:
+        answer.result(30)
+    assert value(third, ALL) == [1, 1, 1]
+
+
 def test_a_migration_runs_beside_the_advisory_lock_of_its_other_connection(replicas, sessions):
     (holder, migration), lock = sessions(2, 0.5), "SELECT pg_try_advisory_xact_lock(1)"
     run(holder, "BEGIN", lock, ALL)

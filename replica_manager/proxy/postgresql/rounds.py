@@ -251,9 +251,7 @@ class Rounds:
         elif reply.status == requests.STALE:
             self._lose_members()
         elif reply.status == requests.UNDONE:
-            cause = chosen[reply.facts["index"]]
-            cause.is_costly = cause.names_holders = True
-            self._record_refusal(cause, requests.unpack_reply(bytes.fromhex(reply.facts["reply"])))
+            self._record_undone(chosen, reply)
         else:
             for entry, step, own in zip(chosen, steps, rounds.read_replies(reply.output), strict=True):
                 if "uses" in own.facts:
@@ -295,6 +293,15 @@ class Rounds:
                 self._members[entry.key].has_unsaved_values = True
         self._expected.add(entry.writer)
         self._answer(entry, reply)
+
+    def _record_undone(self, chosen: list[Entry], reply: Reply) -> None:
+        """The same round would be undone again, so the next one must differ (C3)."""
+        cause, refusal = chosen[reply.facts["index"]], requests.unpack_reply(bytes.fromhex(reply.facts["reply"]))
+        cause.is_costly = cause.names_holders = True
+        self._record_refusal(cause, refusal)
+        if refusal.status == requests.POSTPONED:  # If only the cause went first, new ones could starve the others.
+            for entry in chosen:
+                entry.is_alone = True
 
     def _record_refusal(self, entry: Entry, reply: Reply) -> None:
         if reply.status == requests.POSTPONED:

@@ -181,7 +181,8 @@ class Transaction:
             kind == "lock_table" and not self._writes and self._context.get("tables", "").startswith(tables.HOLD)
         )
         level = _MODES.index(statement.mode) if kind == "lock_table" and not is_in_proxy else 0
-        is_in_round, is_query = request.sharing == requests.IN_ROUND, sql.TEXTS.get(kind, "")[:3] in ("SEL", "DEC")
+        is_in_round = request.sharing == requests.IN_ROUND
+        is_query = sql.TEXTS.get(kind, "").startswith(("SELECT", "DECLARE")) or "advisory" in kind
         self._stop_if(locks and place.is_probe, requests.WRITES, statement)
         is_exclusive = kind in ("analyze", "truncate", "migrate") or level > _MODES.index("ROW EXCLUSIVE")
         is_exclusive |= kind in sql.WRITES and len(self.effects.writes) >= place.shared_rows_max

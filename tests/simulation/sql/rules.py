@@ -132,7 +132,8 @@ class Judge:
         reads_latest = self._conditions.concurrent_writers and not call.transaction.is_strict
         since_s = (call if reads_latest else call.transaction.calls[0]).sent_s
         if not call.transaction.is_strict:  # A lock is of no use unless its holder sees what the last one wrote.
-            locked = (one for one in [*call.earlier, call] if one.kind in ("advisory", "session_advisory"))
+            kinds = ("advisory", "set_and_advisory", "session_advisory")
+            locked = (one for one in [*call.earlier, call] if one.kind in kinds)
             since_s = max([since_s, *(one.sent_s for one in locked)])
         for writer in (self._calls[n] for n in self._values[row][len(seen) :]):
             if writer.transaction.has_committed and writer.transaction.calls[-1].answered_s < since_s:

@@ -40,6 +40,7 @@ TEXTS = {
     "lock_row_nowait": "SELECT k, v FROM {table} WHERE k = '{row}' FOR {mode} NOWAIT",
     "lock_table": "LOCK TABLE {table} IN {mode} MODE",
     "advisory": "SELECT pg_advisory_xact_lock({key})",
+    "set_and_advisory": "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock({key})",
     "shared_advisory": "SELECT pg_advisory_xact_lock_shared({key})",
     "try_advisory": "SELECT pg_try_advisory_xact_lock({key})",
     "session_advisory": "SELECT pg_advisory_lock({key})",

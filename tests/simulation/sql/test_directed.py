@@ -71,6 +71,20 @@ def test_a_probe_and_a_round_never_get_the_same_advisory_lock():
         simulate(scenario(ticks))
 
 
+@pytest.mark.parametrize("key", [1, 2])
+def test_a_round_that_its_second_advisory_lock_has_undone_is_not_repeated(key):
+    async def scenario():
+        with two_sessions() as (cell, first, second):
+            await ask(first, "BEGIN", FIRST)
+            await ask(second, "BEGIN", Statement("append", 4, "b", "b0").text)
+            lock = Statement("set_and_advisory", key=key).text
+            errors = await asyncio.gather(ask(first, ADVISORY, "COMMIT"), ask(second, lock, "COMMIT"))
+            assert (errors, cell.state["a0"], cell.state["b0"]) == ([None, None], (1,), (4,))
+            assert "undone round" in cell.events
+
+    simulate(scenario())
+
+
 def test_a_write_fails_during_an_outage_and_a_reader_keeps_its_state():
     async def scenario():
         with two_sessions() as (cell, reader, writer):

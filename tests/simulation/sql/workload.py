@@ -21,7 +21,7 @@ TOPICS = {
     "sequences": ["draw"] * 2,
     "row locks": ["lock_row"] * 3 + ["lock_row_nowait"],
     "table locks": ["lock_table"] * 2,
-    "advisory locks": ["advisory"] * 4 + ["shared_advisory", "try_advisory", "session_advisory"],
+    "advisory locks": ["advisory"] * 3 + ["set_and_advisory", "shared_advisory", "try_advisory", "session_advisory"],
     "exceptions": ["caught_advisory", "try_advisory"] * 2,
     "the turn": ["analyze", "deferred"],
     "truncation": ["era"] * 5 + ["truncate"],
@@ -191,7 +191,7 @@ class Workload:
         await self._pause(session)
         choose, own, excluded, cursors = self._chance.choice, session.transaction, _ONLY_IN_BLOCKS, []
         if session.status == IN_BLOCK:
-            excluded = (*sql.WRITES, "lock_table") if "ONLY" in own.mode else ()
+            excluded = (*sql.WRITES, "lock_table", "set_and_advisory") if "ONLY" in own.mode else ()
             excluded += ("rollback_to",) * all(one.kind != "savepoint" for one in own.kept)
             cursors = [one.statement.n for one in own.kept if one.kind in sql.CURSORS]
         kinds = [one for one in self._kinds if one not in excluded]
