@@ -41,7 +41,6 @@ from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import Beacon, Cosigned
 from replica_manager.byzantine.replies import Replies
-from replica_manager.core.voting.disputes import RESTARTS_SUSPICIOUS
 from replica_manager.protocol.requests import Outcome
 
 KEY = b"core/j"
@@ -53,6 +52,8 @@ SIGNATURES_KEPT = 8
 """Per peer. A peer whose clock is ahead has moved on to a later request when this server signs one."""
 STOP_US = 15_000_000
 """For this long after a planned restart, a daemon may still be stopping."""
+RESTARTS_SUSPICIOUS = 3
+"""A domain that has needed this many restarts counts as outvoted."""
 _SECOND_US = 1_000_000
 _ASK = (OperatorRequest(SCHEDULE).encode(),)
 _REPORT = (OperatorRequest(LOSSES, REPORT, ["1", "servers"]).encode(),)
