@@ -72,7 +72,7 @@ class _Gateway:
     """One life of a gateway process. A paused one handles its inputs late, and a dead one never."""
 
     def __init__(self, world: "World") -> None:
-        self.is_alive = True
+        self.is_alive, self.is_stopped = True, False
         self.paused_until_ms = 0
         self.clients: set[str] = set()
         self._world = world
@@ -165,15 +165,23 @@ class World:
             require(self.clock.now_ms < options.duration_ms + SETTLE_MS_MAX, "the work does not end")
             if any(key.startswith("failed.") for key in self.cell.stable.records):
                 self.cell.submit(OperatorRequest(OUTBOX, "retry", ["failed"]).encode(), lambda *_: None)
-            if options.tasks and not self._rates and self._is_settled(but_daemon=True):
-                for gateway in self._gateways:
-                    gateway.core.stop()
+            if options.tasks and not self._rates:
+                self._stop_daemon()
             self.clock.run_until(self.clock.now_ms + 500 + self.clock.now_ms // 10)
         self.checker.at_end(self.cell.stable, not options.rates)
         if not options.rates:
             require(all(told.is_success for told in self.checker.told.values()), "a request failed without a fault")
             life = rules.read_life(self.cell.stable.records, shop.DAEMON)
             require(not (life.history or life.failures), "the daemon was not stopped gracefully")
+
+    def _stop_daemon(self) -> None:
+        """Stop the gateways if only the daemon is left. Start them again if a late request has brought more work."""
+        for gateway in self._gateways:
+            if self._is_settled(but_daemon=True):
+                gateway.is_stopped = True
+                gateway.core.stop()
+            elif gateway.is_stopped and not gateway.core.open_count:
+                self._kill(gateway, 0)
 
     def _is_settled(self, but_daemon: bool = False) -> bool:
         rows, records = self.cell.stable
