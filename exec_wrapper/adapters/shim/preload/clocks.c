@@ -16,6 +16,7 @@
 #define SPIN_READS 20000      /* this many consecutive clock reads from one call site indicate a busy wait */
 #define SPIN_DOUBLINGS_MAX 10 /* up to 1 ms for each step, which is about the real time of that many reads */
 #define DAEMON_SPIN_READS 4096 /* since its last wait, from any call site; then a step follows every 256 reads */
+#define DAEMON_MONOTONIC_SPIN_READS (1 << 21) /* V8 times its own work, with a number of reads that varies */
 #define MODE_QUESTION 0x5350   /* only a supervisor knows this timer, and returns the mode */
 #define MONOTONIC_EPOCH_NS (1000000000 * SECOND_NS) /* the wall-clock time at which the agreed monotonic clock was 0 */
 
@@ -82,12 +83,14 @@ static int64_t agreed_wall_ns(void) {
 }
 
 /* PHP's uniqid() spins until the clock changes. The steps grow, so that a longer busy wait ends too. */
-static void end_busy_wait(const void *reader) {
+static void end_busy_wait(const void *reader, enum clock_kind kind) {
     bool is_daemon = process.mode == DAEMON; /* A scheduler may wake up early on purpose, and then spin. */
     unsigned first = is_daemon ? DAEMON_SPIN_READS : SPIN_READS, between = is_daemon ? 256 : SPIN_READS;
-    if (reader != self.reader && !is_daemon) self.reader = reader, self.read_count = 0;
-    if (++self.read_count < first || self.read_count % between) return;
-    unsigned doublings = (self.read_count - first) / between;
+    unsigned *count = &self.read_count;
+    if (is_daemon && kind != WALL) count = &self.monotonic_read_count, first = DAEMON_MONOTONIC_SPIN_READS;
+    if (reader != self.reader && !is_daemon) self.reader = reader, *count = 0;
+    if (++*count < first || *count % between) return;
+    unsigned doublings = (*count - first) / between;
     int64_t step_ns = 1000 << (doublings < SPIN_DOUBLINGS_MAX ? doublings : SPIN_DOUBLINGS_MAX);
     self.ticks_ns += step_ns;
     if (!is_database) advance_to(monotonic_ns() + step_ns);
@@ -97,7 +100,7 @@ static int read_clock(clockid_t clock, struct timespec *time, const void *reader
     enum clock_kind kind = kind_of(clock);
     if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
     bool is_member = (kind == WALL ? in_request() : in_application()) || (process.mode && kind != CPU);
-    if (is_member) end_busy_wait(reader);
+    if (is_member) end_busy_wait(reader, kind);
     if (kind == WALL) self.last_wall_ns = process.mode ? real_ns(CLOCK_REALTIME) + self.ticks_ns : is_member ? agreed_wall_ns() : 0;
     if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
     *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);

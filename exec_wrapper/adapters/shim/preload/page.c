@@ -158,7 +158,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     int64_t waited_ns, ticks_ns;
     int64_t last_wall_ns; /* the last value of the wall clock; 0 if the real clock was read */
     const void *reader;
-    unsigned read_count, empty_wait_count;
+    unsigned read_count, monotonic_read_count, empty_wait_count;
     int64_t late_work_ends_ns, task_work_ends_ns;
     struct sleep *loop_timers; /* its entry in the page, while its event loop has timers of this request */
     bool runs_loop;   /* a hook has reported tasks or timers of this request */
@@ -183,7 +183,8 @@ static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1,
 static void enter(uint64_t generation) {
     self.generation = generation;
     self.waited_ns = self.ticks_ns = self.late_work_ends_ns = self.task_work_ends_ns = 0;
-    self.read_count = self.empty_wait_count = self.has_written = self.runs_loop = self.runs_job = 0;
+    self.read_count = self.monotonic_read_count = 0;
+    self.empty_wait_count = self.has_written = self.runs_loop = self.runs_job = 0;
     self.loop_timers = NULL;
     self.is_root = !is_database && !geteuid();
 }

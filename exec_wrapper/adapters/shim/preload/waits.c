@@ -110,7 +110,7 @@ static void count_empty_wait(void) {
 static void end_wait(const struct wait *wait, bool has_expired) {
     if (wait->sleep) __sync_bool_compare_and_swap(&wait->sleep->thread, wait->thread, 0);
     if (!wait->length_ns && has_expired) count_empty_wait();
-    if (process.mode && wait->length_ns) self.read_count = 0;
+    if (process.mode && wait->length_ns) self.read_count = self.monotonic_read_count = 0;
     if (wait->length_ns <= 0 || !page) return;
     bool is_same_request = in_request() && wait->generation == self.generation;
     if (has_expired && is_same_request) self.waited_ns += wait->length_ns, self.read_count = 0;

@@ -150,3 +150,11 @@ def test_a_daemon_that_keeps_failing_raises_an_alarm_and_the_site_goes_on(cell: 
     cell.wait(130)
     assert cell.rows() == ["works"]
     assert cell.notices(DAEMON_FAILING)[-1] == ""
+
+
+def test_only_a_busy_wait_moves_the_clock(cell: DaemonCell) -> None:
+    cell.begin()
+    timing = "(start := time.time(), [time.monotonic() for _ in range(100_000)], time.time() - start)[2]"
+    spin = "any(map((time.{0}() + 0.01).__lt__, iter(time.{0}, None)))"
+    cell.queue(timing, spin.format("time"), spin.format("monotonic"))
+    assert cell.wait_for(3) == ["0.0", "True", "True"]
