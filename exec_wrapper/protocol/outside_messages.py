@@ -204,7 +204,8 @@ def decode_message(payload: bytes, is_signed: Callable[[bytes, bytes], bool]) ->
     """Return the message in a request that begins with `MESSAGE_START`, if `is_signed(data, signature)` accepts it."""
     body = payload.partition(b"\r\n\r\n")[2]
     signature, content = body[:SIGNATURE_BYTES], body[SIGNATURE_BYTES:]
-    return unpack(Message, content) if content and is_signed(_SIGNED_AS + content, signature) else None
+    message = unpack(Message, content) if content and is_signed(_SIGNED_AS + content, signature) else None
+    return message if message and message.continues == payload.startswith(CONTINUATION_PREFIX) else None
 
 
 # ── from the adapter to the gateway ──

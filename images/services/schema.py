@@ -534,10 +534,14 @@ class ServiceDescription(Struct, frozen=True):
         return self.settle_s or (SETTLE_S if self.node else None)
 
     @property
+    def has_daemons(self) -> bool:
+        """Whether the cell may have to run daemons."""
+        return bool(self.daemon or (self.container and self.container.daemons))
+
+    @property
     def has_rules(self) -> bool:
         """Whether the service needs a gateway."""
-        runs_daemons = bool(self.daemon or (self.container and self.container.daemons))
-        return self.mail is not None or runs_daemons or bool(self.outside or self.worker)
+        return self.mail is not None or self.has_daemons or bool(self.outside or self.worker)
 
 
 # -- the shipped descriptions --------------------------------------------------------------------------------

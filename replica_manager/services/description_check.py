@@ -159,12 +159,17 @@ def _check_nfs(service: ServiceDescription, nfs: Nfs, report: Report) -> None:
 
 def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
     try:
-        image = tomllib.loads(decode_text(path.read_bytes()))["service"]["image"]
+        section = tomllib.loads(decode_text(path.read_bytes()))["service"]
+        image = section["image"]
     except (OSError, ValueError, KeyError, TypeError):
         return  # The cell file is optional, and `spare cell check` reports its errors.
     if isinstance(image, str) and not re.fullmatch(f"{re.escape(service.name)}(-{_DIGEST})?|{_DIGEST}", image):
         message = f"this description builds the image `{service.name}`, but {path.name} names the image {image!r}"
         report.warning(("name",), message, f'write image = "{service.name}" under [service] in {path.name}')
+    if service.has_daemons and section.get("determinism") != "best-effort":
+        message = "a replica that has just become active lacks the daemons, which strict voting takes for a fault"
+        advice = f'write determinism = "best-effort" under [service] in {path.name}'
+        report.error(("daemon",) if service.daemon else ("container", "daemons"), message, advice)
 
 
 def _check_web(service: ServiceDescription, report: Report) -> None:

@@ -13,6 +13,7 @@ from images.errors import RecipeInvalid
 from images.overlay import WHEELS_ROOT
 from images.services.compiler import compile_description, define_service
 from images.services.schema import ServiceDescription
+from replica_manager.services.description_check import check_description
 from tests.containers.test_description import resolved
 
 DAEMON = '[[daemon]]\nname = "d"\n'
@@ -73,3 +74,11 @@ def test_its_variables_override_the_shared_ones_and_the_image_accepts_a_gateway(
     own, shared = (launcher.environment(one) for one in (guest.daemons[0], guest.processes[0]))
     assert [own[name] for name in "ABCD"] == ["all", "hunter2", "own", "for all"]
     assert [shared[name] for name in "ABCD"] == ["all", "all", "for all", "for all"]
+
+
+@pytest.mark.parametrize("determinism", ["strict", "best-effort"])
+def test_daemons_need_best_effort_determinism(tmp_path: Path, determinism: str) -> None:
+    (tmp_path / "spare.toml").write_text(f'[service]\nimage = "a"\ndeterminism = "{determinism}"')
+    path = tmp_path / "service.toml"
+    path.write_text(f'name = "a"\n[gunicorn]\napp = "a"\ndirectory = "/srv"\n{DAEMON}command = ["work"]')
+    assert any("strict voting" in one.message for one in check_description(path)) == (determinism == "strict")

@@ -425,7 +425,8 @@ class _Turn:
         history = self._history(parked)
         if parked.claimed_effect:
             assert self.holder == parked.id or parked.is_daemon, "G3: a request keeps the hold from its first effect on"
-            self._prefix, self._abandoned, error = history.prefix, parked.claimed_effect, INTERRUPTED
+            self._prefix, error = history.prefix or self._prefix, INTERRUPTED  # A daemon's call has no prefix.
+            self._abandoned = "; ".join(filter(None, (self._abandoned, parked.claimed_effect)))
             self.queue(history.deferred)
         return self._close(m.Status(m.ABANDONED, parked.id, body=self._encode(error, history.request[0])))
 

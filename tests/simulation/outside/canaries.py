@@ -51,7 +51,7 @@ REMOVALS: dict[str, tuple[Removal, str]] = {
     "G6-frozen-clock": (edit(Execution.call, "timestamp_us=self._time_us, ", ""), "not yet valid"),
     "G7-ends-without-effect": (edit(Ledger.finish, "if execution.has_missed_effect", "if False"), "has no order"),
     "G7-another-effect": (edit(Ledger.park, "if execution.has_missed_effect", "if False"), "made twice"),
-    "G8-prefix-not-applied": (edit(_Turn.abandon, "= history.prefix,", '= b"",'), "has no order"),
+    "G8-prefix-not-applied": (edit(_Turn.abandon, "= history.prefix or", "="), "has no order"),
     "G8-no-deadline": (edit(_Turn.busy, "if holder.has_expired(self.now_us)", "if False"), "outlasted its deadline"),
     "G8-calls-keep-parking": (edit(Execution.call, "if self.resume is None and", "if False and"), "a second time"),
     "G8-silent-side-is-called": (edit(GatewayCore._send_in_hold, "if origin in", "if None in"), "stops writes again"),

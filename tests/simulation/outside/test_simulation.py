@@ -49,3 +49,7 @@ def test_the_checker_notices_a_removed_rule(name: str, monkeypatch: pytest.Monke
         except AssertionError:
             pass  # The ledger's own checks do not count.
     pytest.fail(f"no seed has shown: {expected}")
+
+
+def test_a_poll_that_expires_a_request_and_a_call_of_a_daemon_keeps_the_changes_of_the_request() -> None:
+    run_seed(936)

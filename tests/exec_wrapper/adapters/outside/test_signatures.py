@@ -5,6 +5,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.outside.signatures import signature_check
+from exec_wrapper.protocol import outside_messages as m
 
 OLD, NEW, OTHER = (Ed25519PrivateKey.from_private_bytes(bytes([number]) * 32) for number in range(3))
 is_signed = signature_check([key.public_key().public_bytes_raw().hex() for key in (OLD, NEW)])
@@ -30,3 +31,10 @@ def test_an_image_without_keys_accepts_nothing():
 def test_a_key_of_the_wrong_length_stops_the_start():
     with pytest.raises(StartFailed, match="invalid public key"):
         signature_check(["00"])
+
+
+def test_the_mark_of_a_continuation_can_be_neither_added_nor_removed():
+    start, run = (m.encode_message(m.work_message("daemon:a", token), 1, NEW.sign) for token in ("start.0", "run.1"))
+    assert [m.decode_message(one, is_signed).continues for one in (start, run)] == [False, True]
+    assert m.decode_message(start.replace(m.MESSAGE_START, m.CONTINUATION_PREFIX), is_signed) is None
+    assert m.decode_message(run.replace(m.CONTINUATION_PREFIX, m.MESSAGE_START), is_signed) is None

@@ -132,11 +132,11 @@ def test_an_unrelated_setting_gets_neither_credit_nor_blame_for_chance() -> None
     def service(one: ServiceDescription) -> Result:
         if "/notes" in one.state:
             return result_of(divergence(Cause.STATIC_BINARY, step=2))
-        return result_of(unlisted("/notes/a"), divergence(Cause.BACKGROUND, "/data/jobs"))
+        return result_of(unlisted("/notes/a"), divergence(Cause.UNCAPTURED, "/data/jobs"))
 
     search = searched(service)
     assert recommended(search) == ['"/notes" in state']
-    assert {one.cause for one in search.best.result.problems} == {Cause.STATIC_BINARY, Cause.BACKGROUND}
+    assert {one.cause for one in search.best.result.problems} == {Cause.STATIC_BINARY, Cause.UNCAPTURED}
 
 
 def test_a_trial_that_fails_or_stops_before_the_finding_proves_nothing() -> None:
@@ -230,7 +230,8 @@ def test_missing_state_covers_the_data_and_no_code(tmp_path: Path, written: str,
 def test_a_server_is_tried_with_one_worker_and_with_a_barrier() -> None:
     text = 'name = "a"\nenvironment.WEB_CONCURRENCY = "4"\nhttp.socket = "/a"\n[[process]]\nname = "a"\nready = "/a"\n'
     text += 'command = ["sh", "-c", "serve --workers=4 --port 80", "-w", "8"]'
-    worker, barrier = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
+    *horizons, worker, barrier = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
+    assert horizons == [f"settle_s = {one}" for one in (5, 15, 60, 300)]
     assert worker.startswith('command = ["sh", "-c", "serve --workers=1 --port 80", "-w", "1"] under [[process]]')
     assert worker.endswith('WEB_CONCURRENCY = "1" under [environment]')
     assert barrier == 'barrier = "/" under [http]'
