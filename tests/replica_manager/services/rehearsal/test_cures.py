@@ -230,7 +230,7 @@ def test_missing_state_covers_the_data_and_no_code(tmp_path: Path, written: str,
 def test_a_server_is_tried_with_one_worker_and_with_a_barrier() -> None:
     text = 'name = "a"\nenvironment.WEB_CONCURRENCY = "4"\nhttp.socket = "/a"\n[[process]]\nname = "a"\nready = "/a"\n'
     text += 'command = ["sh", "-c", "serve --workers=4 --port 80", "-w", "8"]'
-    *horizons, worker, barrier = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
+    worker, barrier, *horizons = proposed(divergence(Cause.BACKGROUND, "/data/log"), text)
     assert horizons == [f"settle_s = {one}" for one in (5, 15, 60, 300)]
     assert worker.startswith('command = ["sh", "-c", "serve --workers=1 --port 80", "-w", "1"] under [[process]]')
     assert worker.endswith('WEB_CONCURRENCY = "1" under [environment]')
