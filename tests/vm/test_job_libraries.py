@@ -132,12 +132,15 @@ class Client:
 
 
 def falsify(cell: ProbeCell) -> str:
-    """Drills need the mode `spare`, so add a line to the results in one domain."""
-    liar = "s1.g1"
-    with Path(f"/proc/{cell.domain_pid(liar)}/root/srv/container/data/done").open("a") as file:
-        file.write("forged 0 0\n")
-    client = Client(cell)
-    until(lambda: "forged" in client.ask("/") or cell.events("request_disputed"), "the liar is outvoted")
+    """Drills need the mode `spare`, so change a file of the application in one domain."""
+    liar, source = "s1.g1", (SOURCES / "work.py").read_text()
+    Path(f"/proc/{cell.domain_pid(liar)}/root/srv/container/app/work.py").write_text(f"{source}# forged\n")
+
+    def is_outvoted() -> bool:
+        assert Client(cell).ask("/source") == source
+        return bool(cell.events("request_disputed"))
+
+    until(is_outvoted, "the liar is outvoted")
     return liar
 
 

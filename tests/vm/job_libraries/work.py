@@ -19,6 +19,8 @@ def site(enqueue):
             for name, delay_s in parse_qsl(environ["QUERY_STRING"]):
                 enqueue(name, int(delay_s))
             body = f"{time.time():.3f}".encode()
+        elif environ["PATH_INFO"] == "/source":
+            body = Path(__file__).read_bytes()
         else:
             body = DONE.read_bytes() if DONE.exists() else b""
         start_response("200 OK", [("Content-Length", str(len(body)))])
