@@ -5,7 +5,7 @@ journal of settled updates. What the store has flushed to its own files is a cop
 """
 
 from pathlib import Path
-from typing import Callable, Iterator, List, NamedTuple, Optional, Protocol, Tuple, runtime_checkable
+from typing import Callable, Collection, Iterator, List, NamedTuple, Optional, Protocol, Set, Tuple, runtime_checkable
 
 from exec_wrapper.errors import WrapperError
 from exec_wrapper.scrub.steps import Check
@@ -183,15 +183,27 @@ class WeighingStore(Protocol):
 
 
 @runtime_checkable
+class SessionStore(Protocol):
+    """What daemons need from a `Store` that has a server."""
+
+    kept_sessions: Collection[int]
+    """`DatabaseStore.allow_writes` does not close these. They are idle, and belong to frozen daemons."""
+
+    def sessions(self) -> Set[int]:
+        """Return the ids of the service's connections."""
+        ...
+
+    def has_open_transaction(self) -> bool:
+        """Return whether a connection of the service is in a transaction."""
+        ...
+
+
+@runtime_checkable
 class DatabaseStore(Protocol):
     """What lanes need from a `Store` that has a server."""
 
     def prevent_writes(self) -> None:
         """Make the server refuse the service's writes, as far as the shim does not."""
-        ...
-
-    def has_open_transaction(self) -> bool:
-        """Return whether a connection of the service is in a transaction, so that `capture` would fail."""
         ...
 
     def allow_writes(self, disconnect: bool) -> bool:

@@ -507,7 +507,7 @@ class ServiceDescription(Struct, frozen=True):
     daemon: list[Daemon] = []
     stray_changes: Literal["undo", "refuse"] = "undo"
     """With "refuse", clients cannot write once `f + 1` domains have lost a write, until the operator acknowledges."""
-    settle_s: Annotated[int, Meta(ge=1, le=300)] | None = None
+    settle_s: Annotated[int, Meta(ge=0, le=300)] | None = None
     """This much of the application's time passes at once after each reply. Its writes belong to that request."""
 
     @property
@@ -530,8 +530,8 @@ class ServiceDescription(Struct, frozen=True):
 
     @property
     def horizon_s(self) -> int | None:
-        """`settle_s`, or its default."""
-        return self.settle_s or (SETTLE_S if self.node else None)
+        """`settle_s`, or its default. None if the application runs on the real clock."""
+        return (SETTLE_S if self.node and self.settle_s is None else self.settle_s) or None
 
     @property
     def has_daemons(self) -> bool:

@@ -4,8 +4,9 @@ import re
 import signal
 import subprocess
 import time
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Callable, List, NamedTuple, Optional
+from typing import Callable, Iterator, List, NamedTuple, Optional, Set
 
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
@@ -22,7 +23,7 @@ from exec_wrapper.adapters.supervisor import (
     path_beside,
 )
 from exec_wrapper.stores.redis import RedisStore
-from exec_wrapper.stores.store import DatabaseStore
+from exec_wrapper.stores.store import SessionStore
 
 GRACE_NS = 10 * SECOND_NS
 """How much of its time a daemon gets after its stop signal, as in Docker."""
@@ -55,7 +56,7 @@ class KeptDaemon:
         """Start the first process, which is held before its first instruction. Raises `StartFailed`."""
         self._upkeep, self._shim, self._number, self._stop_signal = upkeep, upkeep.service.shim, number, stop_signal
         stores = upkeep.state.stores.values()
-        self._databases = [one for one in stores if isinstance(one, DatabaseStore)]
+        self._databases = [one for one in stores if isinstance(one, SessionStore)]
         self._redis = next((one for one in stores if isinstance(one, RedisStore)), None)
         self._tag = process_table.new_tag()
         self._supervisor = Supervisor(path_beside(upkeep.description.shim_path), self._shim.daemon_clocks, True)
@@ -75,6 +76,7 @@ class KeptDaemon:
         """The first is parked, unless a run is under way."""
         self._point_count = self._paused_at = self._served_at = 0
         self._calls_server = False
+        self._sessions: List[Set[int]] = [set() for _ in self._databases]
         self._killed_at_ns = NEVER
 
     @property
@@ -88,6 +90,8 @@ class KeptDaemon:
 
     def kill(self) -> None:
         """End all its processes."""
+        for database, own in zip(self._databases, self._sessions):  # noqa: B905 - for Python 3.9
+            database.kept_sessions = set(database.kept_sessions) - own
         process_table.send_signal([self._child.pid] * (self._child.returncode is None), signal.SIGKILL)
         self._supervisor.close()
         self._child.wait()
@@ -141,6 +145,22 @@ class KeptDaemon:
             self._signal()
             is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
+
+    @contextmanager
+    def keeping_sessions(self) -> Iterator[None]:
+        """The connections that are opened during the block are its own. A client's failed request leaves them open."""
+        earlier = [one.sessions() for one in self._databases]
+        yield
+        for database, own, before in zip(self._databases, self._sessions, earlier):  # noqa: B905
+            others, present = set(database.kept_sessions) - own, database.sessions()
+            own.intersection_update(present)
+            own.update(present - before)
+            database.kept_sessions = others | own
+
+    @property
+    def programs(self) -> List[str]:
+        """The names of its processes."""
+        return [info.name for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))]
 
     def follow_clock(self, now_us: int) -> None:
         """Call this before a run. An operator may have set the agreed time back."""

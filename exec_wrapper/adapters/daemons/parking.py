@@ -21,7 +21,7 @@ from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 
 LASTING_S = 3.0
 """A process that ends within this time after the server has started is no daemon."""
-_CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron)( |$)")
+_CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron|busybox)( |$)")
 _IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
 _SHELLS = frozenset(["sh", "bash", "dash", "ash"])
 _WATCHERS = frozenset(["s6-supervise", "runsv", "supervise"])
@@ -31,9 +31,9 @@ _ACCEPTS = 0x10000
 _notes = logging.getLogger(NOTES_LOGGER)
 
 
-def is_cron(command: List[str]) -> bool:
-    """Return whether a command line starts a program that runs crontabs."""
-    return bool(_CRON.search(" ".join(command)))
+def is_cron(programs: List[str]) -> bool:
+    """Return whether one of these programs runs crontabs."""
+    return bool(_CRON.search(" ".join(programs)))
 
 
 def _entry_file(description: Description, suffix: object) -> Path:

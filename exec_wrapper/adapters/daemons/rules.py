@@ -38,6 +38,8 @@ class Life(NamedTuple):
     failures: int = 0
     failure: str = ""
     """Why the last life has ended, unless that was planned or it has exited with status 0."""
+    is_cron: bool = False
+    """Whether the last life has started a program that runs crontabs."""
 
     @property
     def token(self) -> str:

@@ -173,7 +173,10 @@ class Daemons:
         try:
             daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
             has_changed = bool(self._changes) and self._changes[-1] > daemon.sequence
-            ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
+            with daemon.keeping_sessions():
+                ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
+            if step is Step.START and not ending.has_exited:  # A script may have started cron.
+                life = life._replace(is_cron=parking.is_cron(daemon.programs))
             has_written = bool(
                 self._upkeep.state.read_early() or execution.deferred or daemon.calls or execution.resume
             )
@@ -245,7 +248,7 @@ class Daemons:
                 return launcher.repeat(spec, launch, tag, supervisor)
             return launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
 
-        time_us = rules.first_time_us(life, context.timestamp_us, parking.is_cron((launch or spec).command))
+        time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
         stop_signal = signal.Signals[spec.stop_signal]
         try:
             self._kept[name] = KeptDaemon(self._upkeep, number, spawn, stop_signal, time_us, rules.first_budget(life))

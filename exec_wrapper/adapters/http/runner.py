@@ -44,7 +44,14 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
-from exec_wrapper.protocol.wire import DAEMON_LOST, PLANS_RESTARTS, REQUESTS_FAILING, Notice
+from exec_wrapper.protocol.wire import (
+    BACKGROUND_SKIPPED,
+    DAEMON_LOST,
+    DAEMONS,
+    PLANS_RESTARTS,
+    REQUESTS_FAILING,
+    Notice,
+)
 from exec_wrapper.service_adapter import Outcome, RequestContext
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.redis.protocol import CommandFailed
@@ -59,6 +66,10 @@ Work = Callable[[RequestContext], http.HttpReply]
 _ATTEMPTS_MAX = 3
 """How often a request is executed while timers keep writing during it."""
 _RESTART = OperatorRequest(JOB, RESTART_JOB).encode()
+_LATE_REFUSAL = (
+    "a timer was refused a write after the reply to a read, and its process was replaced; if it was saving an earlier"
+    " request, that write is lost, and settle_s is too short"
+)
 _GROUP_REPLY_BYTES = 256 * 1024
 """A group ends early once its replies have this size."""
 
@@ -83,7 +94,7 @@ class Runner:
         own = [self._upkeep.notices.popleft() for _ in range(len(self._upkeep.notices))]
         repeats, self._repeats_notices = self._repeats_notices, False
         if repeats and (self._daemons or self._service.settling):
-            own.append(Notice(PLANS_RESTARTS, "yes"))
+            own.append(Notice(PLANS_RESTARTS, DAEMONS if self._daemons else "timers"))
         if self._daemons:
             own += self._daemons.take_notices(repeats)
         return own + self._upkeep.exits.take_notices() + self._keeper.take_report()
@@ -222,6 +233,8 @@ class Runner:
                 execution = cast(Execution, self._ledger.begin(payload, context))
         self._service.resume_application()
         self.failures.count(reply)
+        if self._service.take_late_refusal() and not update:
+            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, _LATE_REFUSAL))
         if disturbed and disturbed != update:
             own, places = set(self._places(update)), self._places(disturbed)
             self._upkeep.strays.report(changed_places([one for one in places if one not in own] or places))

@@ -110,6 +110,7 @@ class Service:
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
+        self._has_late_refusal = False
         self.tag = process_table.new_tag()
         self._paused: List[int] = []
         self.container: Optional[RunningContainer] = None
@@ -424,7 +425,9 @@ class Service:
                     self._streams.settle(error, lambda until_s: self._await_idle(late_work, until_s, check))
                     raise
                 else:
+                    was_refused = self.shim.was_refused
                     self._await_idle(late_work, deadline_s, check)
+                    self._has_late_refusal |= bool(self.settling) and self.shim.was_refused and not was_refused
                     exits.serve()  # The service may not have waited for a reply.
                 finally:
                     disk.check()  # A full disk is the cause of any other failure.
@@ -432,6 +435,11 @@ class Service:
             self.kill_application()
             disk.delete_scratch_files()
             raise
+
+    def take_late_refusal(self) -> bool:
+        """Return whether, since the last call, a read was first refused something while its horizon passed."""
+        has_refusal, self._has_late_refusal = self._has_late_refusal, False
+        return has_refusal
 
     def await_served(self, deadline_s: float) -> Callable[[OnWait], None]:
         """Call this when a daemon's run begins. The result waits until the application has served its requests."""

@@ -188,6 +188,9 @@ class ServiceExits:
     def _refuse(self, attempt: str) -> None:
         if self._refuse_reads():
             return
+        if self._shim.is_open and self._shim.names_writers:
+            self._notices.append(Notice(BACKGROUND_SKIPPED, "before a restart, a timer still had to " + attempt))
+            return
         moment = "during a warm-up" if self._shim.is_open else "between requests"
         text = REFUSED_ATTEMPT + "%s %s, which was refused" % (attempt, moment)
         _logger.warning("%s", text)

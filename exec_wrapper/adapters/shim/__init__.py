@@ -361,6 +361,11 @@ class Shim:
         """Whether another process than that daemon has begun a mail or a call."""
         return bool(self._page.has_server_called)
 
+    @property
+    def names_writers(self) -> bool:
+        """Whether `name_writers` was called in the open request."""
+        return bool(self._page.names_writers)
+
     def name_writers(self) -> None:
         """Have `take_stray_writer` name whatever writes during the open request."""
         self._page.names_writers = True
@@ -501,6 +506,11 @@ class Shim:
     def refuse(self) -> None:
         """Make `take_refusal` true, for an operation that the adapter itself has refused."""
         self._page.was_refused = 1
+
+    @property
+    def was_refused(self) -> bool:
+        """What `take_refusal` would return."""
+        return bool(self._page.was_refused)
 
     def take_refusal(self) -> bool:
         """Return whether an operation was refused since the last call."""

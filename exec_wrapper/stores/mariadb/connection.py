@@ -6,7 +6,7 @@ import re
 import time
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, ContextManager, Dict, Iterator, List, Sequence, Tuple
+from typing import Any, Collection, ContextManager, Dict, Iterator, List, Sequence, Set, Tuple
 
 import pymysql
 from pymysql.constants import COMMAND, CR
@@ -161,10 +161,14 @@ class Connection:
                 return bool(threads)
             time.sleep(0.001)
 
-    def disconnect_service(self) -> None:
-        """Close the service's connections, and wait until they are gone."""
+    def service_sessions(self) -> Set[int]:
+        """Return the ids of the service's connections."""
+        return {int(row[0]) for row in self.query(_SERVICE_CONNECTIONS)}
+
+    def disconnect_service(self, kept: Collection[int] = ()) -> None:
+        """Close the service's other connections, and wait until they are gone."""
         deadline = time.monotonic() + _DISCONNECT_TIMEOUT_S
-        while rows := self.query(_SERVICE_CONNECTIONS):
+        while rows := [row for row in self.query(_SERVICE_CONNECTIONS) if int(row[0]) not in kept]:
             if time.monotonic() > deadline:
                 raise StoreError("a MariaDB connection is still open %d s after it was killed" % _DISCONNECT_TIMEOUT_S)
             self._disconnect([row[0] for row in rows])

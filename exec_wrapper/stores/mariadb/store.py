@@ -22,7 +22,7 @@ import re
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
+from typing import Any, Callable, Collection, Dict, Iterable, Iterator, List, Mapping, NoReturn, Optional, Set, Tuple
 
 import pymysql
 
@@ -76,6 +76,8 @@ def make_store(name: str, options: Mapping[str, Any]) -> "MariaDbStore":
 
 class MariaDbStore:
     """See `Store`. The server must run with the options of `sql_servers`."""
+
+    kept_sessions: Collection[int] = ()
 
     def __init__(self, name: str, socket: str, database: str, user: str) -> None:
         self.name = name
@@ -133,8 +135,13 @@ class MariaDbStore:
             # A reused thread adds microseconds to a time that it has seen before, as when a read is executed again.
             self._connection.query(b"SET GLOBAL read_only = 1, GLOBAL thread_cache_size = 0")
 
+    def sessions(self) -> Set[int]:
+        """See `SessionStore`."""
+        with self._errors():
+            return self._connection.service_sessions()
+
     def has_open_transaction(self) -> bool:
-        """See `DatabaseStore`."""
+        """See `SessionStore`."""
         with self._errors():
             return bool(self._connection.open_transactions())
 
@@ -142,7 +149,7 @@ class MariaDbStore:
         """See `DatabaseStore`."""
         with self._errors():
             if disconnect:
-                self._connection.disconnect_service()
+                self._connection.disconnect_service(self.kept_sessions)
             has_closed = self._connection.activity()[0] > 1 and self._connection.end_open_transactions()
             self._connection.query(b"SET GLOBAL read_only = 0")
             return has_closed

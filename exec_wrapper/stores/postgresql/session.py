@@ -12,6 +12,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import (
     Any,
+    Collection,
     Container,
     Dict,
     Iterable,
@@ -20,6 +21,7 @@ from typing import (
     Mapping,
     Optional,
     Sequence,
+    Set,
     Tuple,
 )
 
@@ -65,6 +67,7 @@ _PIN_SETTINGS = """
     HAVING NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = 'root'::regrole AND setdatabase = 0)
 """
 # An idle connection also starts a short transaction when it catches up with the schema changes of others.
+_OF_SERVICE = " FROM pg_stat_activity WHERE backend_type = 'client backend' AND usename <> 'root'"
 _IN_TRANSACTION = (
     " FROM pg_stat_get_activity(NULL) WHERE xact_start IS NOT NULL AND backend_type = 'client backend'"
     " AND state <> 'idle' AND pid <> pg_backend_pid()"
@@ -293,12 +296,14 @@ class Session:
             time.sleep(0.001)
         return bool(self.query("SELECT pg_terminate_backend(pid, 60000)" + _IN_TRANSACTION))
 
-    def disconnect_service(self) -> None:
-        """Close the service's connections, and wait until they are gone."""
-        self.query(
-            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
-            " WHERE backend_type = 'client backend' AND usename <> 'root'"
-        )
+    def service_sessions(self) -> Set[int]:
+        """Return the ids of the service's connections."""
+        return {int(row[0]) for row in self.query("SELECT pid" + _OF_SERVICE)}
+
+    def disconnect_service(self, kept: Collection[int] = ()) -> None:
+        """Close the service's other connections, and wait until they are gone."""
+        others = "".join(" AND pid <> %d" % one for one in kept)
+        self.query("SELECT pg_terminate_backend(pid, 60000)" + _OF_SERVICE + others)
 
     # ── sequences ──
 

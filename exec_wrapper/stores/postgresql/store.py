@@ -21,7 +21,7 @@ import tempfile
 from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any, Dict, Generator, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Collection, Dict, Generator, Iterator, List, Mapping, Optional, Set, Tuple
 
 import psycopg2
 
@@ -63,6 +63,8 @@ def make_store(name: str, options: Mapping[str, Any]) -> "PostgreSqlStore":
 class PostgreSqlStore(BaseStore[Session]):
     """See `Store`. The server must run with the settings of `sql_servers`."""
 
+    kept_sessions: Collection[int] = ()
+
     def __init__(self, name: str, socket_directory: str, database: str, user: str) -> None:
         super().__init__(name, socket_directory, database, user)
         self._rows = RowCapture(self._connection)
@@ -103,8 +105,13 @@ class PostgreSqlStore(BaseStore[Session]):
             while self._rows.unordered:
                 self._session.reorder(self._rows.unordered.pop())
 
+    def sessions(self) -> Set[int]:
+        """See `SessionStore`."""
+        with self._connection.errors():
+            return self._session.service_sessions()
+
     def has_open_transaction(self) -> bool:
-        """See `DatabaseStore`."""
+        """See `SessionStore`."""
         with self._connection.errors():
             return self._session.poll()[0]
 
@@ -112,7 +119,7 @@ class PostgreSqlStore(BaseStore[Session]):
         """See `DatabaseStore`."""
         with self._connection.errors():
             if disconnect:
-                self._session.disconnect_service()
+                self._session.disconnect_service(self.kept_sessions)
             return self._session.poll()[0] and self._session.end_open_transactions()
 
     def capture(self) -> Change:

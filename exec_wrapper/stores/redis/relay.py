@@ -218,6 +218,8 @@ class Relay:
             return Session(self._recorder, self._scripts, _OwnRequest(time_us), database).answer(command[3:])
         if name == b"CAPTURE":
             return encode([self._end_transactions(), *self._recorder.take_change()])
+        if name == b"SESSIONS":
+            return encode([peer.socket.fileno() for peer in self._peers if peer.session is not None])
         if name == b"WAKE":
             return encode(self._wake())
         if name == b"OPEN":
@@ -226,7 +228,7 @@ class Relay:
         if name == b"FLUSH":
             self._recorder.flush()
         elif name == b"DISCONNECT":
-            for peer in [peer for peer in self._peers if peer.session is not None]:
+            for peer in [one for one in self._peers if one.session and b"%d" % one.socket.fileno() not in command]:
                 self._close(peer)
         elif name == b"HOLD":  # Until the store sends anything, or leaves.
             self._recorder.stand_aside()

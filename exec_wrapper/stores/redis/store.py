@@ -5,7 +5,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple
+from typing import Any, Collection, Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
 
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.stores.fields import pack_fields, read_fields, unpack_fields
@@ -25,6 +25,8 @@ _EXIT_WAIT_S = 0.05
 
 class RedisStore:
     """A `Store` and `DatabaseStore`. It connects on first use."""
+
+    kept_sessions: Collection[int] = ()
 
     is_optional = True
 
@@ -140,8 +142,12 @@ class RedisStore:
     def prevent_writes(self) -> None:
         """See `DatabaseStore`. The relay refuses a write if the page of its lane says so."""
 
+    def sessions(self) -> Set[int]:
+        """See `SessionStore`."""
+        return set(self._control(b"SESSIONS"))
+
     def has_open_transaction(self) -> bool:
-        """See `DatabaseStore`. A `WATCH` of a daemon counts too, because `capture` would forget it."""
+        """See `SessionStore`. A `WATCH` of a daemon counts too, because `capture` would forget it."""
         return bool(self._control(b"OPEN"))
 
     def wake(self) -> Tuple[int, int]:
@@ -156,7 +162,7 @@ class RedisStore:
     def allow_writes(self, disconnect: bool) -> bool:
         """See `DatabaseStore`."""
         if disconnect:
-            self._control(b"DISCONNECT", timeout_s=_DISCONNECT_TIMEOUT_S)
+            self._control(b"DISCONNECT", *(b"%d" % one for one in self.kept_sessions), timeout_s=_DISCONNECT_TIMEOUT_S)
         return False
 
     def _database_records(self, database: int) -> Iterator[bytes]:

@@ -47,6 +47,7 @@ class OutboxClaim:
     """What one domain has reported about its outbox."""
 
     report: OutboxReport = field(default_factory=OutboxReport)
+    has_daemons: bool = False
     polled_s: float | None = None
     """When the report last showed a new poll of a gateway. The agreed time need not be the time of this host."""
 
@@ -111,7 +112,7 @@ class OutboxWatch:
 
     def _problems(self, claim: OutboxClaim) -> Iterator[Kind]:
         report = claim.report
-        if not self._is_polled(claim) and (report.waiting or claim.polled_s is not None):
+        if not self._is_polled(claim) and (report.waiting or claim.has_daemons or claim.polled_s is not None):
             yield Kind.NO_GATEWAY
         elif report.waiting and report.lacks_relay:
             yield Kind.NO_RELAY

@@ -17,6 +17,7 @@ from exec_wrapper.errors import UpdateNotApplied
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_FAILING,
+    DAEMONS,
     PLANS_RESTARTS,
     REFUSE,
     REFUSED_ATTEMPT,
@@ -149,7 +150,7 @@ class ServiceWatch:
         elif notice.kind == STRAY_CHANGES:
             claims.counts_losses = text == REFUSE
         elif notice.kind == PLANS_RESTARTS:
-            claims.plans_restarts = bool(text)
+            claims.plans_restarts, claims.outbox.has_daemons = bool(text), text == DAEMONS
         elif notice.kind == WRITES_REFUSED:
             claims.is_refusing = bool(text)
         elif notice.kind == UNREPLICATED_FILE:

@@ -12,8 +12,10 @@ import pytest
 
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, CONTINUATION_PREFIX, DAEMON_FAILING
+from replica_manager.protocol.health import Kind
+from replica_manager.server.domains.service_watch import ServiceWatch
 from tests.exec_wrapper.adapters.daemons.conftest import HERE, WORKER, DaemonCell
-from tests.exec_wrapper.adapters.outside.replicas import HOOK, PAY
+from tests.exec_wrapper.adapters.outside.replicas import HOOK, LOOKUP, PAY, request
 from tests.tiers import long
 from tests.waiting import until
 
@@ -125,6 +127,38 @@ def test_a_restart_without_a_graceful_stop_is_reported(cell: DaemonCell) -> None
     cell.replace_replica(is_planned=False)
     assert cell.wait_for(1) == ["next"]
     assert ["may be lost" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
+
+
+@pytest.mark.parametrize("backend", BACKENDS[1:])
+def test_the_call_of_a_client_leaves_the_connections_of_a_daemon_open(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend, count=1, TAKES_FIRST="1")
+    cell.queue("time.sleep(4) or 'slow'")
+    cell.wait(2)
+    assert m.read_status(cell.decide(request(f"call({LOOKUP!r})"))[1]).state == m.PARKED
+    assert (cell.wait_for(1, 10), cell.rows("lives")) == (["slow"], ["start"])
+
+
+@pytest.mark.parametrize("work", ["write('late')", "smtp()"])
+def test_owed_work_is_reported_if_a_read_or_a_restart_ends_it(cell: DaemonCell, work: str) -> None:
+    cell.active = [replica := cell.start(cell.describe(settle_ms=5000))]
+    cell.run(f"threading.Timer(8, lambda: {work}).start()")
+    if work == "smtp()":
+        cell.stop_daemons()
+    else:
+        replica.begin_reads()
+        assert replica.read(0, request("1", "GET"), cell.context()) is None
+        cell.order(request("1", "GET"))
+    assert ["a timer" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
+
+
+def test_a_cell_with_a_daemon_warns_until_a_gateway_polls(cell: DaemonCell) -> None:
+    cell.begin(count=1)
+    watch = ServiceWatch(lambda *_, **__: None, None, lambda: cell.now_us / 1e6)
+    listener = watch.listener("s0.g1")
+    for seconds, kinds in ((0, [Kind.NO_GATEWAY]), (3, []), (90, []), (90, [])):
+        cell.wait(seconds)
+        list(map(listener, cell.active[0].take_notices()))
+        assert [one.kind for one in watch.outbox_warnings(["s0.g1"])] == kinds
 
 
 def test_a_run_does_not_end_in_a_transaction(cell: DaemonCell) -> None:
