@@ -31,8 +31,8 @@ GUNICORN = "gunicorn --bind 0.0.0.0:8000 on_{}:application"
 REDIS = {"cache": {"image": "redis:7"}}
 POSTGRESQL = {"db": {"image": "postgres:15", "environment": {"POSTGRES_USER": "jobs", "POSTGRES_PASSWORD": "a-secret"}}}
 BATCH = 50
-START_COUNT = 4
-"""How often the daemon starts. Huey checks its schedule at each start."""
+START_COUNTS = {"spare": 4, "rebft": 7}
+"""Huey checks its schedule at each start. With `rebft`, a recovery may stop it for each of the four servers."""
 
 
 class Library(NamedTuple):
@@ -165,9 +165,9 @@ def test_jobs_and_a_schedule_survive_a_lie_a_recovery_and_a_restart(
         until(lambda: max(client.ticks(), default=0) > last, "the schedule goes on", BOOT_TIMEOUT_S)
         jobs, ticks = [one for one in client.done() if one[0] != "tick"], client.ticks()
         print(f"{len(jobs)} jobs; ticks after {[round(b - a, 1) for a, b in pairwise(ticks)]} s")
-        crashes = Counter(event["server"] for event in cell.events("background_skipped"))
-        assert max(crashes.values(), default=0) <= 1, "only the lie may crash the daemon"
-        assert len(ticks) <= (ticks[-1] - ticks[0]) / LIBRARIES[name].tick_s + START_COUNT
         assert len(client.due) >= 200
         assert Counter(job for job, _ in jobs) == Counter(client.due.keys())
         assert [job for job, at in jobs if at < client.due[job] - 1] == []
+        crashes = Counter(event["server"] for event in cell.events("background_skipped"))
+        assert max(crashes.values(), default=0) <= 1, "only the lie may crash the daemon"
+        assert len(ticks) <= (ticks[-1] - ticks[0]) / LIBRARIES[name].tick_s + START_COUNTS[mode]
