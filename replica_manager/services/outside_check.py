@@ -124,9 +124,8 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
         report.error(path, "the path has a segment `.` or `..`", "write the path as the server understands it")
     elif port == _SMTP_PORT:
         report.error(path, f"port {_SMTP_PORT} is for mail", "use [mail]")
-    elif f"127.0.0.1:{port}" in sockets or any(
-        one and one.port == port for one in (service.node, service.java, service.container)
-    ):
+    elif f"127.0.0.1:{port}" in sockets or any(one and one.port == port for one in (service.node, service.java)):
+        # A container may share the port, because the shim narrows its server's address to 127.0.0.1.
         report.error(path, f"the service itself listens on port {port}", "give the service another port")
     else:
         if is_own and "lookup" in kinds:

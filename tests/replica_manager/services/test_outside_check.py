@@ -118,3 +118,8 @@ def test_a_copy_of_a_secret_or_a_link_to_it_is_found_among_the_sources(directory
         (directory / "site/.env").write_text(f"KEY={API_KEY}\n")
     (finding,) = check_description(written(directory, SITE + '[[file]]\npath = "/srv/shop"\nsource = "site"'))
     assert (finding.severity, finding.line, "site/.env" in finding.message) == ("error", 7, True)
+
+
+def test_a_container_may_call_other_hosts_on_its_own_port(directory: Path) -> None:
+    text = TOP + '[container]\nimage = "shop"\nport = 80\n' + rule("http://feeds.test/")
+    assert [one for one in check_description(written(directory, text)) if one.severity == "error"] == []
