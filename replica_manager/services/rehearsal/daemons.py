@@ -55,8 +55,8 @@ class DaemonRuns:
         for pause_s in _FINAL_PAUSES_S:
             now_s = self._pass_time(pause_s)
             self.run()
-        for pause_s in (-now_s % _HOUR_S + _PAST_THE_HOUR_S, 1):
-            self._pass_time(pause_s)
+        for rest_s in (-now_s % _HOUR_S + _PAST_THE_HOUR_S, 1):
+            self._pass_time(rest_s)
             self.run()
         self.stop()
 
