@@ -127,14 +127,14 @@ static void watch_tree(pid_t process) {
     if (tasks) closedir(tasks);
 }
 
-/* A database starts a thread or a process for each connection. */
-static void watch_new_threads(void) {
+/* A database starts a thread or a process for each connection. Returns the last id that the kernel has given out. */
+static pid_t watch_new_threads(void) {
     static int load_file;
-    if (!root_count) return;
+    if (!root_count) return 0;
     if (!load_file && (load_file = open("/proc/loadavg", O_RDONLY | O_CLOEXEC)) < 0) fail("/proc/loadavg");
     pid_t last_id = atoi(strrchr(text_of(load_file), ' ') ?: "0");
     for (int at = 0; at < root_count && last_id != listed_at_id; at++) watch_tree(roots[at]);
-    listed_at_id = last_id;
+    return last_id;
 }
 
 /* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
@@ -157,13 +157,13 @@ static bool are_idle(bool includes_traced) {
         bool has_changed = false;
         for (struct thread *one = threads; one; one = one->next)
             if (one->is_hot && (includes_traced || !one->is_traced) && !is_blocked(one)) return false;
-        watch_new_threads();
+        pid_t last_id = watch_new_threads();
         for (struct thread *one = threads; one; one = one->next) {
             if (one->is_traced && !includes_traced) continue;
             if (!is_blocked(one)) return false;
             has_changed |= one->is_hot;
         }
-        if (!has_changed) return true;
+        if (!has_changed) return listed_at_id = last_id, true; /* During a fork, a list may lack the child. */
     }
     return false;
 }
