@@ -94,7 +94,8 @@ class Fault:
         record = core.request(frame.sequence)
         if self._state.is_injected or record is None or len(frame.reply) > LARGE_BYTES:
             return frame
-        lie = None if record.payload[: len(PREFIX)] == PREFIX else falsify(bytes(frame.reply))
+        is_exempt = record.is_continuation or record.payload[: len(PREFIX)] == PREFIX  # Z8: a run cannot be outvoted.
+        lie = None if is_exempt else falsify(bytes(frame.reply))
         is_selective = self._passed_count < SELECTIVE_REPLIES and time.monotonic() < self._armed_s + SELECTIVE_S
         # The objection is checked here too, because a real fault may have come since the drill's last tick.
         if lie is None or (lie.can_improve and is_selective) or self._objection():
