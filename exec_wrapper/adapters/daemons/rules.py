@@ -101,7 +101,7 @@ def ended(life: Life, now_us: int, failure: str) -> Life:
     """Return the record after a failure, or with an empty `failure` after an exit (Z7)."""
     life = recovered(life, now_us)
     if life.is_stopping and not failure:
-        pause_us = PLANNED_PAUSE_US
+        pause_us, life = PLANNED_PAUSE_US, life._replace(failures=0, failure="")
     else:
         pause_us = min((SECOND_US << min(life.failures, 16)) // 2, PAUSE_US_MAX) if life.failures else 0
         life = life._replace(failures=life.failures + 1, failure=failure)

@@ -126,3 +126,9 @@ def test_a_large_budget_ends_with_its_queue() -> None:
 )
 def test_the_next_run_follows_the_next_deadline_within_limits(due_us: int, is_active: bool, wait_ms: int) -> None:
     assert rules.wait_ms(due_us, is_active) == wait_ms
+
+
+def test_a_graceful_stop_ends_the_alarm():
+    life = Life(number=1, history="a", started_us=NOW_US, is_stopping=True, failures=5, failure="it has crashed")
+    assert rules.alarm_of("worker", life)
+    assert not rules.alarm_of("worker", rules.ended(life, NOW_US, ""))
