@@ -158,6 +158,13 @@ def test_truncate_waits_for_a_reader_of_its_table(pair):
     assert not ask(other, "TRUNCATE t")
 
 
+def test_a_staged_query_waits_for_a_truncate_of_its_table(pair):
+    reader, other = pair(part_bytes=1000)
+    assert not ask(other, "BEGIN", "TRUNCATE t")
+    assert ask(reader, "BEGIN", "SET LOCAL lock_timeout = 300", COUNT + " " * 1000) == "55P03"
+    assert not ask(other, "COMMIT")
+
+
 @long
 def test_an_idle_reader_fails_only_if_its_own_table_was_truncated(pair):
     reader, other = pair(0.05)

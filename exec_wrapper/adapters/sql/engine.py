@@ -212,7 +212,7 @@ class Engine:
                 self.roll_back()
 
         watch = self._watch(request.attempt, pass_locks)
-        text = request.tail if request.pin == NO_PIN else request.tail[start_of_last_step(request) :]
+        text = request.tail if request.pin == NO_PIN else request.tail[start_of_last_step([request.tail]) :]
         if request.action == PROBE or not (
             store.outline.may_read_sequence(text) or self._readers.has_sequence_cursor(request.key)
         ):

@@ -57,7 +57,10 @@ class Transaction:
         """Execute the steps that the connection has not seen, and return the result of the last."""
         backend, start = self.backend, self.offset
         lane, end = backend.lane, request.staged_bytes + len(request.tail)
-        messages = wire.read_messages(chain(staged, [request.tail[max(start - request.staged_bytes, 0) :]]))
+        tail = request.tail[max(start - request.staged_bytes, 0) :]
+        messages, probed_at = wire.read_messages(chain(staged, [tail])), None
+        if request.action == PROBE:  # The last step may be staged too.
+            probed_at = start + start_of_last_step(chain(self.staged(request), [tail]))
         reserves, self._timed_since_s, digests = options_of(request.session).reserves, 0, [b""]
         self._commits = self._commits_for(request)
 
@@ -96,7 +99,7 @@ class Transaction:
                 backend.set_context(dict(rest).get(requests.CONTEXT))
                 self._result = None
             else:
-                self._result = self._run_step(request, offset, chain([first], rest))
+                self._result = self._run_step(request, offset, chain([first], rest), is_probed=offset == probed_at)
         if self._result is None or self.offset != end:
             raise SqlError("08P01", "the transcript of the transaction is incomplete")
         backend.on_wait = lambda: watch(backend)
@@ -118,7 +121,7 @@ class Transaction:
             return False
         return digest not in (b"", last.digest)
 
-    def _run_step(self, request: Request, offset: int, step: _Messages) -> Result:
+    def _run_step(self, request: Request, offset: int, step: _Messages, is_probed: bool) -> Result:
         backend, store, options = self.backend, self._store, options_of(request.session)
         fields, is_probe = backend.lane.sql, request.action == PROBE
         assert self.writes or not options.reservations, "T5: only a transaction that writes has drawn values"
@@ -127,7 +130,7 @@ class Transaction:
         fields.has_prepared = False
         had_cursors, limit_ms = fields.cursor_count, fields.timeouts_ms[0]
         fields.statement_deadline_ns = limit_ms and time.monotonic_ns() + limit_ms * 1_000_000
-        fields.is_probe = is_probe and offset >= request.staged_bytes + start_of_last_step(request)
+        fields.is_probe = is_probed
         may_lock = request.has_turn or is_probe or request.pin not in (requests.NO_PIN, requests.LATEST)
         result = Result(store.limits, store.schema.local_columns, may_lock, request.sharing == requests.IN_ROUND)
         result.commits = self._commits or (store.commits() if self.writes else 0)
@@ -208,10 +211,10 @@ class Transaction:
             raise STATEMENT_TIMEOUT()
 
 
-def start_of_last_step(request: Request) -> int:
-    """Return its offset in the tail."""
+def start_of_last_step(parts: Iterable[bytes]) -> int:
+    """Return its offset in these parts of a transcript."""
     start = offset = 0
-    for kind, body in wire.read_messages([request.tail]):
+    for kind, body in wire.read_messages(parts):
         offset += wire.HEAD.size + len(body)
         start = offset if kind == requests.DIGEST else start
     return start
