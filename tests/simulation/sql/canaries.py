@@ -39,11 +39,6 @@ REMOVALS: dict[str, tuple[Removal, list[str], str]] = {
     "table-lock-is-forgotten": (_returning(TableLocks, "take", None), ["table locks"], "two holders"),
     "truncate-passes-reader": (_returning(TableLocks, "take", None), ["truncation"], "TRUNCATE has passed"),
     "exception-keeps-lock": (edit(Session._record, '"xact_locks" in facts', "False"), ["exceptions"], "nobody holds"),
-    "limit-freezes-snapshot": (
-        edit(routing._way_to_read, "Way.BRIEF_PIN if", "Way.PIN if"),
-        ["timeouts"],
-        "misses the committed write",
-    ),
     "snapshot-is-not-kept": (
         edit(model_sql.Transaction._run, '"is_strict": self._is_strict', '"is_strict": False'),
         ["levels"],

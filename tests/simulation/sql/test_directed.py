@@ -10,9 +10,12 @@ from exec_wrapper.protocol.sql import wire
 from exec_wrapper.protocol.sql.kinds import ToClient
 from exec_wrapper.protocol.sql.rounds import split_round
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.postgresql import routing
 from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.limits import Limits
 from replica_manager.proxy.postgresql.session import Session
 from replica_manager.proxy.postgresql.steps import Steps
+from tests.agreement.pbft.removed_rules import edit
 from tests.simulation.sql.model_cell import TICK_S, ModelCell, Replicas
 from tests.simulation.sql.statements import Statement
 from tests.simulation.sql.world import simulate
@@ -36,8 +39,9 @@ async def ask(session: Session, *texts: str) -> bytes | wire.SqlError | None:
 
 
 @contextmanager
-def two_sessions():
-    shared = Database(cell := ModelCell(random.Random(1), Replicas()), b"key", 2, concurrent_writers=True)._shared
+def two_sessions(**limits):
+    cell = ModelCell(random.Random(1), Replicas())
+    shared = Database(cell, b"key", 2, concurrent_writers=True, limits=Limits(**limits))._shared
     with closing(Session(shared, 1, {}, 1, 2)) as first, closing(Session(shared, 2, {}, 1, 2)) as second:
         yield cell, first, second
 
@@ -155,6 +159,22 @@ def test_the_holder_of_a_table_lock_fails_only_if_another_proxy_changes_what_it_
                 with closing(Session(Database(cell, b"key", 2)._shared, 1, {}, 1, 2)) as foreign:
                     assert not await ask(foreign, FIRST)
             assert getattr(await ask(holder, then), "code", "") == "40001" * is_passed
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("has_fault", [False, True], ids=["correct", "limit-freezes-snapshot"])
+def test_a_reader_that_cannot_drop_its_queries_still_sees_later_commits(monkeypatch, has_fault):
+    if has_fault:
+        edit(routing._way_to_read, "Way.BRIEF_PIN if", "Way.PIN if")(monkeypatch)
+
+    async def scenario():
+        with two_sessions(essential_bytes_max=1, part_bytes=1000) as (_, reader, writer):
+            await ask(reader, "BEGIN", *[Statement("lock_timeout", key=500).text] * 2)
+            for _ in range(2):  # No replay can skip a staged query, so the second needs a pin.
+                await ask(reader, Statement("read", 4, "b", "b0").text + "; SELECT k, v FROM b ORDER BY k" * 40)
+            assert not await ask(writer, FIRST)
+            assert await ask(reader, QUERY) == (b"" if has_fault else b"1")
 
     simulate(scenario())
 
