@@ -111,7 +111,7 @@ class Disputes:
         if result is None or result == VOID:
             return []
         votes = record.votes
-        if record.is_continuation and LOST in (result, *votes.values()):
+        if record.is_continuation and (result == LOST or LOST in votes.values()):
             if result == LOST or is_disputed(result):  # It may rest on domains that have not run the daemon.
                 return []
             votes = {domain: vote for domain, vote in votes.items() if vote != LOST}
