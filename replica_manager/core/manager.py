@@ -242,6 +242,16 @@ class ManagerCore:
         """Count this time from before the server's start towards the interval between proactive recoveries."""
         self.parts.recovery.backdate(rested_ms)
 
+    def unprepared_switch(self, *, plans_restarts: bool) -> DomainId | None:
+        """Note whether the service asks for `RESTART_JOB`, and return the fresh domain that waits for it (Z5)."""
+        recovery = self.parts.recovery
+        recovery.prepares_switches = plans_restarts
+        return None if recovery.unprepared == recovery.prepared else recovery.unprepared
+
+    def on_switch_prepared(self, fresh: DomainId) -> None:
+        """Let the recovery switch to `fresh`, because that job is done."""
+        self.parts.recovery.prepared = fresh
+
     def order_roll_out(self, images: Mapping[int, str], token: int) -> None:
         """Propose a roll-out. `images` maps servers to their new images."""
         self.parts.roll_out.order(images, token, self.parts.output)

@@ -11,6 +11,7 @@ from exec_wrapper.adapters.outside import ledger
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Periodic
 from exec_wrapper.protocol.operator_requests import COMMAND, JOB, RESTART_JOB, OperatorRequest
+from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.requests import Outcome
 from replica_manager.server.control import service_requests
@@ -48,8 +49,10 @@ def test_a_job_waits_for_the_end_of_a_hold(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_switch_is_prepared_once_the_service_says_that_its_daemons_have_stopped(monkeypatch) -> None:
     recovery = SimpleNamespace(prepares_switches=False, unprepared=None, prepared=None)
+    core = ManagerCore.__new__(ManagerCore)
+    core.parts = SimpleNamespace(recovery=recovery)
     server: Any = SimpleNamespace(
-        core=SimpleNamespace(parts=SimpleNamespace(recovery=recovery)),
+        core=core,
         service_watch=SimpleNamespace(plans_restarts=lambda active: active == ["s0.g1"]),
         active_domains=["s0.g1"],
     )

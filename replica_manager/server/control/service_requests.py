@@ -184,13 +184,12 @@ class ServiceRequests:
 
     async def prepare_switch(self) -> None:
         """Have the service stop its daemons and report unsaved work, if a recovery waits for that (Z5)."""
-        recovery = self._server.core.parts.recovery
-        recovery.prepares_switches = self._server.service_watch.plans_restarts(self._server.active_domains)
-        if (fresh := recovery.unprepared) not in (None, recovery.prepared):
+        core, plans_restarts = self._server.core, self._server.service_watch.plans_restarts(self._server.active_domains)
+        if (fresh := core.unprepared_switch(plans_restarts=plans_restarts)) is not None:
             with contextlib.suppress(RequestRefused, TimeoutError):  # The next call retries.
                 reply = await asyncio.wait_for(order(self._server, OperatorRequest(JOB, RESTART_JOB)), JOB_TIMEOUT_S)
                 if reply.status != HTTPStatus.ACCEPTED:
-                    recovery.prepared = fresh
+                    core.on_switch_prepared(fresh)
 
     async def tick(self) -> None:
         """Run the periodic jobs that have become due since the last call, one at a time."""
