@@ -104,6 +104,8 @@ _WRITERS = {
     "old_cursor": """A: BEGIN | A: DECLARE c CURSOR FOR {rows} | B: SELECT bump(2) | A: FETCH c | A: SELECT bump(2)
         B: BEGIN | B: SELECT bump(3) | A waits: FETCH c; SELECT bump(3) | B: {end} | A resumes | A: FETCH c
         A: COMMIT""",
+    "discard_in_block": """A: BEGIN | A: SELECT bump(1) | A: DECLARE c CURSOR FOR {rows} | A: SAVEPOINT s
+        B: SELECT bump(2) | A: DISCARD ALL | replace | A: ROLLBACK TO s | A: FETCH c | A: COMMIT | A: DISCARD ALL""",
     "set_transaction": """B: BEGIN | B: SELECT bump(2) | A: BEGIN
         A: SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT bump(1) | A: SET TRANSACTION READ ONLY
         A: SELECT bump(3) | B: SELECT bump(1) | A: COMMIT | B: COMMIT""",

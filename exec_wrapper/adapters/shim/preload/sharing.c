@@ -199,6 +199,8 @@ static void compare_cursors(const char *tag) {
 
 static long on_shared_utility(EIGHT_WORDS) {
     const char *tag = tag_of(a);
+    /* In a block it fails anyway, so it must not cost the transaction a replay. */
+    if (!strcmp(tag, "DISCARD ALL")) SERVER(void (*)(bool, const char *), "PreventInTransactionBlock")(true, tag);
     if (page->sharing != EXCLUSIVE && !is_restricted()) check_shared_command(a);
     if (!strncmp(tag, "DISCARD", strlen("DISCARD"))) report_sequences();
     if (page->sharing == IN_ROUND) compare_cursors(tag);
