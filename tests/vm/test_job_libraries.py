@@ -1,13 +1,10 @@
 """The workers of four job libraries as daemons, from compose files and without a preset."""
 
-import json
 import shutil
 import subprocess
 import sys
-import tomllib
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -15,13 +12,10 @@ from typing import NamedTuple
 import pytest
 
 from images.catalog import Catalog
-from replica_manager.lab.cell import config_text
-from replica_manager.lab.loopback_ports import free_port
-from tests.containers.local_images import PYTHON, TOOLS, base_layer, registry, write_image
+from tests.containers.local_images import PYTHON, TOOLS, base_layer, write_image
+from tests.vm.compose_cell import ask_gateway, compose_cell
 from tests.vm.disturbances import drill_lie, survive_disturbances
 from tests.vm.probe_cell import ProbeCell
-from tests.vm.test_compose_example import spare
-from tests.vm.vm_cell import STALL_START_MS, cell_name
 from tests.waiting import BOOT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.vm, pytest.mark.long, pytest.mark.needs(*TOOLS, "npm"), pytest.mark.timeout(3600)]
@@ -66,51 +60,27 @@ def write_application(name: str, directory: Path) -> Path:
     return write_image(directory / "app.tar", base, {"app": app}, WorkingDir="/app", Cmd=["false"])
 
 
-@contextmanager
-def running(name: str, directory: Path, catalog: Catalog, driver: str, mode: str) -> Iterator[ProbeCell]:
-    """Only the cell file is edited, for a busy machine with other cells."""
-    library, site = LIBRARIES[name], directory / f"jobs-{name}"
-    (site / "var").mkdir(parents=True)
-    (site / "var/images").symlink_to(catalog.directory)
-    with registry(directory / "registry") as served:
-        shared = {"image": served.push(write_application(name, directory), "jobs:1"), "volumes": ["data:/data"]}
-        if library.stores is POSTGRESQL:
-            shared["environment"] = {"DJANGO_SETTINGS_MODULE": "django_settings", "DB_PASSWORD": "a-secret"}
-        services = {
-            "web": shared | {"command": library.server, "ports": ["8080:8000"]},
-            "worker": shared | {"command": library.worker},
-        }
-        compose = {"services": services | library.stores, "volumes": {"data": {}}}
-        (directory / "compose.yaml").write_text(json.dumps(compose))
-        spare(directory, "service", "new", site.name, "--from", "compose.yaml")
-        document = tomllib.loads((site / "spare.toml").read_text())
-        document["cell"] |= {"name": cell_name(), "mode": mode, "state_dir": "state"}
-        document["hypervisor"] |= {"driver": driver, "image_dir": catalog.directory, "cpu_weight_background": 1.0}
-        document["timeouts"] |= {"boot_ms": 900_000, "stall_start_ms": STALL_START_MS}
-        document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
-        document["drills"] = {"enabled": mode == "spare"}
-        (site / "spare.toml").write_text(config_text(document))
-        spare(site, "image", "build", ".")
-    try:
-        with ProbeCell(site / "spare.toml").running() as cell:
-            yield cell
-    finally:
-        for built in catalog.directory.glob(f"{site.name}-*"):
-            shutil.rmtree(built)
+def running(name: str, directory: Path, catalog: Catalog, driver: str, mode: str) -> AbstractContextManager[ProbeCell]:
+    library, shared = LIBRARIES[name], {}
+    if library.stores is POSTGRESQL:
+        shared["environment"] = {"DJANGO_SETTINGS_MODULE": "django_settings", "DB_PASSWORD": "a-secret"}
+    services = {
+        "web": shared | {"command": library.server, "ports": ["8080:8000"]},
+        "worker": shared | {"command": library.worker},
+    }
+    image = write_application(name, directory)
+    return compose_cell(directory / f"jobs-{name}", catalog, image, services | library.stores, driver, mode)
 
 
 class Client:
     def __init__(self, cell: ProbeCell) -> None:
         self._cell = cell
-        self._port = int(cell.config.gateway.address.rpartition(":")[2])
         self.due: dict[str, float] = {}
         """By job, the earliest time at which it may run."""
         self._text = ""
 
     def ask(self, target: str, method: str = "GET") -> str:
-        status, body = self._cell.fetch(target, method, port=self._port)
-        assert status == 200, body
-        return body
+        return ask_gateway(self._cell, target, method)
 
     def done(self) -> list[tuple[str, float]]:
         earlier, self._text = self._text, self.ask("/")

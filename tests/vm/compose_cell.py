@@ -1,0 +1,62 @@
+"""A cell that is made from a compose file as the manual describes, with no edit to the service's description."""
+
+import json
+import shutil
+import tomllib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from images.catalog import Catalog
+from replica_manager.lab.cell import config_text
+from replica_manager.lab.loopback_ports import free_port
+from tests.containers.local_images import registry
+from tests.vm.probe_cell import ProbeCell
+from tests.vm.test_compose_example import spare
+from tests.vm.vm_cell import STALL_START_MS, cell_name
+
+
+@contextmanager
+def compose_cell(
+    site: Path,
+    catalog: Catalog,
+    image: Path,
+    services: Mapping[str, Mapping[str, Any]],
+    driver: str = "lxc",
+    mode: str = "spare",
+) -> Iterator[ProbeCell]:
+    """Only the cell file is edited, for a busy machine with other cells.
+
+    Args:
+        services: those without an image get `image`, and a volume at /data.
+    """
+    directory = site.parent
+    (site / "var").mkdir(parents=True)
+    (site / "var/images").symlink_to(catalog.directory)
+    with registry(directory / "registry") as served:
+        own = {"image": served.push(image, "application:1"), "volumes": ["data:/data"]}
+        described = {name: one if "image" in one else {**own, **one} for name, one in services.items()}
+        (directory / "compose.yaml").write_text(json.dumps({"services": described, "volumes": {"data": {}}}))
+        spare(directory, "service", "new", site.name, "--from", "compose.yaml")
+        document = tomllib.loads((site / "spare.toml").read_text())
+        document["cell"] |= {"name": cell_name(), "mode": mode, "state_dir": "state"}
+        document["hypervisor"] |= {"driver": driver, "image_dir": catalog.directory, "cpu_weight_background": 1.0}
+        document["timeouts"] |= {"boot_ms": 900_000, "stall_start_ms": STALL_START_MS}
+        document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
+        document["drills"] = {"enabled": mode == "spare"}
+        (site / "spare.toml").write_text(config_text(document))
+        spare(site, "image", "build", ".")
+    try:
+        with ProbeCell(site / "spare.toml").running() as cell:
+            yield cell
+    finally:
+        for built in catalog.directory.glob(f"{site.name}-*"):
+            shutil.rmtree(built)
+
+
+def ask_gateway(cell: ProbeCell, target: str, method: str = "GET") -> str:
+    """Return the body of a reply that must be a success."""
+    status, body = cell.fetch(target, method, port=int(cell.config.gateway.address.rpartition(":")[2]))
+    assert status == 200, body
+    return body
