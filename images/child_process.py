@@ -25,7 +25,7 @@ DETAIL_CHARACTERS_MAX: Final = 100
 _ANNOUNCED_CHARACTERS_MAX: Final = 200
 POLL_S: Final = 0.5
 _NO_SPACE: Final = "No space left on device"
-_ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|(discarded a mail|warning:)) .*)")
+_ANNOUNCED: Final = re.compile(r"exec_wrapper\.adapters\.\w+: ((?:set-up step:|note:|(discarded a mail|warning:)) .*)")
 """Matches the line that the generic adapter logs before each setup step."""
 _USER_INFORMATION: Final = re.compile(r"(?<=://)[^/\s]*@")
 """Matches the user and password in a URL (RFC 3986, section 3.2.1), as in apt's mirrors and proxies."""

@@ -71,9 +71,10 @@ def set_up(description: Description) -> Description:
         for step in description.steps_after_start:
             service.run_step(step)
         leftovers = find_leftovers(service.container, started_s) if service.container else []
-        lasting = find_lasting(description, service.container, service.tag) if service.container else []
-        service.stop_application()
-        if service.container:
+        if not service.container:
+            service.stop_application()
+        else:
+            lasting = find_lasting(description, service.container, service.tag, service.stop_application)
             description = finish_tree(service.container, description, leftovers, lasting)
             remove_entry_file(description, "all")
         _refuse_linked_files(description)

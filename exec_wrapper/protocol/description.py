@@ -23,6 +23,8 @@ NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
 """Set for the `prepare_command` of a database that starts from its former data directory."""
+STOP_GRACE_S = 10
+"""As in Docker."""
 OUTSIDE_STORE = "(outside)"
 """The store with the outbox and the parked requests. Every service has it, so no description lists it.
 
@@ -75,6 +77,8 @@ class Process:
     root: str = ""
     secret_environment: Dict[str, str] = field(default_factory=dict)
     """Like that of the description. These variables and `environment` override all shared ones."""
+    stop_grace_s: int = STOP_GRACE_S
+    """How much of its time a daemon gets after its stop signal."""
 
 
 @dataclass(frozen=True)
@@ -185,6 +189,9 @@ class Lasting:
     """Identifies its command line, which may hold a secret."""
     detaches: bool = False
     """Its first process exits once it has started."""
+    mark: int = 0
+    """If others have the same command line, the digest of a variable or a directory that only it has."""
+    stop_signal: str = "SIGTERM"
 
 
 @dataclass(frozen=True)
@@ -212,6 +219,8 @@ class Container:
     """The setup finds these."""
     runs_daemons: bool = False
     """Whether `lasting` are kept from starting, and run like `Description.daemons` instead."""
+    stop_grace_s: int = STOP_GRACE_S
+    """That of `lasting`."""
 
 
 @dataclass(frozen=True)

@@ -76,6 +76,7 @@ def in_container(compiled: guest.Description, service: ServiceDescription, conta
             emptied=container.emptied,
             writable=container.writable,
             runs_daemons=container.daemons,
+            stop_grace_s=container.stop_grace_s or guest.STOP_GRACE_S,
         ),
         processes=[_inner_process(one) if one.name in processes else one for one in compiled.processes],
         commands=[replace(one, root=root) if one.name in commands else one for one in compiled.commands],

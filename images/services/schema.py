@@ -77,6 +77,8 @@ SecretName = Annotated[
 ]
 PerMinute = Annotated[int, Meta(ge=1, le=1_000_000)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
+GRACE_S_MAX = 3600
+Grace = Annotated[int, Meta(ge=1, le=GRACE_S_MAX)]
 HostName = Annotated[str, _text(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}", "the form of a host name")]
 SqlName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", "at most 32 letters, digits, _ and -")]
 _ACCOUNT: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,31}"
@@ -226,6 +228,8 @@ class Container(Struct, frozen=True):
     """Directories that are created, or given to the container's user if it cannot write to them."""
     daemons: bool = False
     """Whether the lasting processes that the container starts beside its server, including cron, run as daemons."""
+    stop_grace_s: Grace | None = None
+    """How long each of those may take to exit after its stop signal."""
 
 
 class Replies(Struct, frozen=True):
@@ -395,6 +399,8 @@ class Daemon(Struct, frozen=True):
     """These variables and `environment` override those that all programs share."""
     stop_signal: Line | None = None
     """If None, it is that of `[container]`, or else SIGTERM."""
+    stop_grace_s: Grace | None = None
+    """How long it may take to exit after that signal."""
 
 
 class Mail(Struct, frozen=True):

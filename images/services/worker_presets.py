@@ -66,6 +66,7 @@ def guest_daemons(service: ServiceDescription) -> Iterator[guest.Process]:
             secret_environment=one.secret_environment,
             working_directory=one.directory or _application_directory(service),
             stop_signal=stop_signal,
+            stop_grace_s=one.stop_grace_s or guest.STOP_GRACE_S,
         )
 
 

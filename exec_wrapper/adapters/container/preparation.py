@@ -34,6 +34,8 @@ _LIBRARY_DIRECTORIES = (
     "/usr/lib",
 )
 _PID_BYTES_MAX = 16
+_REBOOT_MARK = "/run/crond.reboot"
+"""While it exists, Debian's cron skips its `@reboot` lines."""
 _FPM_POOL = re.compile(r".*/(php-fpm\.d|fpm/pool\.d)/[^/]+\.conf|.*/php-fpm\.conf")
 _FPM_SETTINGS = {b"pm": b"static", b"pm.max_children": b"1", b"pm.max_requests": b"0"}
 _PHP_DIRECTORY = re.compile(r".*/etc/php[^/]*(/.*)?/conf\.d|/etc/php\.d")
@@ -285,7 +287,8 @@ def find_leftovers(container: RunningContainer, since_s: float) -> List[str]:
             status = entry.stat(follow_symlinks=False)
             is_small = stat.S_ISREG(status.st_mode) and status.st_size <= _PID_BYTES_MAX
             is_candidate = is_small and status.st_mtime >= int(since_s) - 1 and re.search("pid|lock|/run/", inner, re.I)
-            if stat.S_ISSOCK(status.st_mode) or (is_candidate and container.tree.read(inner).strip() in ids):
+            has_id = is_candidate and container.tree.read(inner).strip() in ids
+            if stat.S_ISSOCK(status.st_mode) or has_id or inner.endswith(_REBOOT_MARK):
                 found.append(inner)
     return sorted(found)
 

@@ -24,10 +24,20 @@ class Launch(NamedTuple):
     @property
     def digest(self) -> int:
         """Identifies the command line, as `record_launch` in preload/container.c does."""
-        digest = 0
-        for byte in b"".join(os.fsencode(word) + b"\0" for word in self.command):
-            digest = (digest * 1099511628211 + byte) % 2**64
-        return digest
+        return digest_of(*self.command)
+
+    @property
+    def traits(self) -> Set[str]:
+        """The words of its record in which it may differ from another launch of the same command line."""
+        return {self.directory, *("%s=%s" % item for item in self.environment.items())}
+
+
+def digest_of(*words: str) -> int:
+    """Return the shim's digest of some words."""
+    digest = 0
+    for byte in b"".join(os.fsencode(word) + b"\0" for word in words):
+        digest = (digest * 1099511628211 + byte) % 2**64
+    return digest
 
 
 def parse_launch(record: bytes) -> Optional[Launch]:

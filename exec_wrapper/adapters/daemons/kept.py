@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Callable, Iterator, List, NamedTuple, Optional, Set
 
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
+from exec_wrapper.adapters.daemons.rules import WAIT_MS_MIN
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -22,11 +24,12 @@ from exec_wrapper.adapters.supervisor import (
     Supervisor,
     path_beside,
 )
+from exec_wrapper.protocol.description import Process
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.store import SessionStore
 
-GRACE_NS = 10 * SECOND_NS
-"""How much of its time a daemon gets after its stop signal, as in Docker."""
+_LEAD_NS = WAIT_MS_MIN * 1_000_000
+"""A daemon with short waits may get this far ahead after a leap, which would otherwise lengthen each of them (Z3)."""
 _POINTS_FACTOR = 4
 """A run that has this many times its points is cut even if the daemon has a job in hand."""
 _AHEAD_US_MAX = 3600 * 1_000_000
@@ -47,14 +50,19 @@ class Ending(NamedTuple):
     """The daemon has more to do at once."""
     due_us: int
     """How far its next deadline is."""
+    failure: str = ""
+    """Why its exit may have cost a job."""
 
 
 class KeptDaemon:
     """A daemon that is frozen except in `run`."""
 
-    def __init__(self, upkeep: Upkeep, number: int, spawn: Spawn, stop_signal: int, time_us: int, budget: int) -> None:
+    def __init__(
+        self, upkeep: Upkeep, number: int, spawn: Spawn, spec: Process, detaches: bool, time_us: int, budget: int
+    ) -> None:
         """Start the first process, which is held before its first instruction. Raises `StartFailed`."""
-        self._upkeep, self._shim, self._number, self._stop_signal = upkeep, upkeep.service.shim, number, stop_signal
+        self._upkeep, self._shim, self._number = upkeep, upkeep.service.shim, number
+        self._stop_signal, self._grace_s, self._detaches = signal.Signals[spec.stop_signal], spec.stop_grace_s, detaches
         stores = upkeep.state.stores.values()
         self._databases = [one for one in stores if isinstance(one, SessionStore)]
         self._redis = next((one for one in stores if isinstance(one, RedisStore)), None)
@@ -77,12 +85,13 @@ class KeptDaemon:
         self._point_count = self._paused_at = self._served_at = 0
         self._calls_server = False
         self._sessions: List[Set[int]] = [set() for _ in self._databases]
+        self.signals: Set[int] = set()
+        """Those that the application has sent it since its last run."""
+        self.signal_us: Optional[int] = None
+        """Its time when it got the stop signal."""
         self._killed_at_ns = NEVER
-
-    @property
-    def exit_status(self) -> int:
-        """That of its first process, once all have ended. A signal is negative."""
-        return self._child.wait()
+        self._signalled: Set[int] = set()
+        self._has_short_wait = False
 
     def open_paths(self) -> List[str]:
         """Return the files and directories that it has open."""
@@ -115,13 +124,19 @@ class KeptDaemon:
         is_cut = False
         if not walks and self.history:  # A new daemon sees its first time before the leap (Z9).
             supervisor.skip_to(end_ns)
+            if self._has_short_wait and not stops:
+                end_ns, walks = max(end_ns, end_ns + _LEAD_NS - max(self.time_us - now_us, 0) * 1000), True
+        while self.signals:
+            process_table.send_signal([self._child.pid] * (self._child.returncode is None), self.signals.pop())
         while True:
             self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self._killed_at_ns == NEVER))
             report = self._await_idle(limit, on_wait, await_server)
-            is_late = supervisor.now_ns >= self._killed_at_ns
-            if report.state == ENDED or (is_late and self._may_pause()):
+            if report.state == IDLE and self.signal_us is not None and self._signal():
+                continue
+            failure = self._end_of_life(report)
+            if failure is not None and (report.state == ENDED or self._may_pause()):
                 self.time_us = self._shim.time_us
-                return Ending(has_exited=True, is_cut=False, due_us=0)
+                return Ending(has_exited=True, is_cut=False, due_us=0, failure=failure)
             if report.state != IDLE:
                 is_cut, limit = True, report.point_count
                 is_ready = report.state == BEFORE_POLL or limit > last_limit
@@ -140,8 +155,9 @@ class KeptDaemon:
                 supervisor.skip_to(report.due_ns)
                 continue
             if not stops or self.calls or self._killed_at_ns != NEVER:
-                self.time_us = self._shim.time_us
+                self.time_us, self._has_short_wait = self._shim.time_us, report.due_ns - supervisor.now_ns < _LEAD_NS
                 return Ending(False, is_cut, max(report.due_ns - supervisor.now_ns, 0) // 1000)
+            self.signal_us, self._killed_at_ns = self._shim.time_us, supervisor.now_ns + self._grace_s * SECOND_NS
             self._signal()
             is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
@@ -205,12 +221,29 @@ class KeptDaemon:
             call = self.calls.pop(0)
             exits.answer(call, exits.refuse_call(call.call, cause))
 
-    def _signal(self) -> None:
-        """A daemon that has detached itself has no first process any more."""
-        self._killed_at_ns = self._supervisor.now_ns + GRACE_NS
-        found = {one: info.parent for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))}
-        tops = [one for one, parent in found.items() if parent not in found]
-        process_table.send_signal([self._child.pid] if self._child.pid in found else sorted(tops), self._stop_signal)
+    def _signal(self) -> bool:
+        """Send the stop signal to each process that has no parent in the daemon, and return whether one was new.
+
+        A shell does not pass the signal on. The jobs of cron are left to end by themselves.
+        """
+        found = {one: info for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))}
+        tops = sorted(one for one, info in found.items() if info.parent not in found and one not in self._signalled)
+        self._signalled.update(tops, *(process_table.descendants(one) for one in tops if is_cron([found[one].name])))
+        process_table.send_signal(tops, self._stop_signal)
+        return bool(tops)
+
+    def _end_of_life(self, report: Report) -> Optional[str]:
+        """Return None while the life goes on, and otherwise `Ending.failure`. It ends with its first process."""
+        is_stopping, is_late = self.signal_us is not None, self._supervisor.now_ns >= self._killed_at_ns
+        status = self._child.wait() if report.state == ENDED else self._child.poll() if report.state == IDLE else None
+        is_working = report.state != ENDED and (status is None or not IDLE_PROGRAMS.issuperset(self.programs))
+        if is_working and is_late:
+            return "it has not exited within stop_grace_s, %d s, after its stop signal" % self._grace_s
+        if is_working and (status is None or is_stopping or (self._detaches and not status)):
+            return None
+        if status not in ((0, -self._stop_signal, 128 + self._stop_signal) if is_stopping else (0,)):
+            return "it has exited with status %s" % status
+        return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
 
 
 def _holds_sqlite_lock(tag: int) -> bool:

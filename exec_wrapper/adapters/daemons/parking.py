@@ -7,13 +7,14 @@ main function, and records how it was started. See preload/parking.c.
 import logging
 import os
 import re
+import signal
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Dict, Iterator, List, Optional, Set, Tuple
+from typing import Callable, Dict, Iterator, List, Optional, Set, Tuple
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
-from exec_wrapper.adapters.container.server import Launch, listeners, parse_launch
+from exec_wrapper.adapters.container.server import Launch, digest_of, listeners, parse_launch
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import PARKED_MAX
 from exec_wrapper.protocol.description import Description, Lasting
@@ -22,11 +23,12 @@ from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 LASTING_S = 3.0
 """A process that ends within this time after the server has started is no daemon."""
 _CRON = re.compile(r"(^|[/ ])(crond?|dcron|fcron|supercronic|go-crond|yacron|busybox)( |$)")
-_IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
+IDLE_PROGRAMS = frozenset(["sleep", "tail", "cat", "tee", "s6-pause", "s6-log", "svlogd", "logger"])
 _SHELLS = frozenset(["sh", "bash", "dash", "ash"])
 _WATCHERS = frozenset(["s6-supervise", "runsv", "supervise"])
 _LOOP = re.compile(r"\b(while|until|for|sleep)\b")
 _UNNAMING = re.compile(r"(python|php|node|ruby|perl|java|bundle|exec|manage|artisan|run|busybox)[0-9.]*|(ba|da|a)?sh")
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _ACCEPTS = 0x10000
 _notes = logging.getLogger(NOTES_LOGGER)
 
@@ -41,7 +43,7 @@ def _entry_file(description: Description, suffix: object) -> Path:
 
 
 def make_entry_file(description: Description, suffix: object) -> None:
-    """Create a file into which the shim writes launches: `all`, or the index of a parked daemon."""
+    """Create a file into which the shim writes `all` launches, that of a parked daemon, or the `signals`."""
     remove_entry_file(description, suffix)
     path = _entry_file(description, suffix)
     path.touch()
@@ -66,19 +68,35 @@ def parked_launch(description: Description, index: int) -> Optional[Launch]:
     return next((launch for _, launch in _entries(description, index)), None)
 
 
-def find_lasting(description: Description, container: RunningContainer, tag: int) -> List[Lasting]:
-    """Return the daemons of a container that has just started. Report them, and what cannot be parked."""
+def take_signals(description: Description) -> List[Tuple[int, int]]:
+    """Return the signals that the shim has listed since the last call, each after its process or parked daemon."""
+    with open(os.open(_entry_file(description, "signals"), os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
+        sent = re.findall(rb"(\d{1,9}) (\d{1,2})\n", file.read())
+        file.truncate(0)
+    return [(int(one), int(number)) for one, number in sent if int(number) in _SIGNALS]
+
+
+def find_lasting(
+    description: Description, container: RunningContainer, tag: int, stop: Callable[[], None]
+) -> List[Lasting]:
+    """Return the daemons of a container that has just started, and `stop` it. Report what cannot be parked too."""
     found = _look(description, container, tag)
     if any(found):
         time.sleep(LASTING_S)
         found = _look(description, container, tag)
-    launches, others = found
-    lasting: Dict[int, Lasting] = {}
-    for launch, detaches in sorted(launches, key=lambda one: one[0].command):
+    (launches, others), signals = found, _stop_signals(description, stop)
+    marked = [(launch, detaches, _mark(launch, [one for one, _ in launches])) for launch, detaches in launches]
+    lasting: Dict[Tuple[int, str], Lasting] = {}
+    # The shim takes the first that matches, so one without a mark comes last.
+    for launch, detaches, mark in sorted(marked, key=lambda one: (one[0].command, not one[2], one[2])):
         name = base = _name_of(launch)
         while name in [one.name for one in description.daemons] + [one.name for one in lasting.values()]:
             name = "%s-%d" % (base, int(name[len(base) + 1 :] or 1) + 1)
-        lasting.setdefault(launch.digest, Lasting(name, launch.digest, detaches))
+        if mark is None:
+            others.append("each variant of " + base)
+        stop_signal = signals.get(launch.process_id, "SIGTERM")
+        one = Lasting(name, launch.digest, detaches, digest_of(mark or ""), stop_signal)
+        lasting.setdefault((launch.digest, mark or ""), one)
     kept = list(lasting.values())[:PARKED_MAX]
     for name in [one.name for one in kept]:
         if container.spec.runs_daemons:
@@ -93,6 +111,26 @@ def find_lasting(description: Description, container: RunningContainer, tag: int
             name,
         )
     return kept
+
+
+def _mark(launch: Launch, launches: List[Launch]) -> Optional[str]:
+    """Return what tells a launch from the others with its command line: "" if it needs nothing, None if nothing does.
+
+    A name is preferred, because it is neither secret nor random. Of equal launches, one runs.
+    """
+    rivals = [one.traits for one in launches if one.digest == launch.digest and one.traits != launch.traits]
+    if own := launch.traits.difference(*rivals):
+        return min(own, key=lambda one: ("_NAME=" not in one, len(one), one)) if rivals else ""
+    return "" if all(launch.traits < one for one in rivals) else None
+
+
+def _stop_signals(description: Description, stop: Callable[[], None]) -> Dict[int, str]:
+    """Return the first signal with which the container has asked each of its processes to exit during `stop`."""
+    make_entry_file(description, "signals")
+    stop()
+    sent = take_signals(description)
+    remove_entry_file(description, "signals")
+    return {one: signal.Signals(number).name for one, number in reversed(sent)}
 
 
 def _look(
@@ -111,8 +149,8 @@ def _look(
         launch, children = launches.get(one), [other for other in parents if parents[other] == one]
         if launch is None:  # A static program, such as s6-supervise.
             pending += children
-            others += [] if children or infos[one].name in _IDLE_PROGRAMS else ["the static program " + infos[one].name]
-        elif os.path.basename(launch.command[0]) in _IDLE_PROGRAMS:
+            others += [] if children or infos[one].name in IDLE_PROGRAMS else ["the static program " + infos[one].name]
+        elif os.path.basename(launch.command[0]) in IDLE_PROGRAMS:
             continue
         elif children and _only_waits(launch):
             pending += children

@@ -10,7 +10,8 @@ from exec_wrapper.protocol import outside_messages as m
 
 SECOND_US = 1_000_000
 HEALTHY_US = 60 * SECOND_US
-"""A life that has lasted this long clears the count of failures."""
+"""A life that has lasted this long clears the count of failures, unless `Life.healthy_us` is longer."""
+HEALTHY_US_MAX = 3600 * SECOND_US
 PAUSE_US_MAX = 60 * SECOND_US
 FAILURES_ALARMING = 3
 PLANNED_PAUSE_US = 3 * SECOND_US
@@ -20,6 +21,8 @@ CATCH_UP_US_MAX = 120 * SECOND_US
 """How far back the clock of a new cron begins, at most."""
 WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
 POINTS_FIRST, POINTS_MAX = 256, 4096
+_CRON_DELAY_US = 5 * SECOND_US // 2
+"""Debian's cron wakes between 1 and 2 seconds after the full minute."""
 _QUICK_US, _SLOW_US = SECOND_US // 2, 2 * SECOND_US
 
 
@@ -32,7 +35,7 @@ class Life(NamedTuple):
     """Names the last run that had an update. It is empty while the daemon is not running."""
     started_us: int = 0
     reached_us: int = 0
-    """The daemon's time at the end of that run."""
+    """The daemon's time at the end of that run, or at its stop signal."""
     is_stopping: bool = False
     not_before_us: int = 0
     failures: int = 0
@@ -40,6 +43,10 @@ class Life(NamedTuple):
     """Why the last life has ended, unless that was planned or it has exited with status 0."""
     is_cron: bool = False
     """Whether the last life has started a program that runs crontabs."""
+    paused_us: int = 0
+    """When `not_before_us` was set. An earlier agreed time shows that an operator has set the clock back."""
+    healthy_us: int = 0
+    """Twice the length of the last life, if that has failed. A job may take long to fail."""
 
     @property
     def token(self) -> str:
@@ -70,8 +77,8 @@ def read_life(records: Mapping[str, bytes], name: str) -> Life:
 
 
 def is_due(life: Life, now_us: int) -> bool:
-    """Return whether it has a step. An operator may have set the time back."""
-    return bool(life.history) or not now_us < life.not_before_us <= now_us + PAUSE_US_MAX
+    """Return whether it has a step."""
+    return bool(life.history) or not life.paused_us <= now_us < life.not_before_us
 
 
 def choose_step(life: Life, token: str, failure: str, now_us: int, own_history: Optional[str]) -> Step:
@@ -93,26 +100,32 @@ def begun(life: Life, now_us: int) -> Life:
 
 def recovered(life: Life, now_us: int) -> Life:
     """Return the record without its failures, if the life has lasted long enough."""
-    is_healthy = life.history and now_us >= life.started_us + HEALTHY_US
+    is_healthy = life.history and now_us >= life.started_us + max(HEALTHY_US, life.healthy_us)
     return life._replace(failures=0, failure="") if is_healthy else life
 
 
-def ended(life: Life, now_us: int, failure: str) -> Life:
-    """Return the record after a failure, or with an empty `failure` after an exit (Z7)."""
-    life = recovered(life, now_us)
+def ended(life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
+    """Return the record after a failure, or with an empty `failure` after an exit (Z7).
+
+    The next life does not begin before `own_us`, the daemon's time at its end (Z5).
+    """
+    life, pause_us = recovered(life, now_us), PLANNED_PAUSE_US * life.is_stopping
     if life.is_stopping and not failure:
-        pause_us, life = PLANNED_PAUSE_US, life._replace(failures=0, failure="")
+        life = life._replace(failures=0, failure="")
     else:
-        pause_us = min((SECOND_US << min(life.failures, 16)) // 2, PAUSE_US_MAX) if life.failures else 0
-        life = life._replace(failures=life.failures + 1, failure=failure)
-    return life._replace(number=life.number + 1, history="", is_stopping=False, not_before_us=now_us + pause_us)
+        delay_us = min((SECOND_US << min(life.failures, 16)) // 2, PAUSE_US_MAX) if life.failures else 0
+        life, pause_us = life._replace(failures=life.failures + 1, failure=failure), max(pause_us, delay_us)
+    healthy_us = min(2 * (now_us - life.started_us), HEALTHY_US_MAX) if failure and life.history else 0
+    life = life._replace(number=life.number + 1, history="", is_stopping=False, healthy_us=healthy_us)
+    return life._replace(paused_us=now_us, not_before_us=max(now_us + pause_us, own_us))
 
 
 def before_restart(life: Life, now_us: int) -> Life:
     """Return the record when a domain is about to be replaced (Z5)."""
     if life.history:
         return life._replace(is_stopping=True)
-    return life._replace(not_before_us=max(life.not_before_us, now_us + PLANNED_PAUSE_US))
+    earlier_us = 0 if is_due(life, now_us) else life.not_before_us
+    return life._replace(paused_us=now_us, not_before_us=max(earlier_us, now_us + PLANNED_PAUSE_US))
 
 
 def alarm_of(name: str, life: Life) -> str:
@@ -124,6 +137,12 @@ def alarm_of(name: str, life: Life) -> str:
 def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
     """Return where the clock of a new life begins. cron only notes the time at its start, and then catches up (Z9)."""
     return min(max(life.reached_us, now_us - CATCH_UP_US_MAX), now_us) if is_cron and life.reached_us else now_us
+
+
+def last_time_us(life: Life, now_us: int) -> int:
+    """Return the time that a run must reach. cron stops only after it has begun the jobs of its minute (Z9)."""
+    begun_us = now_us - now_us % (60 * SECOND_US) + _CRON_DELAY_US
+    return max(now_us, begun_us) if life.is_cron and life.is_stopping else now_us
 
 
 def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:

@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import signal
 import subprocess
 import time
 from collections import deque
@@ -55,8 +54,12 @@ class Daemons:
         for index, one in enumerate(lasting):
             assert container is not None
             parking.make_entry_file(description, index)
-            specs.append((Process(one.name, [], root=container.root), index))
-        self._service.shim.park([(one.digest, one.detaches) for one in lasting])
+            grace_s = container.stop_grace_s
+            spec = Process(one.name, [], root=container.root, stop_signal=one.stop_signal, stop_grace_s=grace_s)
+            specs.append((spec, index))
+        if lasting:
+            parking.make_entry_file(description, "signals")
+        self._service.shim.park([(one.digest, one.mark, one.detaches) for one in lasting])
         self._known = {spec.name: _Known(number, spec, index) for number, (spec, index) in enumerate(specs, 1)}
         self._kept: Dict[str, KeptDaemon] = {}
         self._own_leftovers: Dict[str, List[str]] = {}
@@ -148,13 +151,14 @@ class Daemons:
         verdict = ledger.end_run(execution, _reply(life.token if rules.is_due(life, now_us) else "", 0), None, "")
         return step, verdict._replace(writes={**verdict.writes, **writes})
 
-    def _ended(self, name: str, life: Life, now_us: int, failure: str) -> Life:
+    def _ended(self, name: str, life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
         failure = {_VOID_TEXT: "the replicas differ, or one has not kept it"}.get(failure, failure)
         if failure:
             text = "daemon %s is restarted as after a crash, so a job in hand may be lost: %s" % (name, failure)
+            text += " (life %d)" % (life.number // 2 + 1)
             _logger.warning("%s", text)
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
-        return rules.ended(life, now_us, failure)
+        return rules.ended(life, now_us, failure, own_us)
 
     def run(self, execution: Execution, step: Step) -> Verdict:
         """Start or continue a daemon. The stores then have its changes, and `state.read_early` has read them.
@@ -172,9 +176,10 @@ class Daemons:
         life = rules.recovered(life, now_us)._replace(is_stopping=life.is_stopping or job.token.startswith(m.STOP))
         try:
             daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
-            has_changed = bool(self._changes) and self._changes[-1] > daemon.sequence
+            has_changed = step is Step.START or (bool(self._changes) and self._changes[-1] > daemon.sequence)
+            self._pass_signals(name)
             with daemon.keeping_sessions():
-                ending = self._run(daemon, execution, life.is_stopping, has_changed or step is Step.START)
+                ending = self._run(daemon, execution, life, has_changed)
             if step is Step.START and not ending.has_exited:  # A script may have started cron.
                 life = life._replace(is_cron=parking.is_cron(daemon.programs))
             has_written = bool(
@@ -184,7 +189,7 @@ class Daemons:
             self._kill(name)
             raise
         if has_written or life != before or ending.has_exited:
-            life = life._replace(history=new_id(context, 0), reached_us=daemon.time_us)
+            life = life._replace(history=new_id(context, 0), reached_us=daemon.signal_us or daemon.time_us)
         daemon.history, daemon.sequence, daemon.cut_us = (
             life.history,
             context.sequence,
@@ -193,8 +198,7 @@ class Daemons:
         call = next(((one.call, one.rule) for one in daemon.calls), None)
         if ending.has_exited:
             self._kill(name)
-            status, call = 0 if life.is_stopping else daemon.exit_status, None
-            life = self._ended(name, life, now_us, "it has exited with status %d" % status if status else "")
+            life, call = self._ended(name, life, now_us, ending.failure, daemon.time_us), None
         pause_ms = 0 if ending.is_cut else rules.wait_ms(ending.due_us, has_changed or has_written)
         reply = _reply(life.token if life.history else "", pause_ms)
         verdict = self._keeper.ledger.end_run(execution, reply, call, life.token)
@@ -202,7 +206,14 @@ class Daemons:
             verdict if life == before else verdict._replace(writes={**verdict.writes, rules.key_of(name): m.pack(life)})
         )
 
-    def _run(self, daemon: KeptDaemon, execution: Execution, stops: bool, has_changed: bool) -> Ending:
+    def _pass_signals(self, name: str) -> None:
+        """A daemon that is starting has no handlers yet, and finds its work without a signal."""
+        if self._known[name].parked is not None:
+            for index, number in parking.take_signals(self._upkeep.description):
+                for one in (one for one in self._kept if self._known[one].parked == index):
+                    self._kept[one].signals |= {number} if self._kept[one].history else set()
+
+    def _run(self, daemon: KeptDaemon, execution: Execution, life: Life, has_changed: bool) -> Ending:
         upkeep, context, description = self._upkeep, execution.ordered, self._upkeep.description
         exits, disk = upkeep.exits, DiskGuard(description)
         deadline_s = time.monotonic() + description.request_timeout_ms / 1000
@@ -225,7 +236,9 @@ class Daemons:
             if daemon.calls:
                 exits.answer(daemon.calls.pop(0), answer)
             while True:
-                ending = daemon.run(context.timestamp_us, walks, stops, check, serve)
+                ending = daemon.run(
+                    rules.last_time_us(life, context.timestamp_us), walks, life.is_stopping, check, serve
+                )
                 if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
                     break
                 call = daemon.calls.pop(0)
@@ -249,9 +262,11 @@ class Daemons:
             return launcher.spawn(spec, spec.command, True, tag, supervisor=supervisor)
 
         time_us = rules.first_time_us(life, context.timestamp_us, life.is_cron)
-        stop_signal = signal.Signals[spec.stop_signal]
+        detaches = bool(container and index is not None and container.spec.lasting[index].detaches)
         try:
-            self._kept[name] = KeptDaemon(self._upkeep, number, spawn, stop_signal, time_us, rules.first_budget(life))
+            self._kept[name] = KeptDaemon(
+                self._upkeep, number, spawn, spec, detaches, time_us, rules.first_budget(life)
+            )
         except StartFailed as error:
             raise JobFailed(str(error)) from error
         return self._kept[name]

@@ -78,7 +78,7 @@ class Settling:
         supervisor, run = self.supervisor, self._runner(deadline_s, on_wait, serve)
         due_ns = run()
         start_ns = supervisor.now_ns - supervisor.now_ns % SECOND_NS  # So timers have the same phase in all requests.
-        end_ns = start_ns + self._horizon_ns
+        end_ns = start_ns + SECOND_NS + self._horizon_ns  # The reply may have come at any time in that first second.
         while True:
             while due_ns <= end_ns:
                 supervisor.skip_to(due_ns)
@@ -86,7 +86,7 @@ class Settling:
             own_ns = NEVER if due_ns == NEVER else min(map(supervisor.halt, children()), default=NEVER)
             if own_ns == NEVER:
                 break
-            if own_ns > start_ns + max(self._timeout_ns, self._horizon_ns):
+            if own_ns > start_ns + max(self._timeout_ns, SECOND_NS + self._horizon_ns):
                 raise WorkNotFinished("a process that the request has started waits, and would not end in time")
             end_ns = own_ns + -own_ns % SECOND_NS
         supervisor.skip_to(end_ns)

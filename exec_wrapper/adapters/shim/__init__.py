@@ -161,7 +161,7 @@ class _Page(ctypes.Structure):
         ("settled_wall_us", c_int64),
         ("daemon_monotonic_ns", c_int64),
         ("lists_launches", c_uint8),
-        ("parked", c_uint64 * (2 * PARKED_MAX)),
+        ("parked", c_uint64 * (3 * PARKED_MAX)),
         ("stores", c_char * 2048),
         ("terminators", c_uint8 * (32 * 6)),
         ("unknown_host", c_char * 272),
@@ -374,9 +374,9 @@ class Shim:
         """Have every process of a container list how it was started; see preload/parking.c."""
         self._page.lists_launches = True
 
-    def park(self, programs: Sequence[Tuple[int, bool]]) -> None:
-        """Keep programs from running. Each is a `Launch.digest`, and whether its process exits instead of waiting."""
-        self._page.parked[: 2 * len(programs)] = [number for program in programs for number in program]
+    def park(self, programs: Sequence[Tuple[int, int, bool]]) -> None:
+        """Keep programs from running. Each has the `digest`, `mark` and `detaches` of a `Lasting`."""
+        self._page.parked[: 3 * len(programs)] = [number for program in programs for number in program]
 
     # ── what a request has done ──
 

@@ -54,6 +54,8 @@ class _Peer:
         """The number of the daemon in whose run it was opened."""
         self.blocked_until_us: Optional[int] = None
         """If set, the first command in `received` waits for data. 0 means that it has no timeout."""
+        self.blocked: Command = []
+        """That command, as `Session.fixed` has returned it."""
         self.received, self.unsent = bytearray(), bytearray()
 
 
@@ -169,7 +171,8 @@ class Relay:
         if timeout_us is None:
             return session.answer(command)
         until_us = timeout_us and page.time_us + timeout_us if peer.blocked_until_us is None else peer.blocked_until_us
-        reply = None if page.holds_pops else session.answer(command)
+        peer.blocked = session.fixed(command) if peer.blocked_until_us is None else peer.blocked
+        reply = None if page.holds_pops else session.answer(peer.blocked)
         is_blocked = reply is None or (reply in _NOTHING and not 0 < until_us <= page.time_us)
         peer.blocked_until_us = until_us if is_blocked else None
         return None if is_blocked else reply

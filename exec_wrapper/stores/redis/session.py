@@ -113,6 +113,17 @@ class Session:
             return None
         return math.ceil(length * unit_us) if 0 <= length < 2**40 else None
 
+    def fixed(self, command: Command) -> Command:
+        """Return a waiting command in a form that may be repeated. In XREAD, `$` is the last id at its start."""
+        words = [word.upper() for word in command]
+        if words[0] != b"XREAD" or b"STREAMS" not in words:
+            return command
+        count, fixed = (len(command) - words.index(b"STREAMS") - 1) // 2, list(command)
+        for at in (one for one in range(len(command) - count, len(command)) if command[one] == b"$"):
+            last = self.answer([b"XREVRANGE", command[at - count], b"+", b"-", b"COUNT", b"1"])
+            fixed[at] = found[1] if (found := re.search(rb"\n(\d+-\d+)\r", last)) else b"0-0"
+        return fixed
+
     def unwatch(self) -> None:
         """Forget the keys of `WATCH`."""
         if self._watcher is not None:

@@ -195,8 +195,9 @@ class ServiceWatch:
         return any(self._claims[one].plans_restarts for one in active if one in self._claims)
 
     def _is_new(self, kind: str, text: str) -> bool:
-        """Return whether to record an event. Numbers, such as process ids, make no incident new, except in a path."""
-        now_s, subject = self._clock(), text if kind == UNREPLICATED_FILE else re.sub(r"\d+", "", text)
+        """Return whether to record an event. A number makes an incident new only in a path or a count of losses."""
+        now_s = self._clock()
+        subject = text if kind in (UNREPLICATED_FILE, BACKGROUND_SKIPPED) else re.sub(r"\d+", "", text)
         recent = {one: at_s for one, at_s in self._incidents.get(kind, {}).items() if now_s < at_s + STRAY_MEMORY_S}
         self._incidents[kind] = recent
         if subject in recent or len(recent) >= _INCIDENTS_MAX:

@@ -1,5 +1,6 @@
 """Builds the description of a compose project, starting with its application."""
 
+import math
 import posixpath
 import re
 from dataclasses import dataclass
@@ -7,7 +8,7 @@ from typing import Any, Final
 
 import tomlkit
 
-from images.services.schema import Account, GuestDirectory, Line, VariableName
+from images.services.schema import GRACE_S_MAX, Account, GuestDirectory, Line, VariableName
 from images.services.secrets import SECRETS_DIRECTORY_NAME, variable_value
 from replica_manager.services.compose.draft import Draft, checked, option_values, program_name, simple_commands
 from replica_manager.services.compose.forms import Service, command_of, mapping, text
@@ -230,6 +231,19 @@ def _convert_process_keys(draft: Draft, name: str, section: dict[str, Any]) -> N
     with draft.notes.at(name, "stop_signal"):
         if signal := draft.take(name, "stop_signal"):
             section["stop_signal"] = checked(signal, Line)
+    with draft.notes.at(name, "stop_grace_period"):
+        if period := draft.take(name, "stop_grace_period"):
+            section["stop_grace_s"] = _grace_s(text(period))
+
+
+def _grace_s(period: str) -> int:
+    """A longer one than a description allows is cut, since it is only an upper limit."""
+    part = r"([0-9]{1,9}(?:\.[0-9]*)?)(h|ms|m|s|us|ns)"
+    if not re.fullmatch(f"(?:{part})+", period):
+        raise Refusal("is not a duration; write it as in 30s or 1m30s")
+    units_s = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
+    length_s = sum(float(number) * units_s[unit] for number, unit in re.findall(part, period))
+    return min(max(math.ceil(length_s), 1), GRACE_S_MAX)
 
 
 def _memory_limit_mib(draft: Draft, name: str) -> int:

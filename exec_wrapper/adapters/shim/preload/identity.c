@@ -45,6 +45,7 @@ pid_t getppid(void) {
 }
 
 int kill(pid_t pid, int number) {
+    list_signal(pid, number);
     return REAL(kill)(in_application() && pid == agreed_pid() ? REAL(getpid)() : pid, number);
 }
 

@@ -94,7 +94,7 @@ struct shared_page {
     char stray_program[32];
     int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
     uint8_t lists_launches;                                    /* see parking.c */
-    struct parked { uint64_t digest, exits; } parked[PARKED_MAX];
+    struct parked { uint64_t digest, mark, exits; } parked[PARKED_MAX];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */
     uint8_t terminators[TERMINATORS_MAX][6]; /* where the adapter takes mail and calls: a port and an IPv4 address */
     char unknown_host[272];                  /* the last name that a request could not resolve, as HOST:PORT */

@@ -18,15 +18,48 @@ static void publish_entry(const char *suffix, int flags) {
 
 static void list_launch(void) { publish_entry("all", O_APPEND); }
 
+static void publish_signal(int target, int number) {
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s-signals", container.launch_path);
+    int fd = REAL(open)(path, O_WRONLY | O_APPEND | O_CLOEXEC);
+    if (fd >= 0) dprintf(fd, "%d %d\n", target, number), close(fd);
+}
+
+/* When the build stops the container, this shows which signal a process manager gives each of its programs. */
+static void list_signal(pid_t target, int number) {
+    if (container.launch && page && page->lists_launches) publish_signal(abs(target), number);
+}
+
+/* The server may wake a daemon with a signal. The adapter passes that on in the next run. */
+static void stand_in(int index) {
+    sigset_t passed;
+    sigemptyset(&passed), sigaddset(&passed, SIGHUP), sigaddset(&passed, SIGUSR1), sigaddset(&passed, SIGUSR2);
+    sigprocmask(SIG_BLOCK, &passed, NULL);
+    for (int number;;)
+        if (!sigwait(&passed, &number)) publish_signal(index, number);
+}
+
+/* Whether a word of the launch has this digest. */
+static bool has_mark(uint64_t mark) {
+    uint64_t digest = 0;
+    for (size_t at = 0; at < container.launch_bytes; at++) {
+        digest = digest * 1099511628211 + (uint8_t)container.launch[at];
+        if (container.launch[at]) continue;
+        if (digest == mark) return true;
+        digest = 0;
+    }
+    return false;
+}
+
 static void park_or_list(void) {
     if (!container.launch) return;
     if (page->lists_launches) list_launch(), pthread_atfork(NULL, NULL, list_launch);
     for (int at = 0; at < PARKED_MAX && page->parked[at].digest; at++) {
-        if (page->parked[at].digest != container.digest) continue;
+        if (page->parked[at].digest != container.digest || (page->parked[at].mark && !has_mark(page->parked[at].mark))) continue;
         char number[16];
         sprintf(number, "%d", at);
         publish_entry(number, O_TRUNC);
         if (page->parked[at].exits) _exit(0); /* The program detaches itself, and its parent waits for that. */
-        for (;;) pause();
+        stand_in(at);
     }
 }

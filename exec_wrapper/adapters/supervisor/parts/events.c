@@ -59,7 +59,7 @@ static void on_stop(struct thread *one, int event, int signal) {
         return;
     case 0:
         if (signal == END_OF_CALL) is_held = on_end_of_call(one);
-        else one->signal = signal;
+        else one->signal = signal, note_signal(one, signal);
     }
     if (takes_turns && one->id != starting && (is_held || one->id != turn)) one->is_held = true;
     else resume(one);

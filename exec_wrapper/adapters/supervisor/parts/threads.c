@@ -20,6 +20,7 @@ struct thread {
     bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
     bool has_slept;
     uint64_t poll_mark;
+    int call_file;
     struct thread *next;
 };
 
@@ -44,7 +45,7 @@ static int open_of(pid_t id, const char *name) {
     char path[64];
     sprintf(path, "/proc/%d/task/%d/%s", id, id, name);
     int file = open(path, O_RDONLY | O_CLOEXEC);
-    if (file < 0 && errno != ENOENT && errno != ESRCH) fail(path);
+    if (file < 0 && errno != ENOENT && errno != ESRCH && errno != EACCES) fail(path);
     return file;
 }
 
@@ -80,6 +81,7 @@ static struct thread *thread_of(pid_t id, bool is_traced) {
     if (!(*place = malloc(sizeof **place))) fail("malloc");
     const char *status = text_of(file);
     **place = (struct thread){id, number_in(status, "\nTgid:"), number_in(status, "\nNSpid:"), file, is_traced, true};
+    (*place)->call_file = open_of(id, "syscall");
     return *place;
 }
 
@@ -87,7 +89,7 @@ static void forget_thread(struct thread *one) {
     struct thread **place = &threads;
     while (*place != one) place = &(*place)->next;
     *place = one->next;
-    close(one->status_file), free(one);
+    close(one->status_file), close(one->call_file), free(one);
 }
 
 static bool read_memory(const struct thread *one, uint64_t address, void *data, size_t size) {
@@ -144,6 +146,8 @@ static bool is_blocked(struct thread *one) {
     long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");
     const char *states = one->is_suspended ? "DSZt" : one->is_held ? "t" : one->is_traced ? "SZ" : "ISTZ";
     bool blocked = strchr(states, state[strlen("\nState:\t")]) && !one->is_expiring;
+    /* A call such as wait4() sets the state S before it looks for work. This file waits until the thread really sleeps. */
+    if (blocked && state[strlen("\nState:\t")] == 'S') blocked = strncmp(text_of(one->call_file), "running", strlen("running"));
     one->is_hot = !blocked || switch_count != one->switch_count;
     one->switch_count = switch_count;
     if (one->is_hot && one->is_traced) active_ns = real_ns();

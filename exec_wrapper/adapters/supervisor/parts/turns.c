@@ -46,7 +46,7 @@ static bool has_yielded(const struct thread *one, long result) {
 }
 
 static void await_databases(void) {
-    int64_t end_ns = real_ns() + SECOND_NS; /* The supervisor must go on handling commands. */
+    int64_t end_ns = real_ns() + 10 * SECOND_NS; /* The supervisor must go on handling commands. */
     for (long pause_ns = 10000; has_sent && !are_idle(false) && real_ns() < end_ns; pause_ns += pause_ns / 8)
         nanosleep(&(struct timespec){0, pause_ns < 2000000 ? pause_ns : 2000000}, NULL);
     has_sent = false;

@@ -9,7 +9,7 @@
 enum { RESTART_FIRST = -516, RESTART_UNLESS_HANDLED = -514, RESTART_LAST = -512 }; /* the kernel's ERESTART values */
 
 /* The values of SO_RCVTIMEO. Only with turns does the supervisor see the calls to which they apply. */
-static struct { ino_t inode; int64_t length_ns; } sockets[SOCKETS_MAX];
+static struct { ino_t inode; int64_t length_ns; pid_t process; int descriptor; } sockets[SOCKETS_MAX];
 static unsigned socket_count;
 
 static int64_t *timeout_of_socket(ino_t inode) {
@@ -18,12 +18,22 @@ static int64_t *timeout_of_socket(ino_t inode) {
     return NULL;
 }
 
+/* Returns the next place in the ring that no open socket has. If there is none, the oldest is forgotten. */
+static unsigned free_place(void) {
+    for (int tries = 0; tries < SOCKETS_MAX; tries++, socket_count++) {
+        unsigned at = socket_count % SOCKETS_MAX;
+        struct thread owner = {.id = sockets[at].process};
+        if (!sockets[at].inode || socket_of(&owner, sockets[at].descriptor) != sockets[at].inode) break;
+    }
+    return socket_count++ % SOCKETS_MAX;
+}
+
 static bool set_socket_timeout(struct thread *one, struct user_regs_struct *call) {
     int64_t time[2];
     if (call->orig_rax != SYS_setsockopt || (int)call->rsi != SOL_SOCKET || (int)call->rdx != SO_RCVTIMEO) return false;
     ino_t inode = socket_of(one, call->rdi);
     if (!inode || !read_memory(one, call->r10, time, sizeof time) || to_ns(time, 1000) < 0) return false;
-    if (!timeout_of_socket(inode)) sockets[socket_count++ % SOCKETS_MAX].inode = inode;
+    if (!timeout_of_socket(inode)) sockets[free_place()] = (__typeof__(*sockets)){inode, 0, one->process, call->rdi};
     *timeout_of_socket(inode) = to_ns(time, 1000) ?: NEVER;
     return answer(call, 0);
 }
@@ -99,12 +109,21 @@ static void end_wait(struct thread *one, long result) {
     bool restarts = RESTART_FIRST <= result && result <= RESTART_LAST;
     bool has_expired = one->is_expiring && (restarts || result == -EINTR);
     report_rest(one, has_expired);
-    /* The first of these would have the kernel continue the wait itself, unseen by the filter. */
-    call.rax = has_expired ? one->result : result == RESTART_FIRST ? RESTART_UNLESS_HANDLED : result;
+    /* A handler ends every wait that has a timeout. Without one, the kernel must repeat the call through the filter. */
+    call.rax = has_expired ? one->result : restarts && (one->length_ns != NEVER || result == RESTART_FIRST) ? RESTART_UNLESS_HANDLED : result;
     one->is_restarting = restarts && !has_expired;
     one->has_slept |= has_expired && one->length_ns > SHORT_WAIT_NS;
     one->is_waiting = one->is_expiring = false;
     ptrace(PTRACE_SETREGS, one->id, 0, &call);
+}
+
+/* After a handler, the next call from the same place is a new wait. */
+static void note_signal(struct thread *one, int signal) {
+    int file = one->is_restarting ? open_of(one->id, "status") : -1;
+    if (file < 0) return;
+    const char *caught = strstr(text_of(file), "SigCgt:");
+    one->is_restarting = !caught || !(strtoull(caught + strlen("SigCgt:"), NULL, 16) >> (signal - 1) & 1);
+    close(file);
 }
 
 static void expire(struct thread *one) {

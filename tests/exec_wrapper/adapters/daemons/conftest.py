@@ -36,6 +36,7 @@ class DaemonCell(Cell):
         super().__init__(*arguments)
         self.sent: list[core.Send] = []
         self.void_count = self.run_count = 0
+        self.grace_s = 10
         self.lies_in: Callable[[bytes, bytes], bool] = lambda payload, update: False
 
     def begin(self, backend: str = "sqlite", command: list[str] = WORKER, count: int = 2, **variables: str) -> None:
@@ -67,7 +68,7 @@ class DaemonCell(Cell):
             processes=processes,
             stores=stores,
             environment=plain.environment | variables,
-            daemons=[Process("worker", command)],
+            daemons=[Process("worker", command, stop_grace_s=self.grace_s)],
             request_timeout_ms=20_000,
         )
         return self.start(description)

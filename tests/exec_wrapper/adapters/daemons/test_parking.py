@@ -86,8 +86,12 @@ def test_a_daemon_runs_only_in_its_runs_and_as_it_was_started(begin: Begin, star
     ("program", "table", "user"),
     [("cron", "etc/cron.d/jobs", "root "), ("busybox crond -c /crontabs", "crontabs/root", "")],
 )
-def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(begin: Begin, program: str, table: str, user: str):
+@pytest.mark.parametrize("stop_s", [98, 100.1, 101.3])
+def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(
+    begin: Begin, program: str, table: str, user: str, stop_s: float
+) -> None:
     lines = f"* * * * * {user}date +\\%H:\\%M >>/data/minutes\n2 9 * * * {user}date +\\%Z >>/data/daily\n"
+    lines += f"@reboot {user}echo start >>/data/starts\n" * bool(user)
     lines = lines if user else lines.replace("\\%", "%")
     files = {table: lines, "etc/localtime": {"type": b"2", "linkname": "/usr/share/zoneinfo/Asia/Tokyo"}}
     rules = "".join(f"{kind} required pam_permit.so\n" for kind in ("auth", "account", "session"))
@@ -96,8 +100,34 @@ def test_a_crontab_runs_once_at_its_times_in_the_zone_of_the_image(begin: Begin,
     cell = begin(f"{program}\nexec {SERVER}", files | pam, MANAGERS, settle_ms=5000)
     cell.now_us = int(datetime(2031, 5, 5, 0, 0, 20, tzinfo=UTC).timestamp()) * 10**6
     cell.start_gateway()
-    cell.wait(98)
-    cell.stop_daemons()  # The pause after a planned stop includes 9:02.
+    cell.wait(stop_s)
+    cell.stop_daemons()  # It is about 9:02.
     cell.wait(130)
     assert cell.ask("Path('/data/minutes').read_text().split()") == ["09:01", "09:02", "09:03", "09:04"]
     assert cell.ask("Path('/data/daily').read_text().split()") == ["JST"]
+    assert not cell.notices(BACKGROUND_SKIPPED)
+    if user:
+        assert cell.ask("Path('/data/starts').read_text().count('start')") == 3, "the build and two lives"
+
+
+@pytest.mark.long
+def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(begin: Begin) -> None:
+    worker = """if True:
+        import os, signal, sys, time
+        def note(text): open("/data/" + os.environ["QUEUE"], "a").write(f"{text} ")
+        for one in (signal.SIGINT, signal.SIGTERM): signal.signal(one, lambda number, _: sys.exit(note(number) and 0))
+        signal.signal(signal.SIGUSR1, lambda *_: note("woken"))
+        note("start"), time.sleep(1e6)
+    """
+    program = "[program:{0}]\ncommand={2}\nenvironment=QUEUE={0}\nstopsignal={1}\n"
+    command = "sh -c 'echo $$ >/tmp/$QUEUE.pid; exec python3 /app/work.py'"
+    settings = SUPERVISORD + program.format("mail", "INT", command) + program.format("billing", "TERM", command)
+    files = {"etc/all.conf": settings, "app/work.py": worker}
+    cell = begin(STARTS["supervisord"][0], files, MANAGERS, settle_ms=5000)
+    cell.ask("[Path('/data', one).unlink(missing_ok=True) for one in ('mail', 'billing')]")
+    cell.wait(3)
+    cell.ask("[__import__('os').kill(int(Path('/tmp/billing.pid').read_text()), 10)]")
+    cell.wait(3)
+    cell.stop_daemons()
+    notes = cell.ask("[Path('/data', one).read_text() for one in ('mail', 'billing')]")
+    assert notes == ["start 2 ", "start woken 15 "]

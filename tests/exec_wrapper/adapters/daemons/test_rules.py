@@ -53,7 +53,8 @@ def test_a_message_about_another_life_does_nothing(failure: str) -> None:
     ],
 )
 def test_a_start_waits_for_the_end_of_the_pause_unless_the_time_was_set_back(now_us: int, step: Step) -> None:
-    assert rules.choose_step(PAUSED, PAUSED.token, "", now_us, None) is step
+    life = PAUSED._replace(paused_us=NOW_US + 1 - rules.PAUSE_US_MAX)
+    assert rules.choose_step(life, life.token, "", now_us, None) is step
 
 
 @pytest.mark.parametrize("failure", ["status 3", ""])
@@ -85,7 +86,7 @@ def test_a_planned_stop_is_no_failure_and_leaves_time_for_the_replacement() -> N
 @pytest.mark.parametrize(("pause_s", "then_s"), [(0, 3), (30, 30)])
 def test_a_planned_restart_keeps_a_stopped_daemon_from_starting(pause_s: int, then_s: int) -> None:
     life = rules.before_restart(Life(4, not_before_us=NOW_US + pause_s * SECOND_US), NOW_US)
-    assert life == Life(4, not_before_us=NOW_US + then_s * SECOND_US)
+    assert life == Life(4, not_before_us=NOW_US + then_s * SECOND_US, paused_us=NOW_US)
 
 
 @pytest.mark.parametrize(
@@ -132,3 +133,8 @@ def test_a_graceful_stop_ends_the_alarm():
     life = Life(number=1, history="a", started_us=NOW_US, is_stopping=True, failures=5, failure="it has crashed")
     assert rules.alarm_of("worker", life)
     assert not rules.alarm_of("worker", rules.ended(life, NOW_US, ""))
+
+
+def test_a_life_begins_only_after_the_time_at_which_the_last_has_ended() -> None:
+    life = rules.ended(Life(1, "history", is_stopping=True), NOW_US, "", NOW_US + 90 * SECOND_US)
+    assert [rules.is_due(life, NOW_US + one * SECOND_US) for one in (4, 89, 90)] == [False, False, True]

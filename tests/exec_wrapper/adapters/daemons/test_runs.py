@@ -192,3 +192,101 @@ def test_only_a_busy_wait_moves_the_clock(cell: DaemonCell) -> None:
     spin = "any(map((time.{0}() + 0.01).__lt__, iter(time.{0}, None)))"
     cell.queue(timing, spin.format("time"), spin.format("monotonic"))
     assert cell.wait_for(3) == ["0.0", "True", "True"]
+
+
+@pytest.mark.parametrize(("grace_s", "is_lost"), [(10, True), (60, False)])
+def test_a_job_ends_within_the_grace_or_its_loss_is_reported(cell: DaemonCell, grace_s: int, is_lost: bool) -> None:
+    cell.grace_s = grace_s
+    cell.begin(count=1, TAKES_FIRST="1")
+    cell.queue("time.sleep(40) or time.time()", "time.time()")
+    cell.wait(3)
+    cell.stop_daemons()
+    done = cell.wait_for(2 - is_lost)
+    assert len(done) == 2 - is_lost
+    assert done == sorted(done), "the clock has gone back between two lives"
+    assert ["within stop_grace_s" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True] * is_lost
+
+
+def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell) -> None:
+    cell.begin(command=["sh", "-c", '"$@"; sleep 1', "sh", *WORKER], count=1)
+    cell.wait(2)
+    cell.stop_daemons()
+    assert (cell.rows("lives"), cell.notices(BACKGROUND_SKIPPED)) == (["start", "stop"], [])
+
+
+@pytest.mark.parametrize(("status", "text"), [(1, "status 1"), (0, "foreground")])
+def test_a_life_ends_with_its_first_process(cell: DaemonCell, status: int, text: str) -> None:
+    cell.begin(TAKES_FIRST="1")
+    cell.queue(f"os._exit({status}) if os.fork() else time.sleep(1e6)", "'next'")
+    assert cell.wait_for(1, 10) == ["next"]
+    assert [text in one for one in cell.notices(BACKGROUND_SKIPPED)] == [True]
+    assert not cell.void_count
+
+
+def test_the_writes_of_clients_do_not_lengthen_short_sleeps(cell: DaemonCell) -> None:
+    cell.begin(TAKES_FIRST="1")
+    cell.queue("-time.time() + ([time.sleep(0.01) for _ in range(300)] and time.time())")
+    for _ in range(60):
+        cell.ask("push('ticks', 'client')")
+        cell.wait(0.1)
+    assert 3 <= float(*cell.rows()) < 4
+    assert not cell.void_count
+
+
+def test_a_wait_after_an_interrupted_one_has_its_own_length(cell: DaemonCell) -> None:
+    script = """if True:
+        import signal, time
+        signal.signal(signal.SIGALRM, lambda *_: 1 / 0), signal.alarm(1)
+        for length_s in (40, 1):
+            try: time.sleep(length_s)
+            except ZeroDivisionError: pass
+    """
+    cell.begin(count=1, TAKES_FIRST="1")
+    cell.queue(f"round(-time.time() + (exec({script!r}) or time.time()))")
+    assert cell.wait_for(1) == ["2"]
+
+
+def test_a_socket_keeps_its_timeout_while_others_come_and_go(cell: DaemonCell) -> None:
+    script = """if True:
+        import contextlib, socket, struct
+        for number in range(600):
+            pair = socket.socketpair()
+            pair[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 1, 0))
+            first = first if number else pair
+        with contextlib.suppress(BlockingIOError): first[0].recv(1)
+    """
+    cell.begin(count=1, TAKES_FIRST="1")
+    cell.queue(f"exec({script!r})")
+    assert cell.wait_for(1, 10) == ["None"]
+
+
+@pytest.mark.needs("module:redis")
+@pytest.mark.parametrize("earlier_count", [0, 2])
+def test_a_reader_of_a_stream_gets_what_is_added_while_it_waits(cell: DaemonCell, earlier_count: int) -> None:
+    cell.begin("redis", count=1, TAKES_FIRST="1")
+    cell.ask(f"len([db().xadd('news', dict(text='old')) for _ in range({earlier_count})])")
+    cell.queue("[one['text'] for _, one in db().xread(dict(news='$'), block=0)[0][1]]")
+    cell.wait(3)
+    cell.ask("len(db().xadd('news', dict(text='new')))")
+    assert cell.wait_for(1, 10) == ["['new']"]
+
+
+def test_replicas_agree_on_a_daemon_that_keeps_starting_programs(cell: DaemonCell) -> None:
+    cell.begin(command=["sh", "-c", "while :; do sleep 1; echo a >>$DATA/log; done"])
+    cell.wait(60)
+    assert cell.ask("len((DATA / 'log').read_text().split())") in range(57, 61)
+    assert not cell.void_count
+
+
+def test_a_job_that_takes_long_to_fail_raises_the_alarm_too(cell: DaemonCell) -> None:
+    cell.begin(count=1)
+    cell.queue("time.sleep(70) or os._exit(3)")
+    cell.wait(220)
+    kinds = [notice.kind for notice in set(cell.active[0].take_notices()) if "status 3" in notice.text]
+    assert sorted(kinds) == [BACKGROUND_SKIPPED] * 3 + [DAEMON_FAILING]
+
+
+def test_the_whole_horizon_passes_after_a_slow_reply(cell: DaemonCell) -> None:
+    cell.active = [cell.start(cell.describe(settle_ms=5000))]
+    cell.ask("time.sleep(0.7) or threading.Timer(5, lambda: write('late')).start()")
+    assert len(cell.updates) == 1
