@@ -34,6 +34,8 @@ _POINTS_FACTOR = 4
 """A run that has this many times its points is cut even if the daemon has a job in hand."""
 _AHEAD_US_MAX = 3600 * 1_000_000
 """A daemon that is further ahead of the agreed time sees its clock set back."""
+_IDS_APART = 100
+"""The distance between the first process ids of two daemons."""
 _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
@@ -67,7 +69,8 @@ class KeptDaemon:
         self._databases = [one for one in stores if isinstance(one, SessionStore)]
         self._redis = next((one for one in stores if isinstance(one, RedisStore)), None)
         self._tag = process_table.new_tag()
-        self._supervisor = Supervisor(path_beside(upkeep.description.shim_path), self._shim.daemon_clocks, True)
+        program = path_beside(upkeep.description.shim_path)
+        self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1))
         try:
             self._child = spawn(self._tag, self._supervisor)
         except BaseException:

@@ -59,7 +59,7 @@ def path_beside(shim_path: str) -> str:
 class Supervisor:
     """One virtual clock, and the processes that run on it. The clock stands still unless a method moves it."""
 
-    def __init__(self, program: str, clocks: Tuple[str, int, int], takes_turns: bool) -> None:
+    def __init__(self, program: str, clocks: Tuple[str, int, int], takes_turns: bool, skipped_ids: int = 0) -> None:
         """Start it. `clocks` are a file, and the offsets in it of the monotonic clock and of the wall clock.
 
         Raises:
@@ -68,7 +68,8 @@ class Supervisor:
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-            command = [program, str(other.fileno()), *map(str, clocks), "turns" if takes_turns else "free"]
+            mode = "turns" if takes_turns else "free"
+            command = [program, *map(str, (other.fileno(), *clocks, mode, skipped_ids))]
             try:
                 self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
             except OSError as error:

@@ -102,11 +102,14 @@ static int64_t pace(void) {
     return quiet_ns < length_ns ? length_ns - quiet_ns : expire_next(next_due(0));
 }
 
-/* A daemon gets its own process ids, which are then equal on all replicas. The first process only reaps orphans. */
-static void make_namespace(void) {
+/* A daemon gets its own process ids, which are then equal on all replicas. The first process only reaps orphans.
+ * Some ids are used up first, because workers name themselves by their host and their id. */
+static void make_namespace(int skipped_count) {
     if (unshare(CLONE_NEWPID)) fail("cannot make a namespace for process ids");
     pid_t child = fork();
     if (child < 0) fail("fork");
+    for (pid_t one; child && skipped_count--; waitpid(one, NULL, 0))
+        if (!(one = vfork())) _exit(0);
     if (child) return;
     close(control), prctl(PR_SET_PDEATHSIG, SIGKILL), signal(SIGCHLD, SIG_IGN);
     for (;;) pause();
@@ -120,10 +123,10 @@ static volatile int64_t *word_in(const char *path, long offset) {
 }
 
 int main(int count, char **arguments) {
-    if (count != 6) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE\n", stderr), 2;
+    if (count != 7) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS\n", stderr), 2;
     control = atoi(arguments[1]), takes_turns = !strcmp(arguments[5], "turns");
     shown_monotonic_ns = word_in(arguments[2], atol(arguments[3])), shown_wall_us = word_in(arguments[2], atol(arguments[4]));
-    if (takes_turns) make_namespace();
+    if (takes_turns) make_namespace(atoi(arguments[6]));
     make_filter();
     struct rlimit files;
     getrlimit(RLIMIT_NOFILE, &files), files.rlim_cur = files.rlim_max, setrlimit(RLIMIT_NOFILE, &files);

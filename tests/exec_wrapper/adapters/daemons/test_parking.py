@@ -117,6 +117,7 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
         def note(text): open("/data/" + os.environ["QUEUE"], "a").write(f"{text} ")
         for one in (signal.SIGINT, signal.SIGTERM): signal.signal(one, lambda number, _: sys.exit(note(number) and 0))
         signal.signal(signal.SIGUSR1, lambda *_: note("woken"))
+        open("/data/ids", "a").write(f"{os.getpid()} ")
         note("start"), time.sleep(1e6)
     """
     program = "[program:{0}]\ncommand={2}\nenvironment=QUEUE={0}\nstopsignal={1}\n"
@@ -124,10 +125,11 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
     settings = SUPERVISORD + program.format("mail", "INT", command) + program.format("billing", "TERM", command)
     files = {"etc/all.conf": settings, "app/work.py": worker}
     cell = begin(STARTS["supervisord"][0], files, MANAGERS, settle_ms=5000)
-    cell.ask("[Path('/data', one).unlink(missing_ok=True) for one in ('mail', 'billing')]")
+    cell.ask("[Path('/data', one).unlink(missing_ok=True) for one in ('mail', 'billing', 'ids')]")
     cell.wait(3)
     cell.ask("[__import__('os').kill(int(Path('/tmp/billing.pid').read_text()), 10)]")
     cell.wait(3)
     cell.stop_daemons()
     notes = cell.ask("[Path('/data', one).read_text() for one in ('mail', 'billing')]")
     assert notes == ["start 2 ", "start woken 15 "]
+    assert cell.ask("len(set(Path('/data/ids').read_text().split()))") == 2

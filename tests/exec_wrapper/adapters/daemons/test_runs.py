@@ -61,6 +61,7 @@ def test_the_same_jobs_are_done_as_on_an_ordinary_clock(cell: DaemonCell, tmp_pa
             cell.start_gateway()
         elif fault != "lie":
             cell.replace_replica(is_planned=fault == "recovery")
+            cell.wait(5)  # The next fault needs a daemon that runs again.
         cell.wait_for(len(jobs))
         cell.lies_in = lambda payload, update: False
     assert cell.wait_for(len(jobs)) == alone(tmp_path, jobs)

@@ -92,8 +92,10 @@ def test_a_notice_about_background_work_raises_one_alarm_even_after_a_flood_of_a
     for length in range(100):
         watched.first(Notice(STRAY_CHANGE, "x" * length))
     watched.first(Notice(kind, "cron (pid 5)"))
-    watched.first(Notice(kind, "cron (pid 6)"))
+    watched.first(Notice(kind, "cron (pid 5)"))
     assert (watched.events[16:], alarm_of(kind, {})) == ([(kind, "cron (pid 5)")], kind)
+    watched.first(Notice(kind, "cron (pid 6)"))
+    assert len(watched.events[16:]) == (2 if kind == BACKGROUND_SKIPPED else 1), "only that kind counts its losses"
 
 
 def test_a_failing_daemon_of_an_active_domain_degrades_the_health_until_it_works_again() -> None:
