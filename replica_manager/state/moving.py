@@ -2,8 +2,8 @@
 
 A dump is a directory with `mariadb.sql` or `postgresql.sql`, `redis.rdb`, and `files/PATH` for each state directory
 or file. A state file that does not exist is recorded as the empty file `files/PATH.absent`.
-If mail or calls wait for delivery, it also has `outside/`. Inputs are never modified, and an output appears under its
-final name only when it is complete.
+If mail or calls wait for delivery, or daemons have run, it also has `outside/`. Inputs are never modified, and an
+output appears under its final name only when it is complete.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import exec_wrapper.stores
+from exec_wrapper.adapters.daemons.rules import key_of, read_life
 from exec_wrapper.protocol.description import (
     CONTAINER_ROOT,
     DESCRIPTION_PATH,
@@ -159,6 +160,8 @@ class Mover:
                 Path(f"{path}{_ABSENT}").touch()
         if any((scratch / "stores").glob(f"{OUTSIDE_STORE}/*")):
             (scratch / "stores" / OUTSIDE_STORE).rename(complete / _OUTBOX_DIRECTORY)
+        if names := running_daemons(complete / _OUTBOX_DIRECTORY):
+            self._tell(f"warning: the dump lacks any job that a running daemon had in hand: {', '.join(names)}")
         _sync_tree(complete)
         require_absent(directory)
         complete.rename(directory)
@@ -286,6 +289,16 @@ def find_sources(
     if directory is not None and (directory / _OUTBOX_DIRECTORY).is_dir():
         sources[OUTSIDE_STORE] = directory / _OUTBOX_DIRECTORY
     return {name: path.resolve() for name, path in sources.items()}
+
+
+def running_daemons(records: Path) -> list[str]:
+    """Return the daemons that were running, according to the directory `outside` of a dump."""
+    names = []
+    for path in filter(Path.is_file, sorted(records.glob(key_of("*")))):
+        name = path.name.removeprefix(key_of(""))
+        with contextlib.suppress(ValueError, TypeError, KeyError):  # A damaged record must not prevent a rescue.
+            names += [name] * bool(read_life({path.name: path.read_bytes()}, name).history)
+    return names
 
 
 def label(store: StoreSpec) -> str:
