@@ -3,22 +3,29 @@
 `trusted` lets one server order a command. `byzantine.operations` asks every server, and believes what `f + 1` confirm.
 """
 
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, Protocol
 
 from agreement.identifiers import MemberId
 from images.errors import ImageError
 from replica_manager.admin import trusted
+from replica_manager.admin.cell_view import ASK_TIMEOUT_S, CellView, look_at_servers
 from replica_manager.admin.commands import TIMEOUT_S, Checkpoint, Confirm
 from replica_manager.admin.connections import connect, is_local
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
+from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.image_sets import image_set
 from replica_manager.records.processes import Reporter
 
 Result = Mapping[str, Any]
+STOP_LIMIT_S, STOP_POLL_S = 60.0, 0.3
+NO_GATEWAY_LIMIT_S = 3.0
+"""Daemons run, and therefore stop, only while a gateway polls the cell."""
 
 
 class Operations(Protocol):
@@ -47,6 +54,9 @@ class Operations(Protocol):
 
     def allow_writes(self, config: Config, /) -> bool:
         """Have the replicas forget the reports that they have counted. Return whether a vote confirms that."""
+
+    def order_restart(self, config: Config, limit_s: float, /) -> int:
+        """Order `RESTART_JOB` once, even in a pause. Return the HTTP status of the voted reply, or 0 without one."""
 
     def quota(self, config: Config, quota_bytes: int, /) -> Result:
         """Set the quota of a record store unless `quota_bytes` is 0, and return its usage."""
@@ -113,6 +123,52 @@ def take_checkpoint(config: Config, timeout_s: float) -> Checkpoint:
         RequestRefused: the cell cannot take a checkpoint now, for example because it is still starting.
     """
     return operations_of(config).checkpoint(config, timeout_s)
+
+
+def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -> int:
+    """Stop the daemons gracefully, and have the replicas report unsaved work (Z5). A failure is only a warning.
+
+    The daemons start again after 3 s, unless the cell is paused or stopped by then. They cannot stop in a pause, so
+    with `is_paused` the job is ordered only once.
+
+    Returns:
+        The last result of `Operations.order_restart`, which is 202 if a daemon still runs. It is 0 if the service does
+        not ask for the job, or if the cell neither serves nor `is_paused`.
+    """
+    try:
+        view = look_at_servers(config)
+    except (ControlError, OSError):
+        return 0
+    claims = sum(bool(one.get("plans_restarts")) for one in view.answers.values())
+    if claims <= fault_model(config.cell).liars_max or not (is_paused or view.state in SERVES):
+        return 0
+    if not is_paused:
+        report("stopping any daemons, and checking for unsaved work")
+    lacks_gateway = _is_reported(view, Kind.NO_GATEWAY)
+    began_s, patience_s = time.monotonic(), 0 if is_paused else NO_GATEWAY_LIMIT_S if lacks_gateway else STOP_LIMIT_S
+    status, problem = 0, ""
+    try:
+        while True:
+            limit_s = max(began_s + STOP_LIMIT_S - time.monotonic(), ASK_TIMEOUT_S)
+            status = operations_of(config).order_restart(config, limit_s)
+            if status == HTTPStatus.OK or time.monotonic() >= began_s + patience_s:
+                break
+            time.sleep(STOP_POLL_S)
+        view = look_at_servers(config)
+    except (ControlError, OSError) as error:
+        problem = f" ({error})"
+    if status == HTTPStatus.ACCEPTED:
+        cause = ", because no gateway polls the cell" * lacks_gateway
+        report(f"warning: a daemon has not stopped{cause}{problem}; it may lose the job in hand")
+    elif status != HTTPStatus.OK:
+        report(f"warning: the service is not ready to stop{problem}; a job in hand or unsaved work may be lost")
+    if _is_reported(view, Kind.WRITES_LOST):
+        report("warning: acknowledged writes may be lost; see `spare events -k unsaved_work -k stray_change`")
+    return status
+
+
+def _is_reported(view: CellView, kind: Kind) -> bool:
+    return any(one["kind"] == kind for answer in view.answers.values() for one in answer.get("conditions", ()))
 
 
 def recover_and_wait(

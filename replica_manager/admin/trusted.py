@@ -131,6 +131,11 @@ def allow_writes(config: Config) -> bool:
     return bool(order(config, "allow_writes", timeout_s=REQUEST_LIMIT_S)["is_done"])
 
 
+def order_restart(config: Config, limit_s: float) -> int:
+    """Have one server order the request."""
+    return int(order(config, "order_restart", timeout_s=limit_s)["status"])
+
+
 def quota(config: Config, quota_bytes: int) -> Mapping[str, Any]:
     """Have one server order the request."""
     return order(config, "quota", timeout_s=REQUEST_LIMIT_S, quota_bytes=quota_bytes)

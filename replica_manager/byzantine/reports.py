@@ -163,6 +163,8 @@ class Report(Struct, frozen=True, kw_only=True):
     copied: Number | None = None
     """In a cell that began as a standby: the primary's last sequence number that it has."""
     store: Store | None = None
+    plans_restarts: bool = False
+    """Whether its domain asks for `RESTART_JOB` before a planned stop."""
 
 
 class Explanation(Struct, frozen=True):

@@ -365,6 +365,7 @@ def _upgrade_on_hosts(
         # Whatever is slow or may be refused comes before the pause.
         deploy(config, options, report, prepares_upgrade=True)
         migration.archive()
+        migration.stop_daemons()
         found = service_upgrade.begin(config, migrate, report)
     _show_way_back(config, found.former_image, "spare restore --fresh", Path(found.before))
     try:

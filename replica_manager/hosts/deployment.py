@@ -11,6 +11,7 @@ from replica_manager.admin.byzantine.orders import current_membership
 from replica_manager.admin.byzantine.reconfiguration import reconfigure, refresh_keys, wait_until_whole
 from replica_manager.admin.connections import key_directory
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
@@ -113,6 +114,8 @@ def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool
     Raises:
         DeployError: a host cannot be reached. The members on the other hosts have stopped.
     """
+    if not dry_run:
+        prepare_stop(config, report)
     had_gateway = Gateways(config, request_of(config, options, dry_run=dry_run), options, report).stop()
     return _run(config, options, report, action="stop", dry_run=dry_run) or had_gateway
 

@@ -10,6 +10,7 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from images.manifest import file_digest, stored_image_name
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.loader import read_text
 from replica_manager.config.paths import CellPaths, key_directory
@@ -64,6 +65,8 @@ def undeploy(
     hosts = {name: host for name, host in _hosts(config).items() if name not in left_out}
     if not hosts:
         raise DeployError("every host is left out", "name only those that are lost")
+    if not (purge or dry_run):
+        prepare_stop(config, report)
     try:
         has_steps = run_removal(hosts, layouts, Request(str(config.path), dry_run=dry_run), options, report)
     except HostUnreachable as error:

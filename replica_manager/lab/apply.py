@@ -12,6 +12,7 @@ from replica_manager.admin.cell_view import ask_status, look
 from replica_manager.admin.commands import TIMEOUT_S, send_command
 from replica_manager.admin.connections import connect, members_of
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.lab.directories import claim
@@ -95,6 +96,8 @@ def carry_out(started: Config, config: Config, steps: Sequence[Step], report: Re
     for step in steps:
         if step.is_restart:
             _await_whole(config, None, limit_s)
+            if step.member.is_server:
+                prepare_stop(config, report)
             _restart(config, step.member, report, limit_s)
         else:
             _reload(config, step.member, dry_run=False)

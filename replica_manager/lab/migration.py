@@ -2,13 +2,16 @@
 
 import time
 from collections.abc import Callable
+from http import HTTPStatus
 from pathlib import Path
 
 from images.errors import ImageNotApproved
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.lab.import_state import read_import
+from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.processes import Reporter
 from replica_manager.services.cell_gateway import configured_gateway, confirmed_images
 from replica_manager.state.export import export_state
@@ -34,6 +37,7 @@ class Migration:
         self._config, self._mover, self._report = config, open_mover(), report
         self.archive = archive
         """Uploads the cell's updates. A call before the pause leaves few for `run`, and finds a failure early."""
+        self._has_stopped_daemons = False
         self.image = self._mover.image_id
         self._commands = commands or self._mover.default_commands()
         self._mover.require_commands(self._commands)
@@ -51,8 +55,20 @@ class Migration:
             f"run {', '.join(names) or 'no command'} on a copy, with {self.image}",
         ]
 
+    def stop_daemons(self) -> None:
+        """Call this right before the pause."""
+        self._has_stopped_daemons = prepare_stop(self._config, self._report) == HTTPStatus.OK
+
     def run(self) -> str:
-        """Write both state files, and return the digest of the new one. The cell must be paused."""
+        """Write both state files, and return the digest of the new one. The cell must be paused.
+
+        Raises:
+            RequestRefused: a daemon has started between `stop_daemons` and the pause.
+        """
+        status = prepare_stop(self._config, self._report, is_paused=True)
+        if status == HTTPStatus.ACCEPTED and self._has_stopped_daemons:
+            message = "a daemon started again before the pause; the cell was not changed"
+            raise RequestRefused("failed", message, "run the command again, if possible under less load")
         self.old.parent.mkdir(0o700, parents=True, exist_ok=True)
         export_state(self._config, self.old, self._report)
         self.archive()

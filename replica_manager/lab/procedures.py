@@ -8,6 +8,7 @@ from typing import Protocol, Self
 from images.services.schema import DESCRIPTION_FILE
 from replica_manager.admin.cell_view import look
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.config.byzantine_rules import proxy_address
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.paths import CellPaths, is_provisional
@@ -101,6 +102,8 @@ def stop_locked(config: Config, operator: Operator, *, purge: bool) -> None:
     if is_question and not operator.confirm(plan.lines, needs_answer=purge):
         return
     report = operator.progress()
+    if plan.members and not purge:
+        prepare_stop(config, report)
     take_down(config, network_of(config), plan, report)
     if not purge:
         _note_state(config, report)

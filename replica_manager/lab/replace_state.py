@@ -74,6 +74,7 @@ def upgrade_cell(config: Config, operator: Operator, migration: Migration, befor
         return True
     operator = operator.confirmed()
     migration.archive()
+    migration.stop_daemons()
     with ExitStack() as lock:
         with paused(config):
             digest = migration.run()

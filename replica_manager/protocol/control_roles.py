@@ -50,7 +50,7 @@ RULES: Final = {
     "disputes": Rule(VIEWER, audit="hourly"),
     "dispute": Rule(VIEWER, ("sequence",), "hourly"),
     "accept_clock": Rule(ADMIN),
-    **dict.fromkeys(("acknowledge", "allow_writes"), Rule(ADMIN)),
+    **dict.fromkeys(("acknowledge", "allow_writes", "order_restart"), Rule(ADMIN)),
     "activate": Rule(ADMIN, ("domain",)),
     "add_approval": Rule(ADMIN, ("content",)),
     **dict.fromkeys(("archive", "archive_pushed", "archive_read"), Rule(ADMIN, audit="hourly", is_for_peers=True)),

@@ -29,6 +29,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.member_state import MemberState
 from replica_manager.protocol.peer_messages import PeerMessage
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.protocol.restart_job import RESTART_PAYLOAD
 from replica_manager.protocol.roles import Role
 from replica_manager.protocol.version import ReleaseTooOld
 from replica_manager.records.events.alarms import as_replayed
@@ -210,9 +211,13 @@ class ReplicaServer:
         self._touch()
 
     def submit(self, sink: ReplySink, submission: Submission) -> None:
-        """Submit a request for ordering. In a pause or before a stop, refuse it as unavailable."""
+        """Submit a request for ordering. In a pause or before a stop, refuse it as unavailable.
+
+        The pause of an upgrade admits `RESTART_JOB`, whose reply shows that no daemon has started again (Z5).
+        """
         is_counted = submission.payload[:GATEWAY_PREFIX_BYTES] != GATEWAY_PREFIX
-        if self.pause.is_paused or self.maintenance.is_stopping:
+        is_held = self.pause.is_paused and (self.pause.is_retired or submission.payload != RESTART_PAYLOAD)
+        if is_held or self.maintenance.is_stopping:
             self.tally.outcomes[Outcome.UNAVAILABLE] += is_counted
             sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
             return

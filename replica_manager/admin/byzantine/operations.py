@@ -22,6 +22,7 @@ from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.outbox_replies import outbox_result
 from replica_manager.protocol.quota_replies import quota_result
 from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.restart_job import RESTART_PAYLOAD, restart_status
 from replica_manager.records.events.wording import step_text
 from replica_manager.records.processes import Reporter
 
@@ -143,6 +144,11 @@ def allow_writes(config: Config) -> bool:
     """Have the request executed with the operator's signature."""
     outcome, _ = give_request(config, OperatorRequest(LOSSES, ACKNOWLEDGE).encode(), REQUEST_LIMIT_S)
     return outcome is Outcome.ANSWERED
+
+
+def order_restart(config: Config, limit_s: float) -> int:
+    """Sign the request with the operator's key. Its reply acknowledges no write, so it need not wait for a standby."""
+    return restart_status(*give_request(config, RESTART_PAYLOAD, limit_s, is_read=True))
 
 
 def latest_dispute(_config: Config, _timeout_s: float) -> int:

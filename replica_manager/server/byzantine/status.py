@@ -227,6 +227,7 @@ class StatusSource:
             "domains": [self._domain(one) for one in status.domains],
             "store": server.service_watch.store_figures(_active_domains(status)),
             "outbox": server.service_watch.outbox_figures(_active_domains(status)),
+            "plans_restarts": server.service_watch.plans_restarts(_active_domains(status)),
             **self._recovery(status),
             "import": None if server.state_import is None else server.state_import.report(),
             "certificate": certificate_report(member_files(CellPaths.of(config).keys, self._own)),

@@ -37,6 +37,7 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.outbox_replies import no_outbox, outbox_result
 from replica_manager.protocol.quota_replies import quota_result
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.protocol.restart_job import RESTART_PAYLOAD, restart_status
 from replica_manager.server.control.control_socket import checked_parameters
 from replica_manager.server.replica import ReplicaServer
 
@@ -166,6 +167,12 @@ class ServiceRequests:
             return {"is_done": True}
         outcome, _ = await submit(self._server, OperatorRequest(LOSSES, ACKNOWLEDGE))
         return {"is_done": outcome is Outcome.ANSWERED}
+
+    async def order_restart(self, _parameters: dict[str, Any]) -> dict[str, Any]:
+        """Order `RESTART_JOB` once, before a planned stop of the cell (Z5). This is a control socket handler."""
+        if not self._is_serving:
+            raise RequestRefused("not_ready", f"this server is {self._server.state}", "wait until it serves")
+        return {"status": restart_status(*await submit(self._server, RESTART_PAYLOAD))}
 
     async def report_losses(self) -> None:
         """Order the local domains' reports of lost writes, for the replicas to count. The next call retries."""

@@ -17,6 +17,7 @@ from replica_manager.admin.byzantine.verdict import shortened
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.members import start_thread
+from replica_manager.admin.operations import prepare_stop
 from replica_manager.byzantine.configured import application_of
 from replica_manager.config.byzantine_rules import is_remote_client, remote_client
 from replica_manager.config.schema import Config
@@ -193,10 +194,12 @@ class Cells:
 
     def end_primary(self) -> int:
         """See `Sites`."""
+        prepare_stop(self.primary, self.report)
         return change_pairing(self.primary, role=Role.ENDED).sequence
 
     def drain_primary(self, pair: Pair, *, is_patient: bool) -> int:
         """See `Sites`."""
+        prepare_stop(self.primary, self.report)
         positions, _ = retire(self.primary, pair, STALL_S if is_patient else SALVAGE_S, drains=True)
         if missing := [str(one.id) for one in self.primary.server if one.id not in positions]:
             raise StandbyError(f"server {', '.join(missing)} of cell {pair.primary} may still accept writes")
