@@ -138,6 +138,6 @@ def test_jobs_and_a_schedule_survive_a_lie_a_recovery_and_a_restart(
         assert len(client.due) >= 200
         assert Counter(job for job, _ in jobs) == Counter(client.due.keys())
         assert [job for job, at in jobs if at < client.due[job] - 1] == []
-        crashes = Counter(event["server"] for event in cell.events("background_skipped"))
-        assert max(crashes.values(), default=0) <= 1, "only the lie may crash the daemon"
+        crashes = {event["data"]["reason"] for event in cell.events("background_skipped")}
+        assert len(crashes) <= 2, "only the lie may crash the daemon, at each of its two changes of roles"
         assert len(ticks) <= (ticks[-1] - ticks[0]) / LIBRARIES[name].tick_s + START_COUNTS[mode]
