@@ -77,7 +77,8 @@ SecretName = Annotated[
 ]
 PerMinute = Annotated[int, Meta(ge=1, le=1_000_000)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
-GRACE_S_MAX = 3600
+GRACE_S_MAX = 60
+"""It passes at once, so a daemon's clock may get this far ahead."""
 Grace = Annotated[int, Meta(ge=1, le=GRACE_S_MAX)]
 HostName = Annotated[str, _text(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}", "the form of a host name")]
 SqlName = Annotated[str, _text(r"[A-Za-z_][A-Za-z0-9_-]{0,31}", "at most 32 letters, digits, _ and -")]

@@ -151,7 +151,7 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
         while True:
             limit_s = max(began_s + STOP_LIMIT_S - time.monotonic(), ASK_TIMEOUT_S)
             status = operations_of(config).order_restart(config, limit_s)
-            if status == HTTPStatus.OK or time.monotonic() >= began_s + patience_s:
+            if status in (HTTPStatus.OK, HTTPStatus.CONFLICT) or time.monotonic() >= began_s + patience_s:
                 break
             time.sleep(STOP_POLL_S)
         view = look_at_servers(config)
@@ -160,6 +160,8 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
     if status == HTTPStatus.ACCEPTED:
         cause = ", because no gateway polls the cell" * lacks_gateway
         report(f"warning: a daemon has not stopped{cause}{problem}; it may lose the job in hand")
+    elif status == HTTPStatus.CONFLICT:
+        report("warning: a daemon has ended as in a crash, and may have lost a job; see `spare events`")
     elif status != HTTPStatus.OK:
         report(f"warning: the service is not ready to stop{problem}; a job in hand or unsaved work may be lost")
     if _is_reported(view, Kind.WRITES_LOST):

@@ -57,7 +57,7 @@ class Migration:
 
     def stop_daemons(self) -> None:
         """Call this right before the pause."""
-        self._has_stopped_daemons = prepare_stop(self._config, self._report) == HTTPStatus.OK
+        self._has_stopped_daemons = prepare_stop(self._config, self._report) in (HTTPStatus.OK, HTTPStatus.CONFLICT)
 
     def run(self) -> str:
         """Write both state files, and return the digest of the new one. The cell must be paused.

@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Callable, Iterator, List, NamedTuple, Optional, Set
 
-from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
-from exec_wrapper.adapters.daemons.rules import WAIT_MS_MIN
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, ancestors, is_cron, is_waiting_shell
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -28,8 +27,8 @@ from exec_wrapper.protocol.description import Process
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.store import SessionStore
 
-_LEAD_NS = WAIT_MS_MIN * 1_000_000
-"""A daemon with short waits may get this far ahead after a leap, which would otherwise lengthen each of them (Z3)."""
+_AHEAD_NS = SECOND_NS
+"""A daemon that is further beyond the end of its run pauses as soon as it may, until the agreed time has caught up."""
 _POINTS_FACTOR = 4
 """A run that has this many times its points is cut even if the daemon has a job in hand."""
 _AHEAD_US_MAX = 3600 * 1_000_000
@@ -94,7 +93,6 @@ class KeptDaemon:
         """Its time when it got the stop signal."""
         self._killed_at_ns = NEVER
         self._signalled: Set[int] = set()
-        self._has_short_wait = False
 
     def open_paths(self) -> List[str]:
         """Return the files and directories that it has open."""
@@ -110,29 +108,32 @@ class KeptDaemon:
         process_table.kill_all(process_table.tagged(self._tag))
 
     def run(
-        self, now_us: int, walks: bool, stops: bool, on_wait: Callable[[], None], await_server: Callable[[], None]
+        self, leap_us: int, last_us: int, stops: bool, on_wait: Callable[[], None], await_server: Callable[[], None]
     ) -> Ending:
-        """Run until it has reached the agreed time, waits for a call, or has used its points.
+        """Leap to `leap_us`, and run until it has reached `last_us`, waits for a call, or has used its points.
 
         The page must be open with `time_us`. A run never ends in a transaction (Z4).
 
         Raises:
             RequestFailed: the daemon must be killed, and its changes undone.
         """
-        supervisor, ahead_ns = self._supervisor, self._upkeep.description.request_timeout_ms * 1_000_000
+        supervisor, timeout_ns = self._supervisor, self._upkeep.description.request_timeout_ms * 1_000_000
         supervisor.watch(self._upkeep.service.database_servers())
-        end_ns = supervisor.now_ns + max(now_us - self.time_us, 0) * 1000
-        limit = self._point_count + (1 if stops and self._killed_at_ns == NEVER else self.budget)
+        end_ns = supervisor.now_ns + (last_us - self.time_us) * 1000
+        limit = self._point_count + (1 if stops and self.signal_us is None else self.budget)
         last_limit = self._point_count + _POINTS_FACTOR * self.budget
         is_cut = False
-        if not walks and self.history:  # A new daemon sees its first time before the leap (Z9).
-            supervisor.skip_to(end_ns)
-            if self._has_short_wait and not stops:
-                end_ns, walks = max(end_ns, end_ns + _LEAD_NS - max(self.time_us - now_us, 0) * 1000), True
+        supervisor.skip_to(supervisor.now_ns + (leap_us - self.time_us) * 1000)
+        if self._redis and self.history:  # An answer that is due comes before the timeout of its reader.
+            self._shim.name_daemon(self._number, holds_pops=stops and self.signal_us is None)
+            supervisor.halt()
+            self._redis.wake()
         while self.signals:
             process_table.send_signal([self._child.pid] * (self._child.returncode is None), self.signals.pop())
         while True:
-            self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self._killed_at_ns == NEVER))
+            if not stops and supervisor.now_ns > end_ns + _AHEAD_NS:
+                limit = last_limit = self._point_count - 1
+            self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self.signal_us is None))
             report = self._await_idle(limit, on_wait, await_server)
             if report.state == IDLE and self.signal_us is not None and self._signal():
                 continue
@@ -149,21 +150,25 @@ class KeptDaemon:
                 if not self._may_pause():
                     self._refuse_calls()
                     continue
-            elif supervisor.now_ns < (until_ns := end_ns if self._killed_at_ns == NEVER else self._killed_at_ns):
-                supervisor.skip_to(min(report.due_ns, until_ns) if walks or until_ns != end_ns else end_ns)
+            elif supervisor.now_ns < (until_ns := end_ns if self.signal_us is None else self._killed_at_ns):
+                supervisor.skip_to(min(report.due_ns, until_ns))
                 continue
             elif not self._may_pause():
-                if report.due_ns > end_ns + ahead_ns:
+                if report.due_ns > end_ns + _AHEAD_NS + timeout_ns:
                     raise JobFailed("it keeps a transaction open while it waits")
                 supervisor.skip_to(report.due_ns)
                 continue
-            if not stops or self.calls or self._killed_at_ns != NEVER:
-                self.time_us, self._has_short_wait = self._shim.time_us, report.due_ns - supervisor.now_ns < _LEAD_NS
+            if not stops or self.calls or self.signal_us is not None:
+                self.time_us = self._shim.time_us
                 return Ending(False, is_cut, max(report.due_ns - supervisor.now_ns, 0) // 1000)
             self.signal_us, self._killed_at_ns = self._shim.time_us, supervisor.now_ns + self._grace_s * SECOND_NS
             self._signal()
             is_cut = False
             limit, last_limit = self._point_count + self.budget, self._point_count + _POINTS_FACTOR * self.budget
+
+    def is_ahead(self, last_us: int) -> bool:
+        """Return whether it must wait for the agreed time."""
+        return self.time_us > last_us + _AHEAD_NS // 1000
 
     @contextmanager
     def keeping_sessions(self) -> Iterator[None]:
@@ -225,14 +230,18 @@ class KeptDaemon:
             exits.answer(call, exits.refuse_call(call.call, cause))
 
     def _signal(self) -> bool:
-        """Send the stop signal to each process that has no parent in the daemon, and return whether one was new.
+        """Send the stop signal to each process that no other one looks after, and return whether one was new.
 
-        A shell does not pass the signal on. The jobs of cron are left to end by themselves.
+        A shell does not pass the signal on. One that only waits stays, to report the status. cron's jobs get none.
         """
         found = {one: info for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))}
-        tops = sorted(one for one, info in found.items() if info.parent not in found and one not in self._signalled)
-        self._signalled.update(tops, *(process_table.descendants(one) for one in tops if is_cron([found[one].name])))
-        process_table.send_signal(tops, self._stop_signal)
+        parents = {one: info.parent for one, info in found.items()}
+        managers = {one for one in found if not (one in parents.values() and is_waiting_shell(one))}
+        tops = sorted(one for one in managers - self._signalled if not managers & ancestors({one}, parents))
+        for one in tops:
+            runs_crontabs = is_cron([found[one].name])
+            self._signalled.update([one], process_table.descendants(one) if runs_crontabs else ())
+            process_table.send_signal([one], signal.SIGTERM if runs_crontabs else self._stop_signal)
         return bool(tops)
 
     def _end_of_life(self, report: Report) -> Optional[str]:
@@ -244,7 +253,8 @@ class KeptDaemon:
             return "it has not exited within stop_grace_s, %d s, after its stop signal" % self._grace_s
         if is_working and (status is None or is_stopping or (self._detaches and not status)):
             return None
-        if status not in ((0, -self._stop_signal, 128 + self._stop_signal) if is_stopping else (0,)):
+        signals = (self._stop_signal, signal.SIGTERM) if is_stopping else ()
+        if status not in (0, *(-one for one in signals), *(128 + one for one in signals)):
             return "it has exited with status %s" % status
         return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
 

@@ -81,10 +81,14 @@ def find_lasting(
 ) -> List[Lasting]:
     """Return the daemons of a container that has just started, and `stop` it. Report what cannot be parked too."""
     found = _look(description, container, tag)
-    if any(found):
+    if any(found) or container.spec.runs_daemons:  # A manager may start its programs after the server.
         time.sleep(LASTING_S)
         found = _look(description, container, tag)
+    shells = {one for one, launch in _entries(description, "all") if _is_one_line(launch.command)}
+    parents = {one: info.parent for one in container.process_ids() if (info := process_table.inspect(one))}
     (launches, others), signals = found, _stop_signals(description, stop)
+    # A manager that starts a program through a shell signals the shell's group.
+    signals = {one: signals[up] for one, up in parents.items() if up in shells and up in signals} | signals
     marked = [(launch, detaches, _mark(launch, [one for one, _ in launches])) for launch, detaches in launches]
     lasting: Dict[Tuple[int, str], Lasting] = {}
     # The shim takes the first that matches, so one without a mark comes last.
@@ -100,7 +104,7 @@ def find_lasting(
     kept = list(lasting.values())[:PARKED_MAX]
     for name in [one.name for one in kept]:
         if container.spec.runs_daemons:
-            _notes.warning("note: the container starts %s, which the cell runs as a daemon", name)
+            _notes.warning("note: the container starts %s, which the cell runs as a daemon, again at each exit", name)
         else:
             _notes.warning(
                 "warning: the container runs %s, whose writes are undone; set daemons = true under [container]", name
@@ -154,13 +158,27 @@ def _look(
             continue
         elif children and _only_waits(launch):
             pending += children
+        elif _is_piped(one, parents, launches):
+            others.append(_name_of(launch) + " in its pipeline")
         elif launch.process_id == one:
             found.append((launch, False))
-        elif _is_shell(launch):
+        elif _is_shell(launch.command):
             others.append("a loop in the script " + _name_of(launch))
         elif launch.process_id not in parents and launch.process_id not in serving_origins:
             found.append((launch, True))
     return found, others
+
+
+def _is_piped(one: int, parents: Dict[int, int], launches: Dict[int, Launch]) -> bool:
+    """Whether it forms a pipeline with a sibling. A daemon is started without that."""
+
+    def stream(process_id: int, number: int) -> str:
+        return process_table.open_paths(process_id).get("/proc/%d/fd/%d" % (process_id, number), "")
+
+    siblings = [other for other in launches if other != one and parents.get(other) == parents[one]]
+    working = [other for other in siblings if os.path.basename(launches[other].command[0]) not in IDLE_PROGRAMS]
+    ends = [(stream(a, 1), stream(b, 0)) for other in working for a, b in ((one, other), (other, one))]
+    return any(output == source and output.startswith("pipe:") for output, source in ends)
 
 
 def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
@@ -173,10 +191,12 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     servers = {one for owners in listeners(parents).values() for one in owners}
     managers = {one for one in parents if sockets.intersection(paths[one].values())} - servers
     origins = {launches[one].process_id for one in servers | managers if one in launches}
-    servers |= {one for one in parents if one in launches and launches[one].process_id in origins} - _above(
+    servers |= {one for one in parents if one in launches and launches[one].process_id in origins} - ancestors(
         servers, parents
     )
-    written = {path for one in servers for link, path in paths[one].items() if _is_end(link, path, os.O_WRONLY)}
+    # supervisord may listen too, and gives each of its programs a pipe as its input.
+    writers = {one for one in servers if one not in launches or _name_of(launches[one]) != "supervisord"}
+    written = {path for one in writers for link, path in paths[one].items() if _is_end(link, path, os.O_WRONLY)}
     helpers = {
         one
         for one in parents
@@ -185,10 +205,11 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     }
     helpers |= {one for one in parents if parents[one] in servers and _is_paired(paths[one])}
     needed = servers | managers | helpers
-    return needed | _above(needed, parents)
+    return needed | ancestors(needed, parents)
 
 
-def _above(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
+def ancestors(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
+    """Return those among the keys of `parents` that are above one of the processes."""
     found: Set[int] = set()
     while process_ids := {parents[one] for one in process_ids if parents[one] in parents} - found:
         found |= process_ids
@@ -212,14 +233,24 @@ def _unix_listeners() -> Set[str]:
     return {"socket:[%s]" % row[6] for row in rows if len(row) > 6 and row[3] == "%08X" % _ACCEPTS}
 
 
-def _is_shell(launch: Launch) -> bool:
-    return os.path.basename(launch.command[0]).lstrip("-") in _SHELLS
+def _is_shell(command: List[str]) -> bool:
+    return os.path.basename(command[0]).lstrip("-") in _SHELLS
+
+
+def _is_one_line(command: List[str]) -> bool:
+    return _is_shell(command) and command[1:2] == ["-c"] and not _LOOP.search(" ".join(command))
+
+
+def is_waiting_shell(process_id: int) -> bool:
+    """Return whether a process runs a line of commands, and then exits with their status."""
+    with suppress(OSError):
+        return _is_one_line(Path("/proc/%d/cmdline" % process_id).read_text(errors="replace").split("\0"))
+    return False
 
 
 def _only_waits(launch: Launch) -> bool:
     """Whether a process only waits for its child. That child is the daemon, and must get the stop signal."""
-    is_one_line = _is_shell(launch) and launch.command[1:2] == ["-c"] and not _LOOP.search(" ".join(launch.command))
-    return is_one_line or os.path.basename(launch.command[0]) in _WATCHERS
+    return _is_one_line(launch.command) or os.path.basename(launch.command[0]) in _WATCHERS
 
 
 def _name_of(launch: Launch) -> str:

@@ -17,6 +17,8 @@ FAILURES_ALARMING = 3
 PLANNED_PAUSE_US = 3 * SECOND_US
 """After a planned stop, the cell has this long to replace a domain."""
 WALK_US_MAX = 10 * SECOND_US
+LEAD_US = SECOND_US // 2
+"""A run ends this far ahead of the agreed time, so a leap passes no deadline unless the next run is later (Z3)."""
 CATCH_UP_US_MAX = 120 * SECOND_US
 """How far back the clock of a new cron begins, at most."""
 WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
@@ -107,7 +109,7 @@ def recovered(life: Life, now_us: int) -> Life:
 def ended(life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
     """Return the record after a failure, or with an empty `failure` after an exit (Z7).
 
-    The next life does not begin before `own_us`, the daemon's time at its end (Z5).
+    The next life does not begin before `own_us`, the daemon's time at its end, if that is known (Z5).
     """
     life, pause_us = recovered(life, now_us), PLANNED_PAUSE_US * life.is_stopping
     if life.is_stopping and not failure:
@@ -117,7 +119,7 @@ def ended(life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
         life, pause_us = life._replace(failures=life.failures + 1, failure=failure), max(pause_us, delay_us)
     healthy_us = min(2 * (now_us - life.started_us), HEALTHY_US_MAX) if failure and life.history else 0
     life = life._replace(number=life.number + 1, history="", is_stopping=False, healthy_us=healthy_us)
-    return life._replace(paused_us=now_us, not_before_us=max(now_us + pause_us, own_us))
+    return life._replace(paused_us=now_us, not_before_us=max(now_us + pause_us, own_us or now_us + LEAD_US))
 
 
 def before_restart(life: Life, now_us: int) -> Life:
@@ -141,8 +143,9 @@ def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
 
 def last_time_us(life: Life, now_us: int) -> int:
     """Return the time that a run must reach. cron stops only after it has begun the jobs of its minute (Z9)."""
-    begun_us = now_us - now_us % (60 * SECOND_US) + _CRON_DELAY_US
-    return max(now_us, begun_us) if life.is_cron and life.is_stopping else now_us
+    last_us = now_us + LEAD_US
+    begun_us = last_us - last_us % (60 * SECOND_US) + _CRON_DELAY_US
+    return max(last_us, begun_us) if life.is_cron and life.is_stopping else last_us
 
 
 def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:

@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import signal
 import subprocess
 import time
 from collections import deque
@@ -114,9 +115,13 @@ class Daemons:
         return {m.DAEMON + name: life.token for name, life in lives if rules.is_due(life, timestamp_us)}
 
     def prepare_restart(self, timestamp_us: int) -> Verdict:
-        """Have all daemons stop gracefully in their next runs. The status is 202 until they have."""
+        """Have all daemons stop in their next runs. The status is 202 until they have, and 409 after a crash."""
         lives = {name: rules.before_restart(self._life(name), timestamp_us) for name in self._known}
-        status = (202, b"Accepted") if any(life.history for life in lives.values()) else (200, b"OK")
+        status = (200, b"OK")
+        if any(life.history for life in lives.values()):
+            status = (202, b"Accepted")
+        elif any(life.failure for life in lives.values()):
+            status = (409, b"Conflict")
         changed = {rules.key_of(name): m.pack(life) for name, life in lives.items() if life != self._life(name)}
         return Verdict(http.HttpReply(*status, [], []), dict(changed))
 
@@ -178,6 +183,11 @@ class Daemons:
             daemon = self._start(name, life, context) if step is Step.START else self._kept[name]
             has_changed = step is Step.START or (bool(self._changes) and self._changes[-1] > daemon.sequence)
             self._pass_signals(name)
+            daemon.follow_clock(now_us)
+            if life.is_stopping:  # A script may have started cron after a wait.
+                life = life._replace(is_cron=life.is_cron or parking.is_cron(daemon.programs))
+            elif not daemon.calls and daemon.is_ahead(rules.last_time_us(life, now_us)) and life == before:
+                return self._keeper.ledger.end_run(execution, _reply(life.token, rules.WAIT_MS_MIN), None, life.token)
             with daemon.keeping_sessions():
                 ending = self._run(daemon, execution, life, has_changed)
             if step is Step.START and not ending.has_exited:  # A script may have started cron.
@@ -212,6 +222,9 @@ class Daemons:
             for index, number in parking.take_signals(self._upkeep.description):
                 for one in (one for one in self._kept if self._known[one].parked == index):
                     self._kept[one].signals |= {number} if self._kept[one].history else set()
+                    if number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+                        text = "the container has stopped daemon %s, but the cell starts it again" % one
+                        self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def _run(self, daemon: KeptDaemon, execution: Execution, life: Life, has_changed: bool) -> Ending:
         upkeep, context, description = self._upkeep, execution.ordered, self._upkeep.description
@@ -227,18 +240,17 @@ class Daemons:
         def serve() -> None:
             await_server(check)
 
-        daemon.follow_clock(context.timestamp_us)
         daemon.budget = rules.next_budget(daemon.budget, daemon.cut_us, context.timestamp_us)
         answer = execution.take_answer() or m.NO_ANSWER  # Without one, the call has expired or was abandoned.
         walks = not daemon.calls and rules.may_walk(daemon.time_us, context.timestamp_us, has_changed)
+        leap_us = daemon.time_us if walks or not daemon.history else context.timestamp_us  # A new cron catches up (Z9).
+        last_us = rules.last_time_us(life, context.timestamp_us)
         page = self._service.shim.request(daemon.time_us, context.seed)
         with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:
             if daemon.calls:
                 exits.answer(daemon.calls.pop(0), answer)
             while True:
-                ending = daemon.run(
-                    rules.last_time_us(life, context.timestamp_us), walks, life.is_stopping, check, serve
-                )
+                ending = daemon.run(leap_us, last_us, life.is_stopping, check, serve)
                 if ending.has_exited or not daemon.calls or self._keeper.fits_call(daemon.calls[0].call):
                     break
                 call = daemon.calls.pop(0)

@@ -233,17 +233,19 @@ def _convert_process_keys(draft: Draft, name: str, section: dict[str, Any]) -> N
             section["stop_signal"] = checked(signal, Line)
     with draft.notes.at(name, "stop_grace_period"):
         if period := draft.take(name, "stop_grace_period"):
-            section["stop_grace_s"] = _grace_s(text(period))
+            section["stop_grace_s"] = min(_seconds(text(period)), GRACE_S_MAX)
+            if _seconds(text(period)) > GRACE_S_MAX:
+                advice = f"is cut to {GRACE_S_MAX} s; a job that waits for longer is killed at a recovery"
+                draft.notes.add("check", name, "stop_grace_period", advice)
 
 
-def _grace_s(period: str) -> int:
-    """A longer one than a description allows is cut, since it is only an upper limit."""
+def _seconds(period: str) -> int:
     part = r"([0-9]{1,9}(?:\.[0-9]*)?)(h|ms|m|s|us|ns)"
     if not re.fullmatch(f"(?:{part})+", period):
         raise Refusal("is not a duration; write it as in 30s or 1m30s")
     units_s = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
     length_s = sum(float(number) * units_s[unit] for number, unit in re.findall(part, period))
-    return min(max(math.ceil(length_s), 1), GRACE_S_MAX)
+    return max(math.ceil(length_s), 1)
 
 
 def _memory_limit_mib(draft: Draft, name: str) -> int:

@@ -96,12 +96,18 @@ static void end_busy_wait(const void *reader, enum clock_kind kind) {
     if (!is_database) advance_to(monotonic_ns() + step_ns);
 }
 
+/* The steps of a busy wait are forgotten at the next run. A daemon's clock then stands still, and does not go back. */
+static int64_t supervised_wall_ns(void) {
+    int64_t wall_ns = real_ns(CLOCK_REALTIME) + self.ticks_ns, back_ns = self.last_wall_ns - wall_ns;
+    return process.mode == DAEMON && 0 < back_ns && back_ns < 3600 * SECOND_NS ? self.last_wall_ns : wall_ns;
+}
+
 static int read_clock(clockid_t clock, struct timespec *time, const void *reader) {
     enum clock_kind kind = kind_of(clock);
     if (given_time_us && kind == WALL) return *time = from_ns(*given_time_us * 1000), 0;
     bool is_member = (kind == WALL ? in_request() : in_application()) || (process.mode && kind != CPU);
     if (is_member) end_busy_wait(reader, kind);
-    if (kind == WALL) self.last_wall_ns = process.mode ? real_ns(CLOCK_REALTIME) + self.ticks_ns : is_member ? agreed_wall_ns() : 0;
+    if (kind == WALL) self.last_wall_ns = process.mode ? supervised_wall_ns() : is_member ? agreed_wall_ns() : 0;
     if (!(kind == MONOTONIC ? is_application() : is_member)) return REAL(clock_gettime)(clock, time);
     *time = from_ns(kind == WALL ? self.last_wall_ns : kind == MONOTONIC ? monotonic_ns() : self.ticks_ns);
     return 0;

@@ -30,13 +30,17 @@ static void list_signal(pid_t target, int number) {
     if (container.launch && page && page->lists_launches) publish_signal(abs(target), number);
 }
 
-/* The server may wake a daemon with a signal. The adapter passes that on in the next run. */
+/* The application may wake or stop a daemon with a signal. The adapter passes that on in the next run. */
 static void stand_in(int index) {
     sigset_t passed;
     sigemptyset(&passed), sigaddset(&passed, SIGHUP), sigaddset(&passed, SIGUSR1), sigaddset(&passed, SIGUSR2);
+    sigaddset(&passed, SIGINT), sigaddset(&passed, SIGQUIT), sigaddset(&passed, SIGTERM);
     sigprocmask(SIG_BLOCK, &passed, NULL);
-    for (int number;;)
-        if (!sigwait(&passed, &number)) publish_signal(index, number);
+    for (int number;;) {
+        if (sigwait(&passed, &number)) continue;
+        publish_signal(index, number);
+        if (number == SIGINT || number == SIGQUIT || number == SIGTERM) _exit(0);
+    }
 }
 
 /* Whether a word of the launch has this digest. */

@@ -106,8 +106,9 @@ static void report_rest(struct thread *one, bool has_expired) {
 /* Restores the call's arguments. If the supervisor has interrupted it, it gets the result of a timeout. */
 static void end_wait(struct thread *one, long result) {
     struct user_regs_struct call = one->entry;
-    bool restarts = RESTART_FIRST <= result && result <= RESTART_LAST;
-    bool has_expired = one->is_expiring && (restarts || result == -EINTR);
+    /* Under ptrace, even a signal that is ignored ends some calls with EINTR. */
+    bool restarts = (RESTART_FIRST <= result && result <= RESTART_LAST) || result == -EINTR;
+    bool has_expired = one->is_expiring && restarts;
     report_rest(one, has_expired);
     /* A handler ends every wait that has a timeout. Without one, the kernel must repeat the call through the filter. */
     call.rax = has_expired ? one->result : restarts && (one->length_ns != NEVER || result == RESTART_FIRST) ? RESTART_UNLESS_HANDLED : result;

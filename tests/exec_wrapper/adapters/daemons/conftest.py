@@ -131,9 +131,10 @@ class DaemonCell(Cell):
             self.wait(1)
         return done
 
-    def stop_daemons(self) -> None:
-        while self.decide(OperatorRequest(JOB, RESTART_JOB).encode())[1].startswith(b"HTTP/1.1 202"):
+    def stop_daemons(self) -> int:
+        while (status := int(self.decide(OperatorRequest(JOB, RESTART_JOB).encode())[1].split()[1])) == 202:
             self.wait(0.5)
+        return status
 
     def replace_replica(self, is_planned: bool) -> None:
         if is_planned:

@@ -45,6 +45,10 @@ STARTS: dict[str, tuple[str, Files]] = {
     "shell": (f"{RUN} &\nexec {SERVER}", {}),
     "detached": (f"{RUN} --detach\nexec {SERVER}", {}),
     "supervisord": ("exec supervisord -c /etc/all.conf", {"etc/all.conf": SUPERVISORD}),
+    "supervisord-with-port": (
+        "exec supervisord -c /etc/all.conf",
+        {"etc/all.conf": SUPERVISORD + "[inet_http_server]\nport=127.0.0.1:9001\n"},
+    ),
     "s6": (
         "exec s6-svscan /srv",
         {"srv/web/run": f"#!/bin/sh\ncd /app; exec {SERVER}", "srv/poller/run": f"#!/bin/sh\ncd /app; exec {RUN}"},
@@ -120,9 +124,13 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
         open("/data/ids", "a").write(f"{os.getpid()} ")
         note("start"), time.sleep(1e6)
     """
-    program = "[program:{0}]\ncommand={2}\nenvironment=QUEUE={0}\nstopsignal={1}\n"
+    program = "[program:{0}]\nstopasgroup=true\ncommand={2}\nenvironment=QUEUE={0}\nstopsignal={1}\n"
     command = "sh -c 'echo $$ >/tmp/$QUEUE.pid; exec python3 /app/work.py'"
-    settings = SUPERVISORD + program.format("mail", "INT", command) + program.format("billing", "TERM", command)
+    settings = (
+        SUPERVISORD
+        + program.format("mail", "INT", "sh -c 'python3 /app/work.py && true'")
+        + program.format("billing", "TERM", command)
+    )
     files = {"etc/all.conf": settings, "app/work.py": worker}
     cell = begin(STARTS["supervisord"][0], files, MANAGERS, settle_ms=5000)
     cell.ask("[Path('/data', one).unlink(missing_ok=True) for one in ('mail', 'billing', 'ids')]")
@@ -133,3 +141,19 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
     notes = cell.ask("[Path('/data', one).read_text() for one in ('mail', 'billing')]")
     assert notes == ["start 2 ", "start woken 15 "]
     assert cell.ask("len(set(Path('/data/ids').read_text().split()))") == 2
+
+
+@pytest.mark.long
+def test_a_pipeline_is_named_and_not_taken_apart(begin: Begin, caplog: pytest.LogCaptureFixture) -> None:
+    cell = begin(f"{RUN} | python3 -c 'input()' &\nexec {SERVER}", {}, PYTHON)
+    assert cell.active[0]._description.container.lasting == []
+    assert "cannot run poller in its pipeline" in caplog.text
+
+
+@pytest.mark.long
+def test_a_stop_by_the_container_is_reported(begin: Begin) -> None:
+    cell = begin(f"{RUN} &\necho $! >/tmp/pid\nexec {SERVER}", {}, PYTHON, settle_ms=5000)
+    cell.wait(2)
+    cell.ask("[__import__('os').kill(int(Path('/tmp/pid').read_text()), 15)]")
+    cell.wait(2)
+    assert "has stopped daemon poller" in cell.notices(BACKGROUND_SKIPPED)[0]

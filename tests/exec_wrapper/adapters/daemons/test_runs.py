@@ -208,11 +208,63 @@ def test_a_job_ends_within_the_grace_or_its_loss_is_reported(cell: DaemonCell, g
     assert ["within stop_grace_s" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True] * is_lost
 
 
-def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell) -> None:
-    cell.begin(command=["sh", "-c", '"$@"; sleep 1', "sh", *WORKER], count=1)
+@pytest.mark.parametrize("line", ['"$@" && true', 'for _ in 1; do "$@"; done'])
+def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell, line: str) -> None:
+    cell.begin(command=["sh", "-c", line, "sh", *WORKER], count=1)
     cell.wait(2)
-    cell.stop_daemons()
+    assert cell.stop_daemons() == 200
     assert (cell.rows("lives"), cell.notices(BACKGROUND_SKIPPED)) == (["start", "stop"], [])
+
+
+def test_a_crash_during_a_stop_is_reported_through_a_shell(cell: DaemonCell) -> None:
+    cell.begin(command=["sh", "-c", '"$@" && true', "sh", *WORKER], count=1)
+    cell.queue("time.sleep(8) or os._exit(3)")
+    cell.wait(2)
+    assert cell.stop_daemons() == 409
+    assert ["status 3" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
+
+
+@pytest.mark.parametrize("backend", ["sqlite", long("redis"), long("postgresql")])
+def test_the_clock_advances_from_job_to_job(cell: DaemonCell, backend: str) -> None:
+    cell.begin(backend)
+    cell.queue("[time.time() for _ in range(300_000)][-1]", "time.sleep(1) or time.time()", *["time.time()"] * 2)
+    first, second, *_ = map(float, cell.wait_for(4))
+    cell.wait(10)
+    cell.queue(*["time.time()"] * 20)
+    assert first <= second
+    assert len(set(cell.wait_for(24)[4:])) == 20
+    assert not cell.void_count
+
+
+def test_waits_in_transactions_do_not_add_up_to_a_lead(cell: DaemonCell) -> None:
+    cell.begin(TAKES_FIRST="1")
+    job = "[query('BEGIN IMMEDIATE'), time.sleep(0.5), query('COMMIT')] and time.time()"
+    cell.queue(f"[({job}, push('ticks', str(time.time()))) for _ in range(100)] and 'done'")
+    for _ in range(11):
+        cell.wait(5)
+        assert float(cell.rows("ticks")[-1]) < cell.now_us / 1e6 + 3
+    assert (cell.rows(), cell.notices(BACKGROUND_SKIPPED), cell.void_count) == (["done"], [], 0)
+
+
+def test_timers_are_punctual_while_clients_write(cell: DaemonCell) -> None:
+    cell.begin(TAKES_FIRST="1")
+    cell.queue("round(-time.time() + ([time.sleep(1) for _ in range(10)] and time.time()), 3)")
+    for _ in range(100):
+        cell.ask("push('ticks', 'client')")
+        cell.now_us += 100_000  # The gateway is late.
+        cell.wait(0.05)
+    assert cell.rows() == ["10.0"]
+
+
+@pytest.mark.needs("module:redis")
+def test_a_reader_gets_its_answer_before_its_timeout_after_a_pause(cell: DaemonCell) -> None:
+    cell.begin("redis", count=1, TAKES_FIRST="1")
+    reader = "__import__('redis').Redis(os.environ['REDIS_HOST'], socket_timeout=3, decode_responses=True)"
+    cell.queue(f"{reader}.blpop('news', 2)[1]")
+    until(lambda: cell.wait(0.2) or not cell.rows("jobs"), "the job has begun")
+    cell.ask("push('news', 'new')")
+    cell.now_us += 4_000_000
+    assert (cell.wait_for(1, 5), cell.rows("lives")) == (["new"], ["start"])
 
 
 @pytest.mark.parametrize(("status", "text"), [(1, "status 1"), (0, "foreground")])

@@ -25,7 +25,7 @@ def test_a_daemon_keeps_its_own_variables_user_directory_and_signal() -> None:
     shared = {"SAME": "1", "ROLE": "web", "API_TOKEN": "for-the-web", "ONLY_WEB": "1"}
     own = {"SAME": "1", "ROLE": "jobs", "API_TOKEN": PASSWORD}
     keys = {"user": "7:8", "working_dir": "/jobs/", "stop_signal": "SIGINT", "mem_limit": "100m", "restart": "always"}
-    keys["stop_grace_period"] = "1m30.2s"
+    keys["stop_grace_period"] = "0m30.2s"
     project = web(environment=shared, volumes=["a:/a:ro"]) | jobs(environment=own, volumes=["a:/a"], **keys)
     description, output = convert(project)
     (daemon,) = description["daemon"]
@@ -36,7 +36,7 @@ def test_a_daemon_keeps_its_own_variables_user_directory_and_signal() -> None:
         "user": "7:8",
         "directory": "/jobs",
         "stop_signal": "SIGINT",
-        "stop_grace_s": 91,
+        "stop_grace_s": 31,
         "environment": {"ROLE": "jobs"},
         "secret_environment": {"API_TOKEN": "api_token_2"},
     }
