@@ -269,7 +269,7 @@ class ByzantineCore:
             self._donor.on_heartbeat()
             self.scrub.on_heartbeat()
             self._recovery.on_heartbeat()
-            self._jobs.on_heartbeat(self._domains.serving)
+            self._jobs.on_heartbeat(self._domains.serving, wants_hold=self._recovery.wants_hold)
             self._maintain_log()
         if now_ms >= self._beacon_ms:
             self._beacon_ms = now_ms + BEACON_MS
@@ -361,8 +361,10 @@ class ByzantineCore:
         self._execution.advance(self._domains.serving)
 
     def _pump(self) -> None:
-        context, donor, serving = self.context, self._donor, self._domains.serving
-        self._recovery.pump(is_donating=donor.is_busy, are_all_upgraded=self._jobs.are_all_upgraded)
+        context, donor, jobs, serving = self.context, self._donor, self._jobs, self._domains.serving
+        self._recovery.pump(
+            is_donating=donor.is_busy, are_all_upgraded=jobs.are_all_upgraded, may_daemons_run=jobs.may_daemons_run
+        )
         feed = self._domains.serving
         if feed is not serving:
             self._execution.advance(feed)

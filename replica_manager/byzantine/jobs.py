@@ -10,13 +10,16 @@ The schedule comes from the service, as the reply to a request that is signed in
 So is the report that ends the clients' writes after a loss. A server signs it if its own domain has reported one, so
 its `f + 1` signatures stand for `f + 1` domains.
 
-So is the graceful restart of the daemons, for a server whose domain has not kept them (Z8).
+So is the graceful restart of the daemons, for a server whose domain has not kept them (Z8). A server that replaces
+its domain has that job repeated each second, which *holds* the daemons: they stop, and do not start again (X6).
 """
 
 import contextlib
 import re
 from collections import deque
 from collections.abc import Callable
+from hashlib import sha256
+from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
@@ -26,6 +29,7 @@ from agreement.pbft.membership import OPERATOR
 from agreement.pbft.messages import JOINT_KIND, JOINT_SESSIONS, OPERATIONS_MAX, Request, Summary
 from agreement.pbft.state import Delivery
 from agreement.storage import Put
+from exec_wrapper.protocol.http_messages import HttpReply, canonical_reply
 from exec_wrapper.protocol.operator_requests import (
     EXIT_STATUS_HEADER,
     JOB,
@@ -36,12 +40,14 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
+from exec_wrapper.protocol.wire import CONTINUATION_PREFIX
 from replica_manager.byzantine.client_messages import Result
 from replica_manager.byzantine.context import Context, Scan
 from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import Beacon, Cosigned
 from replica_manager.byzantine.replies import Replies
 from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.restart_job import restart_status
 
 KEY = b"core/j"
 """The record that every member has been seen to read jointly signed requests, which release 0.2.0 does not."""
@@ -54,7 +60,13 @@ STOP_US = 15_000_000
 """For this long after a planned restart, a daemon may still be stopping."""
 RESTARTS_SUSPICIOUS = 3
 """A domain that has needed this many restarts counts as outvoted."""
+HELD_INTERVALS_MAX = 30
+"""Peers may have the daemons held in this many of twice as many intervals of `ASK_INTERVAL_US`."""
+STOPPED_MS = 2000
+"""For this long after a reply has said that no daemon runs, none starts."""
 _SECOND_US = 1_000_000
+_HOLD = 3
+"""The number of a request that holds the daemons is this far after a full second."""
 _ASK = (OperatorRequest(SCHEDULE).encode(),)
 _REPORT = (OperatorRequest(LOSSES, REPORT, ["1", "servers"]).encode(),)
 _RESTART = (OperatorRequest(JOB, RESTART_JOB).encode(),)
@@ -78,9 +90,14 @@ class Jobs:
         """No job is due up to this time. It stands in for the session's number while the session is empty."""
         self._restarts_us: list[int] = []
         """The times of the last planned restarts of the daemons."""
+        self._has_daemons = False
+        """Whether this process has seen a run of a daemon in the log."""
+        self._held_us: deque[int] = deque([0], HELD_INTERVALS_MAX)
+        """The last request that has held the daemons, in each of the last intervals that have one."""
+        self._stopped_until_ms = 0
         self._signatures: dict[int, deque[Cosigned]] = {}
-        self._running: dict[int, tuple[Summary, tuple[bytes, ...]]] = {}
-        """By session, the delivered request whose last result is still due, and its operations if they are known."""
+        self._running: dict[int, tuple[Summary, tuple[bytes, ...], int]] = {}
+        """By session, the delivered request whose last result is still due, its operations if known, and its time."""
         self._beacons: dict[int, bool] = {}
         self.are_all_upgraded = any(True for _ in scan(KEY, KEY + b"\0"))
         if context.settings.is_founder:
@@ -118,14 +135,17 @@ class Jobs:
         if message not in kept:
             kept.append(message)
 
-    def on_heartbeat(self, serving: Feed) -> None:
-        """Look at the results of what was delivered, and sign what is due."""
+    def on_heartbeat(self, serving: Feed, *, wants_hold: bool = False) -> None:
+        """Look at the results of what was delivered, and sign what is due. `wants_hold` is this server's wish."""
         agreement = self._context.agreement
         if serving.hello is not None and serving.hello.image != self._image:
             self._image, self._schedule = serving.hello.image, None
-        for session, (summary, operations) in list(self._running.items()):
+        for session, (summary, operations, time_us) in list(self._running.items()):
             if (results := self._replies.results_of(summary)) is not None:
                 del self._running[session]
+                if session == SCHEDULE_SESSION and summary.number % _SECOND_US == _HOLD:
+                    self._on_held(summary.number, results, time_us)
+                    continue
                 if operations == _RESTART:
                     self._on_restarted(serving)
                     continue
@@ -135,7 +155,7 @@ class Jobs:
         may_sign = agreement.membership.is_serving and key is not None and agreement.signatures.signer.can_sign(key)
         if self._is_wrapped and serving.has_state and may_sign and (self.are_all_upgraded or not agreement.peers):
             shared = (self._schedule_request(), self._loss_request(), self._restart_request(serving))
-            for request in filter(None, (*shared, self._job_request())):
+            for request in filter(None, (*shared, self._hold_request(is_wanted=wants_hold), self._job_request())):
                 self._sign(request)
 
     def _last_us(self, session: int) -> int:
@@ -168,13 +188,37 @@ class Jobs:
         return request if self._wants_restart(serving) or (is_allowed and self._signers(request)) else None
 
     def _wants_restart(self, serving: Feed) -> bool:
-        return serving.daemon_lost_us > max(self._restarts_us, default=0) + STOP_US
+        return serving.daemon_lost_us > max([self._held_us[-1], *self._restarts_us]) + STOP_US
 
     def _on_restarted(self, serving: Feed) -> None:
         agreement = self._context.agreement
         serving.forced_restart_count += self._wants_restart(serving)
         serving.is_outvoted |= serving.forced_restart_count >= RESTARTS_SUSPICIOUS
         self._restarts_us = [*self._restarts_us[-len(agreement.membership.servers) :], agreement.wall_us()]
+
+    @property
+    def may_daemons_run(self) -> bool:
+        """Whether a snapshot or a new domain could cost a daemon its memory."""
+        context = self._context
+        return (
+            self._has_daemons and context.agreement.membership.is_serving and context.now_ms >= self._stopped_until_ms
+        )
+
+    def _hold_request(self, *, is_wanted: bool) -> Request | None:
+        """A peer's wish may be a lie, so those of all peers hold the daemons for at most half of the time."""
+        number = self._context.agreement.wall_us() // _SECOND_US * _SECOND_US + _HOLD
+        if not self._has_daemons or number <= self._last_us(SCHEDULE_SESSION) or SCHEDULE_SESSION in self._running:
+            return None
+        request = Request(OPERATOR, SCHEDULE_SESSION, number, 0, _RESTART)
+        is_allowed = self._held_us[0] < number - 2 * HELD_INTERVALS_MAX * ASK_INTERVAL_US
+        return request if is_wanted or (is_allowed and self._signers(request)) else None
+
+    def _on_held(self, number: int, results: list[Result], time_us: int) -> None:
+        if number // ASK_INTERVAL_US == self._held_us[-1] // ASK_INTERVAL_US:
+            self._held_us.pop()
+        self._held_us.append(number)
+        is_stopped = any(_is_ok(result, time_us + self._context.clock_offset_us) for result in results)
+        self._stopped_until_ms = self._context.now_ms + STOPPED_MS * is_stopped
 
     def _job_request(self) -> Request | None:
         """Return the earliest of the jobs' latest runs. Runs that were missed merge, and none displaces a rarer job."""
@@ -213,10 +257,14 @@ class Jobs:
 
     def on_delivered(self, delivery: Delivery) -> None:
         """Wait for the results of a slot's jobs. Until then no further job is signed, so slow ones do not pile up."""
-        for summary, request, *_ in delivery.accepted if self._is_wrapped else ():
+        for summary, request, _, time_us, _ in delivery.accepted if self._is_wrapped else ():
+            if request is not None and not self._has_daemons:
+                self._has_daemons = CONTINUATION_PREFIX in (
+                    one[: len(CONTINUATION_PREFIX)] for one in request.operations
+                )
             is_joint = summary.client == OPERATOR and summary.session in JOINT_SESSIONS and summary.command is None
             if is_joint and summary.operation_count:
-                self._running[summary.session] = (summary, () if request is None else request.operations)
+                self._running[summary.session] = (summary, () if request is None else request.operations, time_us)
 
     def _on_result(self, operation: bytes, result: Result) -> None:
         head, _, body = bytes(result.reply or b"").partition(b"\r\n\r\n")
@@ -229,6 +277,13 @@ class Jobs:
             and (reason := _failure(result.outcome, head))
         ):
             self._context.report("periodic_job_failed", job=request.name, reason=reason)
+
+
+def _is_ok(result: Result, time_us: int) -> bool:
+    """Return whether a job's status is 200. A passive server has only the digest, and knows that of an empty reply."""
+    if result.reply is not None:
+        return restart_status(result.outcome, bytes(result.reply)) == HTTPStatus.OK
+    return result.digest == sha256(canonical_reply(HttpReply(200, b"OK", [], []), b"", time_us, 2**31)).digest()
 
 
 def _failure(outcome: Outcome, head: bytes) -> str:

@@ -5,6 +5,7 @@
     state         left when                                                 by
     idle          there is a reason to replace the domain                   `Recovery.begin`
     booting       the fresh domain has connected                            `Recovery.pump`
+    stopping      no daemon runs, or time is up                             `Recovery.pump`
     asking        `f + 1` servers offer the same snapshot                   `Transfer.on_offer`
     fetching      the domain has loaded all parts of that snapshot          `Transfer.on_frame`
     catching up   it has synced, and has reached the old one or time is up  `Recovery._catch_up`
@@ -67,6 +68,8 @@ ATTEMPTS_MAX = 3
 RETRY_DOUBLINGS_MAX = 5
 OFFER_TIMEOUT_FACTOR = 8
 """Such a replacement waits this multiple of `state_ms` for equal offers."""
+HOLD_MS = 60_000
+"""For this long after the fresh domain has connected, an attempt has the daemons stopped (X6)."""
 BOOT_FAILURES_MAX = 2
 BACKLOG_MAX = 4
 BACKLOG_SLOTS_MIN = 20_000
@@ -304,6 +307,8 @@ class _Replacement:
     attempts: int = 0
     attempt_ms: int = 0
     """When the present attempt began, or when the next one begins."""
+    linked_ms: int | None = None
+    """When the fresh domain of the present attempt has connected."""
 
 
 class Recovery:
@@ -330,6 +335,12 @@ class Recovery:
         progress = self.transfer.filling.progress if self.transfer and self.transfer.filling else (0, 0)
         reason = self._replacement.reason if self._replacement else ""
         return RecoveryStatus(reason, *progress, self._completed, self._abandoned, self._last_failure)
+
+    @property
+    def wants_hold(self) -> bool:
+        """Whether the daemons should be stopped. A server that cannot execute does not wait for them."""
+        linked_ms = self._replacement.linked_ms if self._replacement else None
+        return linked_ms is not None and self._context.now_ms - linked_ms < HOLD_MS and not self._why_needed()
 
     @property
     def needed_slot(self) -> int | None:
@@ -468,10 +479,11 @@ class Recovery:
 
     # -- the fresh domain ------------------------------------------------------------------------------------------
 
-    def pump(self, *, is_donating: bool, are_all_upgraded: bool = False) -> None:
+    def pump(self, *, is_donating: bool, are_all_upgraded: bool = False, may_daemons_run: bool = False) -> None:
         """Fill and feed the fresh domain, and let it serve once it has caught up.
 
-        `are_all_upgraded` says whether all servers read the commands of version 2.
+        `are_all_upgraded` says whether all servers read the commands of version 2. While `may_daemons_run`, no snapshot
+        is requested: its donors would undo their tentative runs, and so lose the daemons.
         """
         replacement, old, fresh = self._replacement, self._domains.serving, self._domains.fresh
         if replacement is None or fresh is None or fresh.power is Power.STARTING:
@@ -479,7 +491,11 @@ class Recovery:
         if fresh.hello is None or fresh.power is Power.GONE:
             self._fail("the fresh domain has stopped")
             return
+        if replacement.linked_ms is None:
+            replacement.linked_ms = self._context.now_ms
         if self.transfer is None:
+            if may_daemons_run and self.wants_hold:
+                return
             state_format = min(fresh.hello.state_format, (old.hello or fresh.hello).state_format)
             # In a split, the old domain's vote would bring back the state that the operator has decided against.
             trusts_self = not old.suspicion and not self.is_schedule_held
@@ -522,7 +538,7 @@ class Recovery:
         assert replacement is not None
         self._end_attempt()
         pause_ms = context.election_ms << min(replacement.attempts, RETRY_DOUBLINGS_MAX)
-        replacement.attempt_ms = context.now_ms + pause_ms
+        replacement.attempt_ms, replacement.linked_ms = context.now_ms + pause_ms, None
         replacement.attempts, self._last_failure = replacement.attempts + 1, reason
         if replacement.attempts < ATTEMPTS_MAX or self._why_needed():
             context.report("replacement_retried", reason=reason, attempt=replacement.attempts)
