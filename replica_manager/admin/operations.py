@@ -20,6 +20,7 @@ from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.protocol.control_errors import ControlError, RequestRefused
 from replica_manager.protocol.health import SERVES, Kind
 from replica_manager.protocol.image_sets import image_set
+from replica_manager.protocol.restart_job import STOPPED
 from replica_manager.records.processes import Reporter
 
 Result = Mapping[str, Any]
@@ -151,7 +152,7 @@ def prepare_stop(config: Config, report: Reporter, *, is_paused: bool = False) -
         while True:
             limit_s = max(began_s + STOP_LIMIT_S - time.monotonic(), ASK_TIMEOUT_S)
             status = operations_of(config).order_restart(config, limit_s)
-            if status in (HTTPStatus.OK, HTTPStatus.CONFLICT) or time.monotonic() >= began_s + patience_s:
+            if status in STOPPED or time.monotonic() >= began_s + patience_s:
                 break
             time.sleep(STOP_POLL_S)
         view = look_at_servers(config)

@@ -19,7 +19,6 @@ import re
 from collections import deque
 from collections.abc import Callable
 from hashlib import sha256
-from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
@@ -47,7 +46,7 @@ from replica_manager.byzantine.feed import Feed
 from replica_manager.byzantine.messages import Beacon, Cosigned
 from replica_manager.byzantine.replies import Replies
 from replica_manager.protocol.requests import Outcome
-from replica_manager.protocol.restart_job import restart_status
+from replica_manager.protocol.restart_job import STOPPED, restart_status
 
 KEY = b"core/j"
 """The record that every member has been seen to read jointly signed requests, which release 0.2.0 does not."""
@@ -217,7 +216,7 @@ class Jobs:
         if number // ASK_INTERVAL_US == self._held_us[-1] // ASK_INTERVAL_US:
             self._held_us.pop()
         self._held_us.append(number)
-        is_stopped = any(_is_ok(result, time_us + self._context.clock_offset_us) for result in results)
+        is_stopped = any(_says_stopped(result, time_us + self._context.clock_offset_us) for result in results)
         self._stopped_until_ms = self._context.now_ms + STOPPED_MS * is_stopped
 
     def _job_request(self) -> Request | None:
@@ -279,11 +278,12 @@ class Jobs:
             self._context.report("periodic_job_failed", job=request.name, reason=reason)
 
 
-def _is_ok(result: Result, time_us: int) -> bool:
-    """Return whether a job's status is 200. A passive server has only the digest, and knows that of an empty reply."""
+def _says_stopped(result: Result, time_us: int) -> bool:
+    """Return whether the reply to `RESTART_JOB` says that no daemon runs. A passive server has only its digest."""
     if result.reply is not None:
-        return restart_status(result.outcome, bytes(result.reply)) == HTTPStatus.OK
-    return result.digest == sha256(canonical_reply(HttpReply(200, b"OK", [], []), b"", time_us, 2**31)).digest()
+        return restart_status(result.outcome, bytes(result.reply)) in STOPPED
+    replies = (canonical_reply(HttpReply(one, one.phrase.encode(), [], []), b"", time_us, 2**31) for one in STOPPED)
+    return any(result.digest == sha256(one).digest() for one in replies)
 
 
 def _failure(outcome: Outcome, head: bytes) -> str:

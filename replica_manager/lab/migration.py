@@ -12,6 +12,7 @@ from replica_manager.config.schema import Config
 from replica_manager.hypervisor.boot_image import image_name
 from replica_manager.lab.import_state import read_import
 from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.restart_job import STOPPED
 from replica_manager.records.processes import Reporter
 from replica_manager.services.cell_gateway import configured_gateway, confirmed_images
 from replica_manager.state.export import export_state
@@ -57,7 +58,7 @@ class Migration:
 
     def stop_daemons(self) -> None:
         """Call this right before the pause."""
-        self._has_stopped_daemons = prepare_stop(self._config, self._report) in (HTTPStatus.OK, HTTPStatus.CONFLICT)
+        self._has_stopped_daemons = prepare_stop(self._config, self._report) in STOPPED
 
     def run(self) -> str:
         """Write both state files, and return the digest of the new one. The cell must be paused.

@@ -1,11 +1,14 @@
 """The job that prepares a service for a planned stop (docs/internals/rules/daemons.md, Z5)."""
 
 import re
+from http import HTTPStatus
 from typing import Final
 
 from exec_wrapper.protocol.operator_requests import JOB, RESTART_JOB, OperatorRequest
 from replica_manager.protocol.requests import Outcome
 
+STOPPED = (HTTPStatus.OK, HTTPStatus.CONFLICT)
+"""The statuses which say that no daemon runs. The second follows a crash."""
 RESTART_PAYLOAD: Final = OperatorRequest(JOB, RESTART_JOB).encode()
 
 
