@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Callable, Iterator, List, NamedTuple, Optional, Set
 
-from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, ancestors, is_cron, is_waiting_shell
+from exec_wrapper.adapters.daemons.parking import IDLE_PROGRAMS, is_cron
 from exec_wrapper.adapters.errors import JobFailed
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.upkeep import Upkeep
@@ -131,7 +131,7 @@ class KeptDaemon:
         while self.signals:
             process_table.send_signal([self._child.pid] * (self._child.returncode is None), self.signals.pop())
         while True:
-            if not stops and supervisor.now_ns > end_ns + _AHEAD_NS:
+            if self.signal_us is None and supervisor.now_ns > end_ns + _AHEAD_NS:
                 limit = last_limit = self._point_count - 1
             self._shim.name_daemon(self._number, holds_pops=is_cut or (stops and self.signal_us is None))
             report = self._await_idle(limit, on_wait, await_server)
@@ -230,14 +230,13 @@ class KeptDaemon:
             exits.answer(call, exits.refuse_call(call.call, cause))
 
     def _signal(self) -> bool:
-        """Send the stop signal to each process that no other one looks after, and return whether one was new.
+        """Send the stop signal to each process that has no parent in the daemon, and return whether one was new.
 
-        A shell does not pass the signal on. One that only waits stays, to report the status. cron's jobs get none.
+        A shell does not pass the signal on. The jobs of cron get none, and neither does a program such as tee.
         """
         found = {one: info for one in process_table.tagged(self._tag) if (info := process_table.inspect(one))}
-        parents = {one: info.parent for one, info in found.items()}
-        managers = {one for one in found if not (one in parents.values() and is_waiting_shell(one))}
-        tops = sorted(one for one in managers - self._signalled if not managers & ancestors({one}, parents))
+        working = {one for one in found if one == self._child.pid or found[one].name not in IDLE_PROGRAMS}
+        tops = sorted(one for one in working - self._signalled if found[one].parent not in found)
         for one in tops:
             runs_crontabs = is_cron([found[one].name])
             self._signalled.update([one], process_table.descendants(one) if runs_crontabs else ())
@@ -253,6 +252,7 @@ class KeptDaemon:
             return "it has not exited within stop_grace_s, %d s, after its stop signal" % self._grace_s
         if is_working and (status is None or is_stopping or (self._detaches and not status)):
             return None
+        status = report.failed_status if is_stopping and report.failed_status else status
         signals = (self._stop_signal, signal.SIGTERM) if is_stopping else ()
         if status not in (0, *(-one for one in signals), *(128 + one for one in signals)):
             return "it has exited with status %s" % status

@@ -177,7 +177,8 @@ def _is_piped(one: int, parents: Dict[int, int], launches: Dict[int, Launch]) ->
 
     siblings = [other for other in launches if other != one and parents.get(other) == parents[one]]
     working = [other for other in siblings if os.path.basename(launches[other].command[0]) not in IDLE_PROGRAMS]
-    ends = [(stream(a, 1), stream(b, 0)) for other in working for a, b in ((one, other), (other, one))]
+    ends = [(stream(one, 1), stream(other, 0)) for other in working]
+    ends += [(stream(other, 1), stream(one, 0)) for other in siblings]
     return any(output == source and output.startswith("pipe:") for output, source in ends)
 
 
@@ -191,7 +192,7 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     servers = {one for owners in listeners(parents).values() for one in owners}
     managers = {one for one in parents if sockets.intersection(paths[one].values())} - servers
     origins = {launches[one].process_id for one in servers | managers if one in launches}
-    servers |= {one for one in parents if one in launches and launches[one].process_id in origins} - ancestors(
+    servers |= {one for one in parents if one in launches and launches[one].process_id in origins} - _above(
         servers, parents
     )
     # supervisord may listen too, and gives each of its programs a pipe as its input.
@@ -205,11 +206,10 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     }
     helpers |= {one for one in parents if parents[one] in servers and _is_paired(paths[one])}
     needed = servers | managers | helpers
-    return needed | ancestors(needed, parents)
+    return needed | _above(needed, parents)
 
 
-def ancestors(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
-    """Return those among the keys of `parents` that are above one of the processes."""
+def _above(process_ids: Set[int], parents: Dict[int, int]) -> Set[int]:
     found: Set[int] = set()
     while process_ids := {parents[one] for one in process_ids if parents[one] in parents} - found:
         found |= process_ids
@@ -239,13 +239,6 @@ def _is_shell(command: List[str]) -> bool:
 
 def _is_one_line(command: List[str]) -> bool:
     return _is_shell(command) and command[1:2] == ["-c"] and not _LOOP.search(" ".join(command))
-
-
-def is_waiting_shell(process_id: int) -> bool:
-    """Return whether a process runs a line of commands, and then exits with their status."""
-    with suppress(OSError):
-        return _is_one_line(Path("/proc/%d/cmdline" % process_id).read_text(errors="replace").split("\0"))
-    return False
 
 
 def _only_waits(launch: Launch) -> bool:

@@ -17,8 +17,8 @@ FAILURES_ALARMING = 3
 PLANNED_PAUSE_US = 3 * SECOND_US
 """After a planned stop, the cell has this long to replace a domain."""
 WALK_US_MAX = 10 * SECOND_US
-LEAD_US = SECOND_US // 2
-"""A run ends this far ahead of the agreed time, so a leap passes no deadline unless the next run is later (Z3)."""
+LAG_US = SECOND_US // 2
+"""A leap ends this far before the agreed time, so it passes no deadline unless its run is later than that (Z3)."""
 CATCH_UP_US_MAX = 120 * SECOND_US
 """How far back the clock of a new cron begins, at most."""
 WAIT_MS_MIN, WAIT_MS_MAX = 250, 1000
@@ -119,7 +119,7 @@ def ended(life: Life, now_us: int, failure: str, own_us: int = 0) -> Life:
         life, pause_us = life._replace(failures=life.failures + 1, failure=failure), max(pause_us, delay_us)
     healthy_us = min(2 * (now_us - life.started_us), HEALTHY_US_MAX) if failure and life.history else 0
     life = life._replace(number=life.number + 1, history="", is_stopping=False, healthy_us=healthy_us)
-    return life._replace(paused_us=now_us, not_before_us=max(now_us + pause_us, own_us or now_us + LEAD_US))
+    return life._replace(paused_us=now_us, not_before_us=max(now_us + pause_us, own_us))
 
 
 def before_restart(life: Life, now_us: int) -> Life:
@@ -143,9 +143,8 @@ def first_time_us(life: Life, now_us: int, is_cron: bool) -> int:
 
 def last_time_us(life: Life, now_us: int) -> int:
     """Return the time that a run must reach. cron stops only after it has begun the jobs of its minute (Z9)."""
-    last_us = now_us + LEAD_US
-    begun_us = last_us - last_us % (60 * SECOND_US) + _CRON_DELAY_US
-    return max(last_us, begun_us) if life.is_cron and life.is_stopping else last_us
+    begun_us = now_us - now_us % (60 * SECOND_US) + _CRON_DELAY_US
+    return max(now_us, begun_us) if life.is_cron and life.is_stopping else now_us
 
 
 def may_walk(own_us: int, now_us: int, has_state_changed: bool) -> bool:

@@ -243,7 +243,8 @@ class Daemons:
         daemon.budget = rules.next_budget(daemon.budget, daemon.cut_us, context.timestamp_us)
         answer = execution.take_answer() or m.NO_ANSWER  # Without one, the call has expired or was abandoned.
         walks = not daemon.calls and rules.may_walk(daemon.time_us, context.timestamp_us, has_changed)
-        leap_us = daemon.time_us if walks or not daemon.history else context.timestamp_us  # A new cron catches up (Z9).
+        leap_us = context.timestamp_us - (0 if daemon.calls else rules.LAG_US)
+        leap_us = daemon.time_us if walks or not daemon.history else leap_us  # A new cron catches up (Z9).
         last_us = rules.last_time_us(life, context.timestamp_us)
         page = self._service.shim.request(daemon.time_us, context.seed)
         with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:

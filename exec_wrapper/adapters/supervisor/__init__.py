@@ -26,7 +26,7 @@ IDLE, BEFORE_POINT, BEFORE_POLL, ENDED = range(4)
 """The states of a `Report`; see parts/turns.c for points and polls."""
 
 _ATTACH, _WATCH, _PACE, _RUN, _HALT = range(5)
-_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("5q")
+_COMMAND, _REPLY = struct.Struct("4q"), struct.Struct("6q")
 _RULE_BYTES, _FILTER_BYTES_MAX = 8, 4096
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER, _SECCOMP_MODE_FILTER = 22, 38, 0x59616D61, 2
 _CLONE_NEWPID = 0x20000000
@@ -44,6 +44,8 @@ class Report(NamedTuple):
     due_ns: int
     """When the next wait expires; `NEVER` if none will."""
     point_count: int
+    failed_status: int
+    """That of a process which has failed after a signal from the adapter, or else 0."""
 
 
 def compile_command(output: str, source: str = str(SOURCE)) -> List[str]:

@@ -13,7 +13,7 @@ static int control;
 static int64_t busy_since_ns;
 
 static void reply(enum state state, pid_t process) {
-    int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count};
+    int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count, failed_status};
     if (send(control, words, sizeof words, MSG_NOSIGNAL) < 0) exit(0);
     command.operation = HALT;
 }

@@ -6,6 +6,21 @@
 
 static pid_t starting; /* It has attached itself, and needs no turn until it executes its program. */
 
+static int64_t failed_status; /* that of a process which has failed after a signal from the adapter */
+
+/* A sender outside the daemon's namespace has no id. */
+static void note_sender(struct thread *one) {
+    siginfo_t info;
+    struct thread *first = takes_turns ? find_thread(one->process) : NULL;
+    if (first && !ptrace(PTRACE_GETSIGINFO, one->id, 0, &info) && info.si_code == SI_USER && !info.si_pid)
+        first->given_signal = info.si_signo;
+}
+
+static void note_exit(const struct thread *one, int status) {
+    int code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
+    if (one->given_signal && code && code != 128 + one->given_signal) failed_status = code;
+}
+
 /* Returns whether the thread must be held, although it may have the turn. */
 static bool on_call(struct thread *one) {
     struct user_regs_struct call;
@@ -59,7 +74,7 @@ static void on_stop(struct thread *one, int event, int signal) {
         return;
     case 0:
         if (signal == END_OF_CALL) is_held = on_end_of_call(one);
-        else one->signal = signal, note_signal(one, signal);
+        else one->signal = signal, note_signal(one, signal), note_sender(one);
     }
     if (takes_turns && one->id != starting && (is_held || one->id != turn)) one->is_held = true;
     else resume(one);
@@ -76,7 +91,7 @@ static bool handle_events(void) {
             on_stop(one, status >> 16, WSTOPSIG(status));
             continue;
         }
-        if (one) forget_thread(one);
+        if (one) note_exit(one, status), forget_thread(one);
         delete_timers(id, ~0, -1);
     }
     if (count) active_ns = real_ns();

@@ -21,6 +21,7 @@ struct thread {
     bool has_slept;
     uint64_t poll_mark;
     int call_file;
+    int given_signal;     /* the last that the adapter has sent to its process */
     struct thread *next;
 };
 

@@ -8,7 +8,6 @@
  */
 
 #define MARK_BYTES_MAX 256
-#define POINT_NS 250000 /* Otherwise all the jobs of a run would have the same time. */
 
 static pid_t turn, last_turn;
 static bool has_sent;
@@ -81,7 +80,6 @@ static uint64_t mark_of(struct thread *one) {
 static bool stops_at_point(struct thread *one) {
     uint64_t mark = mark_of(one);
     if (!mark) return false;
-    move_clocks(now_ns + POINT_NS);
     if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
     if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
     return one->is_cut = stopped_at;

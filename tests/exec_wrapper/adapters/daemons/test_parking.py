@@ -144,8 +144,9 @@ def test_programs_with_one_command_line_are_told_apart_and_get_their_signals(beg
 
 
 @pytest.mark.long
-def test_a_pipeline_is_named_and_not_taken_apart(begin: Begin, caplog: pytest.LogCaptureFixture) -> None:
-    cell = begin(f"{RUN} | python3 -c 'input()' &\nexec {SERVER}", {}, PYTHON)
+@pytest.mark.parametrize("line", [f"{RUN} | python3 -c 'input()'", f"tail -f /dev/null | {RUN}"])
+def test_a_pipeline_is_named_and_not_taken_apart(begin: Begin, caplog: pytest.LogCaptureFixture, line: str) -> None:
+    cell = begin(f"{line} &\nexec {SERVER}", {}, PYTHON)
     assert cell.active[0]._description.container.lasting == []
     assert "cannot run poller in its pipeline" in caplog.text
 

@@ -64,7 +64,7 @@ def test_the_pause_doubles_with_each_end_but_only_failures_raise_the_alarm(failu
         life = rules.ended(rules.begun(life, NOW_US)._replace(history="history"), NOW_US, failure)
         pauses_s.append((life.not_before_us - NOW_US) / SECOND_US)
         alarms.append(rules.alarm_of("worker", life))
-    assert pauses_s == [0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert pauses_s == [0, 1, 2, 4, 8, 16, 32, 60, 60]
     assert alarms == ["", "", *[failure and "daemon worker: status 3"] * 7]
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from exec_wrapper.adapters.daemons.rules import LAG_US
 from exec_wrapper.protocol import outside_messages as m
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, CONTINUATION_PREFIX, DAEMON_FAILING
 from replica_manager.protocol.health import Kind
@@ -79,7 +80,7 @@ def test_an_idle_daemon_changes_nothing_and_starts_a_job_within_two_seconds(cell
     assert cell.run_count - runs <= 21
     queued_s = cell.now_us / 1e6
     cell.queue("time.time()")
-    assert 0 < float(cell.wait_for(1)[0]) - queued_s < 2
+    assert -LAG_US / 1e6 <= float(cell.wait_for(1)[0]) - queued_s < 2
     assert not cell.void_count
 
 
@@ -208,32 +209,37 @@ def test_a_job_ends_within_the_grace_or_its_loss_is_reported(cell: DaemonCell, g
     assert ["within stop_grace_s" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True] * is_lost
 
 
-@pytest.mark.parametrize("line", ['"$@" && true', 'for _ in 1; do "$@"; done'])
+@pytest.mark.parametrize("line", ['"$@" && true', '"$@" | tee', '"$@" & trap "kill $!; wait" TERM; wait'])
 def test_a_worker_behind_a_shell_gets_the_stop_signal(cell: DaemonCell, line: str) -> None:
     cell.begin(command=["sh", "-c", line, "sh", *WORKER], count=1)
+    cell.queue("time.sleep(8) or print('a line', flush=True)")
     cell.wait(2)
-    assert cell.stop_daemons() == 200
+    assert (cell.stop_daemons(), cell.rows()) == (200, ["None"])
     assert (cell.rows("lives"), cell.notices(BACKGROUND_SKIPPED)) == (["start", "stop"], [])
 
 
 def test_a_crash_during_a_stop_is_reported_through_a_shell(cell: DaemonCell) -> None:
-    cell.begin(command=["sh", "-c", '"$@" && true', "sh", *WORKER], count=1)
+    cell.begin(command=["sh", "-c", 'sleep 1 && "$@" && true', "sh", *WORKER], count=1)
     cell.queue("time.sleep(8) or os._exit(3)")
     cell.wait(2)
     assert cell.stop_daemons() == 409
     assert ["status 3" in text for text in cell.notices(BACKGROUND_SKIPPED)] == [True]
 
 
-@pytest.mark.parametrize("backend", ["sqlite", long("redis"), long("postgresql")])
-def test_the_clock_advances_from_job_to_job(cell: DaemonCell, backend: str) -> None:
-    cell.begin(backend)
-    cell.queue("[time.time() for _ in range(300_000)][-1]", "time.sleep(1) or time.time()", *["time.time()"] * 2)
-    first, second, *_ = map(float, cell.wait_for(4))
-    cell.wait(10)
-    cell.queue(*["time.time()"] * 20)
+def test_the_clock_does_not_go_back_after_a_busy_job(cell: DaemonCell) -> None:
+    cell.begin(count=1)
+    cell.queue("[time.time() for _ in range(300_000)][-1]", "time.sleep(1) or time.time()")
+    first, second = map(float, cell.wait_for(2))
     assert first <= second
-    assert len(set(cell.wait_for(24)[4:])) == 20
-    assert not cell.void_count
+
+
+def test_a_row_is_never_older_than_a_time_that_the_daemon_has_seen(cell: DaemonCell) -> None:
+    cell.begin(count=1)
+    cell.queue("[(time.sleep(0.1), push('ticks', repr(time.time()))) for _ in range(40)] and 0")
+    for _ in range(20):
+        cell.wait(0.2)
+        assert cell.ask("[max(map(float, rows('ticks')), default=0) <= time.time(), push('lives', 'client')][0]")
+    assert len(cell.rows("ticks")) > 20
 
 
 def test_waits_in_transactions_do_not_add_up_to_a_lead(cell: DaemonCell) -> None:
@@ -244,6 +250,10 @@ def test_waits_in_transactions_do_not_add_up_to_a_lead(cell: DaemonCell) -> None
         cell.wait(5)
         assert float(cell.rows("ticks")[-1]) < cell.now_us / 1e6 + 3
     assert (cell.rows(), cell.notices(BACKGROUND_SKIPPED), cell.void_count) == (["done"], [], 0)
+    for _ in range(5):
+        cell.queue(*[job] * 20)
+    cell.wait(2)
+    assert (cell.stop_daemons(), cell.rows("lives")) == (200, ["start", "stop"])
 
 
 def test_timers_are_punctual_while_clients_write(cell: DaemonCell) -> None:
