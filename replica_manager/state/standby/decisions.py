@@ -189,6 +189,14 @@ def _activate(sites: NewSites, pair: Pair, primary: SeenPrimary) -> None:
 # -- follow ----------------------------------------------------------------------------------------------------
 
 
+def is_followed_to_the_end(pair: Pair) -> bool:
+    """Return whether a promotion has stopped the primary and copied all its writes.
+
+    A follower that went on would take any new cell in the primary's place for the primary, and later stop it.
+    """
+    return pair.is_promoted and pair.has_stopped and not pair.primary_id
+
+
 def may_fence(pair: Pair) -> bool:
     """Return whether a follower that finds a serving cell in the standby's place must stop the primary.
 

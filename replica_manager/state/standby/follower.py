@@ -26,7 +26,7 @@ from replica_manager.records.archive.chain import Link
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import Pair, StandbyError, as_standby
 from replica_manager.state.backups.collecting import voters_of
-from replica_manager.state.standby.decisions import may_fence
+from replica_manager.state.standby.decisions import is_followed_to_the_end, may_fence
 from replica_manager.state.standby.images import Running, running_on
 from replica_manager.state.standby.judgement import Judgement, assurance_for, judge, rival_of
 from replica_manager.state.standby.primary import Connections, Updates, Voters
@@ -59,8 +59,12 @@ class Follower:
         """The position that the servers have been told, by this follower or another one."""
         self.obstacle = Judgement()
 
-    def run(self) -> None:
-        """Follow until `stop` is set, or the standby is detached. Raises `Promoted`."""
+    def run(self, *, is_lasting: bool = False) -> None:
+        """Follow until `stop` is set, or the standby is detached. `is_lasting` if no command has begun this copying.
+
+        Raises:
+            Promoted: the standby is promoted. If `is_lasting`, its promotion may only have stopped the primary.
+        """
         threads = [start_thread(self._watch), start_thread(self._learn_voters)]
         if self._running is None:
             threads += [start_thread(self._learn_images), start_thread(self._keep_assuring)]
@@ -68,6 +72,8 @@ class Follower:
             thread.add_done_callback(lambda _: self.stop.set())
         try:
             while not self.stop.is_set():
+                if is_lasting and is_followed_to_the_end(self._recorded()):
+                    raise Promoted(f"cell {self._pair.standby} is being promoted")
                 if self._has_turn.wait(self._round_s):
                     self._try_copying()
         finally:

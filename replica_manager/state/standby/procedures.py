@@ -239,8 +239,8 @@ class Cells:
         release_large_blocks(OFFER_BYTES)
         take_over()
         with contextlib.suppress(Promoted):
-            if not pair.is_chosen or pair.phase == "promoting":
-                Follower(self.primary, self.standby, pair, self.target(pair), self.report).run()
+            if not pair.is_chosen or (pair.phase == "promoting" and not decisions.is_followed_to_the_end(pair)):
+                Follower(self.primary, self.standby, pair, self.target(pair), self.report).run(is_lasting=True)
             if not pair.is_promoted:
                 if pair.primary_id:
                     self.assure(None)

@@ -184,7 +184,7 @@ class SimulatedSites:
         if pair is None or pair.phase == "creating":
             return
         with contextlib.suppress(Promoted):
-            if pair.phase != "promoted":
+            if pair.phase != "promoted" and not decisions.is_followed_to_the_end(pair):
                 cell.follower = None if self._round(pair).is_detached else pair
                 return
         cell.follower = None if self._fence(pair, is_forced=False) else replace(pair, phase="promoted")

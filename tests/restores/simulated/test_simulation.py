@@ -122,3 +122,11 @@ def test_a_command_may_wait_only_for_a_true_reason(event: str, output: str, may_
     monkeypatch.setattr(SimulatedWorld, "run", hang)
     with nullcontext() if may_wait else pytest.raises(AssertionError, match=r"^O7"):
         simulate(0, "spare", ["a: cell up", f"a: {event}", "a: server join 1"])
+
+
+def test_a_follower_leaves_a_new_cell_in_the_place_of_a_stopped_primary_alone() -> None:
+    first = "a: cell up; a: state export FILE --overwrite --no-load; a: write; a: standby create OTHER"
+    apart = "a: cell down; b: cell down; a: standby follow OTHER; a: lose_records; a: restore FILE --fresh"
+    for seed in range(8):
+        steps = f"{first}; a: standby promote OTHER @10; {apart}; b: cell up; a: write; a: standby promote OTHER"
+        simulate(seed, "spare", steps.split("; "))
