@@ -10,8 +10,8 @@ _ROUNDS_MAX: Final = 20
 """The steps of one daemon in a row. Jobs may queue further jobs without end."""
 _RESTART_S: Final = 3.5
 """Longer than the pause after a planned stop."""
-_FINAL_PAUSES_S: Final = (1, 2, 8, 60, 1, 3600)
-"""They let the work that the traffic has queued begin, and the schedules of a minute and of an hour fire."""
+_FINAL_PAUSES_S: Final = (1, 2, *[9] * 14, 60, 1, 3600)
+"""The short ones give the queued jobs two minutes without a leap. The others let schedules fire."""
 _HOUR_S: Final = 3600
 _PAST_THE_HOUR_S: Final = 2.5
 """After a leap, cron runs a line such as `*/10 * * * *` only if the present minute matches it."""
