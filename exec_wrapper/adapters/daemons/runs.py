@@ -246,6 +246,7 @@ class Daemons:
         leap_us = context.timestamp_us - (0 if daemon.calls else rules.LAG_US)
         leap_us = daemon.time_us if walks or not daemon.history else leap_us  # A new cron catches up (Z9).
         last_us = rules.last_time_us(life, context.timestamp_us)
+        self._service.shim.set_run_time(context.timestamp_us)
         page = self._service.shim.request(daemon.time_us, context.seed)
         with exits.open_for(execution, daemon.calls), upkeep.unreplicated.during_request(), page:
             if daemon.calls:

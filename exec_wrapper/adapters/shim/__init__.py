@@ -160,6 +160,7 @@ class _Page(ctypes.Structure):
         ("settled_monotonic_ns", c_int64),
         ("settled_wall_us", c_int64),
         ("daemon_monotonic_ns", c_int64),
+        ("run_time_us", c_int64),
         ("lists_launches", c_uint8),
         ("parked", c_uint64 * (3 * PARKED_MAX)),
         ("stores", c_char * 2048),
@@ -346,6 +347,10 @@ class Shim:
     def time_us(self) -> int:
         """The time of the open request. A daemon's supervisor advances it."""
         return int(self._page.time_us)
+
+    def set_run_time(self, timestamp_us: int) -> None:
+        """Give this time to the files that a daemon writes."""
+        self._page.run_time_us = timestamp_us
 
     def name_daemon(self, number: int, holds_pops: bool = False) -> None:
         """Say which daemon runs in the open request, counted from 1, and whether Redis is to give it no further job."""

@@ -93,6 +93,7 @@ struct shared_page {
     int32_t stray_pid; /* the last process that has changed a store, although no request made it do so */
     char stray_program[32];
     int64_t settled_monotonic_ns, settled_wall_us, daemon_monotonic_ns; /* the supervisors' clocks; see clocks.c */
+    int64_t run_time_us;                                       /* the agreed time of a daemon's run; see writes.c */
     uint8_t lists_launches;                                    /* see parking.c */
     struct parked { uint64_t digest, mark, exits; } parked[PARKED_MAX];
     char stores[2048]; /* the directories of the file stores; each ends with a NUL, and an empty one ends the list */

@@ -2,8 +2,9 @@
  * `exec` could defeat. A write through a memory mapping keeps the real time.
  */
 
-/* Whole seconds: the disk of a virtual machine stores no more. */
-#define FILE_TIME ((struct timespec){agreed_wall_ns() / SECOND_NS, 0})
+/* Whole seconds: the disk of a virtual machine stores no more. A daemon's files get one time for a whole run, because
+ * the moment at which SQLite copies its log depends on whether the server has the database open. */
+#define FILE_TIME ((struct timespec){(process.mode == DAEMON ? page->run_time_us * 1000 : agreed_wall_ns()) / SECOND_NS, 0})
 /* Setting only the modification time raises the same inotify event as a write, so the kernel merges the two. */
 #define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, FILE_TIME})
 

@@ -353,3 +353,14 @@ def test_the_whole_horizon_passes_after_a_slow_reply(cell: DaemonCell) -> None:
     cell.active = [cell.start(cell.describe(settle_ms=5000))]
     cell.ask("time.sleep(0.7) or threading.Timer(5, lambda: write('late')).start()")
     assert len(cell.updates) == 1
+
+
+def test_the_time_of_a_database_does_not_show_who_has_copied_its_log(cell: DaemonCell) -> None:
+    cell.begin()
+    cell.ask("len(query('PRAGMA journal_mode = WAL'))")
+    cell.queue("(time.sleep(4), push('ticks', 'a'), time.sleep(4), db().close(), os._exit(0))")
+    cell.replace_replica(is_planned=False)  # Only the older server has the database open.
+    cell.wait(2)
+    cell.stop_daemons()
+    assert not cell.void_count
+    assert cell.rows("ticks") == ["a"]
