@@ -24,6 +24,7 @@ from exec_wrapper.adapters.supervisor import (
     path_beside,
 )
 from exec_wrapper.protocol.description import Process
+from exec_wrapper.stores.files.selection import selections
 from exec_wrapper.stores.redis import RedisStore
 from exec_wrapper.stores.store import SessionStore
 
@@ -68,8 +69,10 @@ class KeptDaemon:
         self._databases = [one for one in stores if isinstance(one, SessionStore)]
         self._redis = next((one for one in stores if isinstance(one, RedisStore)), None)
         self._tag = process_table.new_tag()
+        root = upkeep.description.container.root if upkeep.description.container else ""
+        paths = [one.path.removeprefix(root) for one in selections(upkeep.description)]
         program = path_beside(upkeep.description.shim_path)
-        self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1))
+        self._supervisor = Supervisor(program, self._shim.daemon_clocks, True, _IDS_APART * (number - 1), paths)
         try:
             self._child = spawn(self._tag, self._supervisor)
         except BaseException:

@@ -61,8 +61,17 @@ def path_beside(shim_path: str) -> str:
 class Supervisor:
     """One virtual clock, and the processes that run on it. The clock stands still unless a method moves it."""
 
-    def __init__(self, program: str, clocks: Tuple[str, int, int], takes_turns: bool, skipped_ids: int = 0) -> None:
+    def __init__(
+        self,
+        program: str,
+        clocks: Tuple[str, int, int],
+        takes_turns: bool,
+        skipped_ids: int = 0,
+        stores: Sequence[str] = (),
+    ) -> None:
         """Start it. `clocks` are a file, and the offsets in it of the monotonic clock and of the wall clock.
+
+        With turns, the first `skipped_ids` process ids stay unused, and `stores` are the paths at which points count.
 
         Raises:
             StartFailed: the image lacks the program.
@@ -71,7 +80,7 @@ class Supervisor:
         with other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
             mode = "turns" if takes_turns else "free"
-            command = [program, *map(str, (other.fileno(), *clocks, mode, skipped_ids))]
+            command = [program, *map(str, (other.fileno(), *clocks, mode, skipped_ids)), *stores]
             try:
                 self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=2, pass_fds=[other.fileno()])
             except OSError as error:

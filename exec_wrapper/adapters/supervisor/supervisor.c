@@ -1,6 +1,6 @@
 /* The supervisor gives programs a virtual clock. It uses ptrace and seccomp, so it needs nothing from their C library.
  *
- *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS
+ *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...
  *
  * CONTROL is the descriptor of a socket for commands; see __init__.py. The two clocks are words in the file PAGE, where
  * the shim reads them. Any other program reads them with a system call, because its vDSO is hidden.

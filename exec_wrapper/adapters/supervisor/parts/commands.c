@@ -123,8 +123,8 @@ static volatile int64_t *word_in(const char *path, long offset) {
 }
 
 int main(int count, char **arguments) {
-    if (count != 7) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS\n", stderr), 2;
-    control = atoi(arguments[1]), takes_turns = !strcmp(arguments[5], "turns");
+    if (count < 7) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...\n", stderr), 2;
+    control = atoi(arguments[1]), takes_turns = !strcmp(arguments[5], "turns"), store_paths = arguments + 7;
     shown_monotonic_ns = word_in(arguments[2], atol(arguments[3])), shown_wall_us = word_in(arguments[2], atol(arguments[4]));
     if (takes_turns) make_namespace(atoi(arguments[6]));
     make_filter();

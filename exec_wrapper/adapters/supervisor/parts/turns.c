@@ -11,6 +11,7 @@
 
 static pid_t turn, last_turn;
 static bool has_sent;
+static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
 static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;
 
@@ -52,6 +53,16 @@ static void await_databases(void) {
     has_sent = false;
 }
 
+/* A cache, such as Python's bytecode, is filled on one replica and not on another. So only the stores count. */
+static bool may_be_in_store(struct thread *one, uint64_t address) {
+    char path[MARK_BYTES_MAX] = "";
+    if (!read_memory(one, address, path, sizeof path - 1)) /* It ends near the end of a page. */
+        read_memory(one, address, path, -address % 4096 < sizeof path ? -address % 4096 : 0);
+    for (char **store = store_paths; *store; store++)
+        if (!strncmp(path, *store, strlen(*store))) return true;
+    return *path != '/';
+}
+
 /* Returns 0 unless the call is a point. Otherwise the result is the same whenever a loop makes that call again. */
 static uint64_t mark_of(struct thread *one) {
     const struct user_regs_struct *call = &one->entry;
@@ -61,8 +72,10 @@ static uint64_t mark_of(struct thread *one) {
     switch (call->orig_rax) {
     case SYS_fcntl:
         return read_memory(one, call->rdx, &lock, sizeof lock) && lock.l_type != F_UNLCK ? call->rsp : 0;
-    case SYS_rename: case SYS_renameat: case SYS_renameat2: case SYS_unlink: case SYS_unlinkat:
-        return call->rsp;
+    case SYS_rename: case SYS_unlink:
+        return may_be_in_store(one, call->rdi) ? call->rsp : 0;
+    case SYS_renameat: case SYS_renameat2: case SYS_unlinkat:
+        return may_be_in_store(one, call->rsi) ? call->rsp : 0;
     case SYS_writev: case SYS_sendmsg:
         return socket_of(one, call->rdi) ? has_sent = true : 0;
     case SYS_write: case SYS_sendto:

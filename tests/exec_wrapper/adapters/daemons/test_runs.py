@@ -364,3 +364,12 @@ def test_the_time_of_a_database_does_not_show_who_has_copied_its_log(cell: Daemo
     cell.stop_daemons()
     assert not cell.void_count
     assert cell.rows("ticks") == ["a"]
+
+
+def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_path: Path) -> None:
+    """Only the replica that runs first finds the cache empty."""
+    for number in range(50):
+        (tmp_path / str(number)).touch()
+    cell.begin(command=["sh", "-c", f'find {tmp_path} -type f -exec unlink {{}} ";"; exec "$@"', "sh", *WORKER])
+    cell.queue(*map(str, range(80)))
+    assert (len(cell.wait_for(80)), cell.void_count) == (80, 0)
