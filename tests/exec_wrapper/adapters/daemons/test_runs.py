@@ -371,5 +371,5 @@ def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_
     for number in range(50):
         (tmp_path / str(number)).touch()
     cell.begin(command=["sh", "-c", f'find {tmp_path} -type f -exec unlink {{}} ";"; exec "$@"', "sh", *WORKER])
-    cell.queue(*map(str, range(80)))
-    assert (len(cell.wait_for(80)), cell.void_count) == (80, 0)
+    cell.queue(*map(str, range(200)))
+    assert (len(cell.wait_for(200)), cell.void_count) == (200, 0)
