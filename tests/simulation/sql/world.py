@@ -104,6 +104,9 @@ class Connection:
 
     async def ask(self, text: str) -> Answer:
         self._answer = self._loop.create_future()
+        if self._fatal:  # The session has ended since the client last looked, and it reads that error now.
+            self._error = (self._fatal, "")
+            self._finish(ENDED)
         self._reader.feed_data(wire.message(ToServer.QUERY, text.encode() + b"\0"))
         return await self._answer
 
