@@ -3,6 +3,7 @@
 The baseline is the same cell with its gateway paused, so that nothing orders a run.
 """
 
+import http.client
 import os
 import signal
 import time
@@ -38,12 +39,17 @@ def idle_share(cell: ProbeCell) -> float:
 
 def throughput(cell: ProbeCell) -> float:
     """Return the ordered requests per second."""
-    end_s = time.monotonic() + LOAD_S
+    end_s, server = time.monotonic() + LOAD_S, cell.client_addresses[0]
 
     def load(_: int) -> int:
-        count = 0
+        count, link = 0, http.client.HTTPConnection(server.host, server.port)
+        link.auto_open = False  # The address exists only in the clients' network.
+        cell.among_clients(link.connect)
         while time.monotonic() < end_s:
-            assert cell.fetch("/", "POST")[0] == 200
+            link.request("POST", "/")
+            reply = link.getresponse()
+            body = reply.read()
+            assert reply.status == 200, body
             count += 1
         return count
 
