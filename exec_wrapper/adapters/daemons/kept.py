@@ -1,10 +1,12 @@
 """One life of a daemon on one replica: its processes, its clock and its open calls."""
 
+import ctypes
+import os
 import re
 import signal
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Callable, Iterator, List, NamedTuple, Optional, Set
 
@@ -36,6 +38,7 @@ _AHEAD_US_MAX = 3600 * 1_000_000
 """A daemon that is further ahead of the agreed time sees its clock set back."""
 _IDS_APART = 100
 """The distance between the first process ids of two daemons."""
+_SYS_TGKILL = 234
 _DATABASE_PAUSE_S = 0.001
 _LOCK = re.compile(r"(?m)^\d+: POSIX +\w+ +(READ|WRITE) (\d+) \S+ (\d+) (\d+)$")
 _SQLITE_BYTES, _WAL_BYTES, _WAL_OPEN_BYTE = range(0x40000000, 0x40000200), range(120, 128), 128
@@ -131,8 +134,8 @@ class KeptDaemon:
             self._shim.name_daemon(self._number, holds_pops=stops and self.signal_us is None)
             supervisor.halt()
             self._redis.wake()
-        while self.signals:
-            process_table.send_signal([self._child.pid] * (self._child.returncode is None), self.signals.pop())
+        while self.signals and self._child.returncode is None:
+            _signal_first_thread(self._child.pid, self.signals.pop())
         while True:
             if self.signal_us is None and supervisor.now_ns > end_ns + _AHEAD_NS:
                 limit = last_limit = self._point_count - 1
@@ -243,7 +246,7 @@ class KeptDaemon:
         for one in tops:
             runs_crontabs = is_cron([found[one].name])
             self._signalled.update([one], process_table.descendants(one) if runs_crontabs else ())
-            process_table.send_signal([one], signal.SIGTERM if runs_crontabs else self._stop_signal)
+            _signal_first_thread(one, signal.SIGTERM if runs_crontabs else self._stop_signal)
         return bool(tops)
 
     def _end_of_life(self, report: Report) -> Optional[str]:
@@ -260,6 +263,17 @@ class KeptDaemon:
         if status not in (0, *(-one for one in signals), *(128 + one for one in signals)):
             return "it has exited with status %s" % status
         return "it has exited and left processes behind; it must stay in the foreground" if is_working else ""
+
+
+def _signal_first_thread(process_id: int, number: int) -> None:
+    """Linux prefers that thread unless it blocks the signal. While it waits for its turn, another would take it."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        status = Path("/proc/%d/status" % process_id).read_text(errors="replace")
+        blocked = int(status.partition("\nSigBlk:")[2].split()[0], 16)
+        if blocked >> (number - 1) & 1 or "\nState:\tZ" in status:
+            os.kill(process_id, number)
+        else:
+            ctypes.CDLL(None).syscall(_SYS_TGKILL, process_id, process_id, int(number))
 
 
 def _holds_sqlite_lock(tag: int) -> bool:

@@ -12,7 +12,7 @@ static int64_t failed_status; /* that of a process which has failed after a sign
 static void note_sender(struct thread *one) {
     siginfo_t info;
     struct thread *first = takes_turns ? find_thread(one->process) : NULL;
-    if (first && !ptrace(PTRACE_GETSIGINFO, one->id, 0, &info) && info.si_code == SI_USER && !info.si_pid)
+    if (first && !ptrace(PTRACE_GETSIGINFO, one->id, 0, &info) && (info.si_code == SI_USER || info.si_code == SI_TKILL) && !info.si_pid)
         first->given_signal = info.si_signo;
 }
 

@@ -373,3 +373,18 @@ def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_
     cell.begin(command=["sh", "-c", f'find {tmp_path} -type f -exec unlink {{}} ";"; exec "$@"', "sh", *WORKER])
     cell.queue(*map(str, range(200)))
     assert (len(cell.wait_for(200)), cell.void_count) == (200, 0)
+
+
+def test_the_first_thread_gets_the_stop_signal_although_others_have_their_turns(cell: DaemonCell) -> None:
+    script = """if True:
+        import fcntl, signal, tempfile, threading, time
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        def tick():
+            file = tempfile.TemporaryFile()
+            while True: time.sleep(0.1), fcntl.lockf(file, fcntl.LOCK_EX)
+        for _ in range(3): threading.Thread(target=tick, daemon=True).start()
+        signal.pause()
+    """
+    cell.begin(command=[sys.executable, "-c", script], count=1)
+    cell.wait(2)
+    assert cell.stop_daemons() == 200
