@@ -381,8 +381,13 @@ def test_the_first_thread_gets_the_stop_signal_although_others_have_their_turns(
         signal.signal(signal.SIGTERM, lambda *_: None)
         def tick():
             file = tempfile.TemporaryFile()
-            while True: time.sleep(0.1), fcntl.lockf(file, fcntl.LOCK_EX)
-        for _ in range(3): threading.Thread(target=tick, daemon=True).start()
+            while True:
+                time.sleep(0.1)
+                for _ in range(3): wanted.set(), fcntl.lockf(file, fcntl.LOCK_EX)
+        def follow():
+            while wanted.wait(): wanted.clear()
+        wanted = threading.Event()
+        for one in (tick, follow): threading.Thread(target=one, daemon=True).start()
         signal.pause()
     """
     cell.begin(command=[sys.executable, "-c", script], count=1)
