@@ -92,7 +92,7 @@ def find_lasting(
     marked = [(launch, detaches, _mark(launch, [one for one, _ in launches])) for launch, detaches in launches]
     lasting: Dict[Tuple[int, str], Lasting] = {}
     # The shim takes the first that matches, so one without a mark comes last.
-    for launch, detaches, mark in sorted(marked, key=lambda one: (one[0].command, not one[2], one[2])):
+    for launch, detaches, mark in sorted(marked, key=lambda one: (one[0].command, not one[2], one[2] or "")):
         name = base = _name_of(launch)
         while name in [one.name for one in description.daemons] + [one.name for one in lasting.values()]:
             name = "%s-%d" % (base, int(name[len(base) + 1 :] or 1) + 1)
