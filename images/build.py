@@ -33,7 +33,7 @@ import msgspec
 
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
-from exec_wrapper.protocol.description import Description
+from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
 from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
@@ -51,6 +51,7 @@ from images.manifest import (
     MANIFEST_FILE,
     MANIFEST_FORMAT,
     ROOTFS_FILE,
+    ChangedProgram,
     Manifest,
     ManifestFile,
     describe_file,
@@ -421,6 +422,7 @@ def _measure(rootfs: Path) -> tuple[int, int]:
 # Creates the manifest of a finished build, partly from files in its root file system.
 
 _DPKG_STATUS: Final = "var/lib/dpkg/status"
+_DESCRIPTION: Final = str(DESCRIPTION_PATH).lstrip("/")
 
 
 def describe_image(
@@ -446,7 +448,8 @@ def describe_image(
     """
     recipe = definition.recipe
     wanted = {_DPKG_STATUS} | ({recipe.data_set_file.lstrip("/")} if recipe.data_set_file else set())
-    contents = _read_members(rootfs, wanted)
+    contents = _read_members(rootfs, {*wanted, _DESCRIPTION})
+    changed = msgspec.json.decode(contents.get(_DESCRIPTION, b"{}")).get("go_programs") if definition.service else None
     data_set = None
     if recipe.data_set_file is not None:
         data_set = _parse_data_set(recipe.data_set_file, contents.get(recipe.data_set_file.lstrip("/")))
@@ -477,6 +480,7 @@ def describe_image(
         url=msgspec.UNSET if definition.service is None else definition.service.url,
         container=definition.container.origin if definition.container else msgspec.UNSET,
         executes_groups=True if definition.service and definition.service.executes_groups else msgspec.UNSET,
+        go_programs=msgspec.convert(changed, tuple[ChangedProgram, ...]) if changed else msgspec.UNSET,
     )
 
 

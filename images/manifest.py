@@ -43,6 +43,15 @@ class ContainerOrigin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: str
 
 
+class ChangedProgram(msgspec.Struct, frozen=True):
+    """A Go program whose generator the build has changed."""
+
+    path: str
+    release: str
+    original_digest: Sha256
+    digest: Sha256
+
+
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of `manifest.json`."""
 
@@ -89,6 +98,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """From the service description; absent in images before release 0.4.0."""
     container: ContainerOrigin | msgspec.UnsetType = msgspec.UNSET
     """Present if the service description has `[container]`."""
+    go_programs: tuple[ChangedProgram, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Present if there are any."""
 
     @property
     def has_generic_adapter(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Iterator, Mapping, Sequence, Tuple, cast
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.go.preparation import prepare_programs
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
@@ -45,7 +46,7 @@ _notes = logging.getLogger(NOTES_LOGGER)
 def set_up(description: Description) -> Description:
     """Run the setup steps, and save the resulting content of the stores as the initial state.
 
-    Returns the description with what the setup has learned about its container.
+    Returns the description with what the setup has learned about its programs.
     """
     started_s = time.time()
     with (
@@ -68,6 +69,7 @@ def set_up(description: Description) -> Description:
             service.shim.list_launches()
         service.start_application()
         service.require_supported_server(is_running=True)
+        go_servers = service.go_servers()
         for step in description.steps_after_start:
             service.run_step(step)
         leftovers = find_leftovers(service.container, started_s) if service.container else []
@@ -77,6 +79,8 @@ def set_up(description: Description) -> Description:
             lasting = find_lasting(description, service.container, service.tag, service.stop_application)
             description = finish_tree(service.container, description, leftovers, lasting)
             remove_entry_file(description, "all")
+        named = (*description.daemons, *description.commands, *(one.command for one in description.workers))
+        description = prepare_programs(description, go_servers, map(service.launcher.program, named))
         _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())

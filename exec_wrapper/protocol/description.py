@@ -23,6 +23,8 @@ NO_READS_VARIABLE = "SPARE_NO_READS"
 """If set, every request goes through `execute`. A rehearsal compares such an instance with those that use lanes."""
 KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
 """Set for the `prepare_command` of a database that starts from its former data directory."""
+SETTLE_S = 5
+"""The value of `settle_s` in a new description, and its default with `[node]` or a Go server."""
 STOP_GRACE_S = 10
 """As in Docker."""
 OUTSIDE_STORE = "(outside)"
@@ -236,6 +238,17 @@ class OutsideRule:
 
 
 @dataclass(frozen=True)
+class GoProgram:
+    """A Go program whose generator the setup has changed. The digests are SHA-256, in hexadecimal."""
+
+    path: str
+    """As the application sees it."""
+    release: str
+    original_digest: str
+    digest: str
+
+
+@dataclass(frozen=True)
 class Description:
     """Everything that the generic adapter knows about a service."""
 
@@ -309,6 +322,8 @@ class Description:
     """If set, the application runs under the supervisor, and this much of its time passes after each reply."""
     stray_changes: str = "undo"
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
+    go_programs: List[GoProgram] = field(default_factory=list)
+    """The setup finds these."""
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

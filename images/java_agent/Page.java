@@ -10,7 +10,7 @@ import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
 import java.nio.channels.FileChannel;
 
-/** The page that the shim shares with the adapter; see exec_wrapper/adapters/shim/preload/page.c. */
+/** The page that the shim shares with the adapter; see exec_wrapper/adapters/shim/agreed/layout.c. */
 final class Page {
     private static final VarHandle WORDS = MethodHandles.byteBufferViewVarHandle(long[].class, ByteOrder.nativeOrder());
     private static final int KEY_OFFSET = 16, KEY_BYTES = 32, COUNT_BITS = 24;

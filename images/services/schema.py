@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from exec_wrapper.protocol import description
+
 DESCRIPTION_FILE: Final = "service.toml"
 SENDMAIL_PROGRAM: Final = "/usr/local/lib/spare-sendmail"
 """Puts a mail into the outbox, even in an image that has another `sendmail`."""
@@ -19,8 +21,7 @@ SECRETS_DIRECTORY: Final = "/etc/spare/secrets"
 OWNER_PASSWORD: Final = "password"  # noqa: S105 - the name of a secret
 FRONT_KEY: Final = "front_key"
 """The secrets that `serve = true` needs: the owner's first password, and the key that signs the proxy's requests."""
-SETTLE_S: Final = 5
-"""The value of `settle_s` in a new description, and its default with `[node]`."""
+SETTLE_S: Final = description.SETTLE_S
 
 
 def _text(pattern: str, description: str) -> Meta:

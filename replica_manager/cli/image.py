@@ -136,10 +136,13 @@ def show(settings: Settings, name: str, directory: Path | None, output: str) -> 
     document = {**_document(one), "disk_mib": one.manifest.disk_mib, "kernel": one.manifest.kernel_release}
     if (origin := one.manifest.container) is not msgspec.UNSET:
         document |= {"container": origin.source, "container_digest": origin.digest}
+    changed = one.manifest.go_programs or ()
     if output == "json":
-        print_json({"image": document})
+        print_json({"image": document | ({"go_programs": msgspec.to_builtins(changed)} if changed else {})})
     else:
-        click.echo("\n".join(inert(f"{key}: {value}") for key, value in document.items() if value))
+        lines = [f"{key}: {value}" for key, value in document.items() if value]
+        lines += [f"go_program: {go.path} ({go.release}), from {go.original_digest} to {go.digest}" for go in changed]
+        click.echo("\n".join(map(inert, lines)))
     return ExitCode.OK
 
 

@@ -1,7 +1,7 @@
 """Tells from an image's files that its application cannot be wrapped, without running anything.
 
 The search follows the command through launchers and shell scripts to the programs in which it may end. It objects only
-if each of them bypasses the shim. Whatever it cannot follow is left to the build, which examines the running server.
+if none of them can be wrapped. Whatever it cannot follow is left to the build, which examines the running server.
 """
 
 import posixpath
@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from exec_wrapper.adapters import shim
+from exec_wrapper.adapters.go import preparation
 from images.containers.cache import ContainerImage
 from images.containers.configuration import DEFAULT_PATH, command_line
 from images.containers.tree import Tree
@@ -21,7 +21,7 @@ REMEDY: Final = (
     "`spare init DIRECTORY --service postgresql`; see docs/serve/postgresql.md."
 )
 _UNKNOWN: Final = ""
-"""In place of a program's path: one that loads the shim, or that the search cannot identify."""
+"""In place of a program's path: one that can be wrapped, or that the search cannot identify."""
 _SHELLS: Final = ("sh", "ash", "bash", "dash")
 _USER_SWITCHES: Final = ("gosu", "su-exec", "setuidgid", "s6-setuidgid")
 """Their first argument is a user, who often has the name of a program."""
@@ -61,7 +61,8 @@ def obstacle(
     programs = list(search.ends([*entrypoint, *command]))
     if not programs or _UNKNOWN in programs:
         return ""
-    return f"The container's program {programs[-1][:200]!r} {shim.UNSUPPORTED}."
+    cause = preparation.obstacle(Tree(image.tree).resolve(programs[-1]))
+    return f"The container's program {programs[-1][:200]!r} {cause}."
 
 
 class _Search:
@@ -89,7 +90,7 @@ class _Search:
         elif name in _LAUNCHERS or name.startswith("s6-"):
             launched = self._launched(arguments[name in _USER_SWITCHES :])
             yield from self.ends(launched) if launched else [_UNKNOWN]
-        elif shim.ignores_preloading(self._tree.resolve(path), head[: shim.ELF_HEAD_BYTES]):
+        elif head.startswith(b"\x7fELF") and preparation.obstacle(self._tree.resolve(path)):
             launched = self._launched(arguments)  # It may be a launcher that is not listed.
             yield from self.ends(launched) if launched else [_UNKNOWN if "$" in "".join(arguments[-1:])[:1] else path]
         else:

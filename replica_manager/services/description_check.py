@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from exec_wrapper.adapters import shim
+from exec_wrapper.adapters.go.preparation import obstacle
 from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from exec_wrapper.stores.redis import server as redis
@@ -450,10 +451,10 @@ def _check_programs(service: ServiceDescription, directory: Path, report: Report
         program = PurePosixPath(one.directory or "/", *one.command[:1])
         for file in service.file:
             source = directory / (file.source or "") / os.path.relpath(program, file.path)
-            if file.source and program.is_relative_to(file.path) and shim.is_unsupported(str(source)):
+            if file.source and program.is_relative_to(file.path) and (cause := obstacle(str(source))):
                 is_server = isinstance(one, Process) and service.http is not None and one.ready == service.http.socket
                 complain = report.error if is_server else report.warning
-                complain((*path, "command"), f"{program} {shim.UNSUPPORTED}", shim.REMEDY)
+                complain((*path, "command"), f"{program} {cause}", shim.REMEDY)
 
 
 def _check_file(file: File, path: KeyPath, directory: Path, report: Report, is_in_container: bool) -> None:

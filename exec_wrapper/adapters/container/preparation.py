@@ -14,8 +14,8 @@ from exec_wrapper.adapters.container.runtime import RunningContainer
 from exec_wrapper.adapters.container.server import listeners
 from exec_wrapper.adapters.container.tree import Account, Tree, is_below
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.go.preparation import is_go, obstacle
 from exec_wrapper.adapters.http import process_table
-from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
 from exec_wrapper.protocol.description import Container, Description, Lasting, Process, StoreSpec
 from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
 from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, selections
@@ -258,12 +258,13 @@ def check_processes(container: RunningContainer, is_accepted: bool, tag: int) ->
             "php-fpm speaks FastCGI on the container's port, but a cell needs HTTP; use the image's variant with "
             "Apache, or add a web server to it and set port under [container]"
         )
-    programs = []
-    for port, owners in sorted(listeners(process_ids).items()):
-        link = "/proc/%d/exe" % max(owners)
+    programs, links = [], {port: "/proc/%d/exe" % max(owners) for port, owners in listeners(process_ids).items()}
+    own = links.get(int(container.http_port), "")
+    is_accepted |= is_go(own) and not obstacle(own)  # In a domain, the supervisor sees that.
+    for port, link in sorted(links.items()):
         programs.append(container.tree.inner(os.path.realpath(link)))
-        if is_unsupported(link):
-            cause = "%s listens on port %d and %s" % (programs[-1], port, UNSUPPORTED)
+        if why := obstacle(link):
+            cause = "%s listens on port %d and %s" % (programs[-1], port, why)
             if not is_accepted:
                 raise StartFailed(
                     "%s. If it is only a proxy, set command and port under [container] to those of the application "

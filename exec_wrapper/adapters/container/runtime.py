@@ -36,6 +36,8 @@ class RunningContainer:
         self.spec = description.container
         self.tree = Tree(self.spec.root)
         self._description = description
+        kind, _, port = description.http_address.rpartition(":")
+        self.http_port = port if kind.startswith("tcp:") else "0"
         self._launch_path = Path(description.run_directory, "launch")
         if description.has_own_network:  # As in Docker, any user may listen on port 80.
             Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0", encoding="ascii")
@@ -99,8 +101,7 @@ class RunningContainer:
 
         `needed` has what the shim adds to an empty environment.
         """
-        kind, _, port = self._description.http_address.rpartition(":")
-        settings = {"SPARE_SHIM_PORT": port if kind.startswith("tcp:") else "0"}
+        settings = {"SPARE_SHIM_PORT": self.http_port}
         settings["SPARE_SHIM_LAUNCH"] = str(self._launch_path)
         if environment.get("PYTHONDONTWRITEBYTECODE"):  # In a lane, compiling a read-only hook counts as a write.
             settings["PYTHONDONTWRITEBYTECODE"] = "1"

@@ -8,7 +8,7 @@ from typing import Collection, Dict, List, NamedTuple, Optional, Set
 from exec_wrapper.adapters.container.tree import Account
 from exec_wrapper.adapters.http import process_table
 
-_LISTENING = "0A"
+_LISTENING, _ACCEPTS = "0A", 0x10000
 
 
 class Launch(NamedTuple):
@@ -75,3 +75,9 @@ def listeners(process_ids: Collection[int]) -> Dict[int, Set[int]]:
         for target in ports.keys() & process_table.open_paths(process_id).values():
             found.setdefault(ports[target], set()).add(process_id)
     return found
+
+
+def unix_listeners() -> Set[str]:
+    """Return the Unix sockets that accept connections, as the links in /proc name them."""
+    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines()[1:])
+    return {"socket:[%s]" % row[6] for row in rows if len(row) > 6 and row[3] == "%08X" % _ACCEPTS}

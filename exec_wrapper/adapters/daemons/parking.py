@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Callable, Dict, Iterator, List, Optional, Set, Tuple
 
 from exec_wrapper.adapters.container.runtime import RunningContainer
-from exec_wrapper.adapters.container.server import Launch, digest_of, listeners, parse_launch
+from exec_wrapper.adapters.container.server import Launch, digest_of, listeners, parse_launch, unix_listeners
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import PARKED_MAX
 from exec_wrapper.protocol.description import Description, Lasting
@@ -29,7 +29,6 @@ _WATCHERS = frozenset(["s6-supervise", "runsv", "supervise"])
 _LOOP = re.compile(r"\b(while|until|for|sleep)\b")
 _UNNAMING = re.compile(r"(python|php|node|ruby|perl|java|bundle|exec|manage|artisan|run|busybox)[0-9.]*|(ba|da|a)?sh")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-_ACCEPTS = 0x10000
 _notes = logging.getLogger(NOTES_LOGGER)
 
 
@@ -188,7 +187,7 @@ def _serving(parents: Dict[int, int], launches: Dict[int, Launch]) -> Set[int]:
     These listen on a socket, are forks of one that does, or read from a pipe that such a process writes to.
     """
     paths = {one: process_table.open_paths(one) for one in parents}
-    sockets = _unix_listeners()
+    sockets = unix_listeners()
     servers = {one for owners in listeners(parents).values() for one in owners}
     managers = {one for one in parents if sockets.intersection(paths[one].values())} - servers
     origins = {launches[one].process_id for one in servers | managers if one in launches}
@@ -226,11 +225,6 @@ def _is_end(link: str, path: str, mode: int) -> bool:
 def _is_paired(paths: Dict[str, str]) -> bool:
     """Node.js gives its children sockets in place of pipes."""
     return any(link.endswith("/fd/0") and path.startswith("socket:") for link, path in paths.items())
-
-
-def _unix_listeners() -> Set[str]:
-    rows = map(str.split, Path("/proc/thread-self/net/unix").read_text(errors="replace").splitlines()[1:])
-    return {"socket:[%s]" % row[6] for row in rows if len(row) > 6 and row[3] == "%08X" % _ACCEPTS}
 
 
 def _is_shell(command: List[str]) -> bool:

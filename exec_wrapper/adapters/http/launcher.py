@@ -51,6 +51,8 @@ class Launcher:
         }
         if not preload:
             return plain
+        if description.go_programs:  # With one processor, goroutines run in the same order on all replicas.
+            plain["GOMAXPROCS"] = "1"
         if container is None:
             return self._shim.preloaded(plain, is_database)
         shell = container.tree.resolve("/bin/sh")

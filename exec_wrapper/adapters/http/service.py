@@ -9,7 +9,20 @@ import tempfile
 import time
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, Any, Callable, Collection, ContextManager, Dict, Iterator, List, Optional, Protocol, Sequence
+from typing import (
+    IO,
+    Any,
+    Callable,
+    Collection,
+    ContextManager,
+    Dict,
+    Iterator,
+    List,
+    Optional,
+    Protocol,
+    Sequence,
+    Set,
+)
 
 from exec_wrapper.adapters.container.preparation import check_processes
 from exec_wrapper.adapters.container.runtime import RunningContainer, lane_description
@@ -23,6 +36,7 @@ from exec_wrapper.adapters.errors import (
     StartFailed,
     WorkerCrashed,
 )
+from exec_wrapper.adapters.go.preparation import obstacle, running_servers
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.http.disk_guard import DiskGuard
 from exec_wrapper.adapters.http.exchange import WAIT_STEP_S, OnWait, await_close, exchange
@@ -33,7 +47,7 @@ from exec_wrapper.adapters.http.processes import ServiceProcess, is_alive, kill_
 from exec_wrapper.adapters.http.settling import Settling
 from exec_wrapper.adapters.http.streams import Streams, is_working
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
-from exec_wrapper.adapters.shim import REMEDY, UNSUPPORTED, Shim, is_unsupported
+from exec_wrapper.adapters.shim import REMEDY, Shim
 from exec_wrapper.protocol.description import Command, Description, Request, Step
 from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, parse_request
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
@@ -325,9 +339,14 @@ class Service:
             spec = process.spec
             if spec.preload and not spec.root and spec.ready_address == self._description.http_address:
                 path = process.program(is_running)
-                if is_unsupported(path):
-                    cause = "process %r runs %s, which %s" % (spec.name, path, UNSUPPORTED)
-                    raise StartFailed("%s; %s" % (cause, REMEDY))
+                if why := obstacle(path):
+                    raise StartFailed("process %r runs %s, which %s; %s" % (spec.name, path, why, REMEDY))
+
+    def go_servers(self) -> Set[str]:
+        """Return the Go programs among those that serve the running application's requests."""
+        plain = {one for process in self._application if not process.spec.preload for one in process.process_ids()}
+        declared = [one.process_id for one in self._application if one.spec.preload and not one.spec.root]
+        return running_servers(set(process_table.tagged(self.tag)) - plain, declared)
 
     def run_step(self, step: Step) -> None:
         """Run a setup step with the real clock and real randomness.
@@ -395,6 +414,8 @@ class Service:
             stdin.seek(0)
             streams: Dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             try:
+                if self.settling and self._description.go_programs:
+                    streams["supervisor"] = self.settling.supervisor
                 child = self.spawn(command, arguments, preload=True, tag=self.tag, **streams)
             except StartFailed as error:
                 raise WorkerCrashed(str(error)) from error

@@ -1,4 +1,4 @@
-"""The library that a service's processes preload (`shim.c`, `preload/`), and the adapter's side of it.
+"""The library that a service's processes preload (`shim.c`, `preload/`, `agreed/`), and the adapter's side of it.
 
 In:     the agreed time and seed of each request, and what it may do with the stores.
 Out:    the environment that loads the library; what the processes did, such as a refused write.
@@ -43,8 +43,11 @@ READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
 
 ELF_HEAD_BYTES = 8192
-UNSUPPORTED = "is static or written in Go, so it ignores the agreed time and random stream"
-REMEDY = "use a dynamically linked program; if this one needs neither, write preload = false in its [[process]]"
+UNSUPPORTED = "is static and not written in Go, so it bypasses the shim"
+REMEDY = (
+    "use a dynamically linked program, or a supported release of Go; if this one needs neither the agreed time "
+    "nor random numbers, write preload = false in its [[process]]"
+)
 _OWN_NOTE = b"\x0f" + bytes(11) + b"spare-sendmail\0"
 """See sendmail.c."""
 _PT_INTERP = 3
@@ -120,7 +123,7 @@ class SqlFields(ctypes.Structure):
 
 
 class _Page(ctypes.Structure):
-    """This layout must match `struct shared_page` in preload/page.c, which describes the fields."""
+    """This layout must match `struct shared_page` in agreed/layout.c, which describes the fields."""
 
     _fields_ = (
         ("generation", c_uint64),
@@ -147,6 +150,7 @@ class _Page(ctypes.Structure):
         ("holds_pops", c_uint8),
         ("names_writers", c_uint8),
         ("has_server_called", c_uint8),
+        ("clock_reads", c_uint32),
         ("was_refused", c_uint32),
         ("lane", c_uint32),
         ("monotonic_offset_ns", c_int64),

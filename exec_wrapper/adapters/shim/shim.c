@@ -62,7 +62,14 @@
 #include <utime.h>
 
 #include "preload/musl.c"
+#include "agreed/layout.c"
 #include "preload/page.c"
+#include "agreed/streams.c"
+#include "agreed/files.c"
+#include "agreed/machine.c"
+#include "agreed/connections.c"
+#include "agreed/environment.c"
+#include "preload/paths.c"
 #include "preload/strays.c"
 #include "preload/lanes.c"
 #include "preload/database_port.c"

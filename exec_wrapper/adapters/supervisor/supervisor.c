@@ -3,7 +3,7 @@
  *     spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...
  *
  * CONTROL is the descriptor of a socket for commands; see __init__.py. The two clocks are words in the file PAGE, where
- * the shim reads them. Any other program reads them with a system call, because its vDSO is hidden.
+ * the shim reads them. A program that bypasses the shim gets them from the supervisor, and the shim's other answers too.
  *
  * The timeout of a wait is removed and remembered. A wait therefore expires only when the supervisor moves the clock,
  * which it does only while all threads are idle, including those of the databases.
@@ -18,10 +18,12 @@
 #include <elf.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/audit.h>
 #include <linux/filter.h>
 #include <linux/futex.h>
 #include <linux/seccomp.h>
+#include <netinet/in.h>
 #include <poll.h>
 #include <sched.h>
 #include <signal.h>
@@ -39,18 +41,43 @@
 #include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/syscall.h>
+#include <sys/sysinfo.h>
+#include <sys/sysmacros.h>
 #include <sys/time.h>
 #include <sys/timerfd.h>
 #include <sys/uio.h>
+#include <sys/un.h>
 #include <sys/user.h>
+#include <sys/utsname.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
+#define OPENAT2 437
+#define STATX 332
+#define RESOLVE_IN_ROOT 0x10
+#define COUNT(array) (sizeof array / sizeof *array)
+
+#ifndef STATX_TYPE
+#include <linux/stat.h> /* for musl */
+#endif
+
+#include "../shim/agreed/layout.c"
+static struct shared_page *page;
+#include "../shim/agreed/streams.c"
+#include "../shim/agreed/files.c"
+#include "../shim/agreed/machine.c"
+#include "../shim/agreed/connections.c"
+#include "../shim/agreed/environment.c"
+
 #include "parts/threads.c"
 #include "parts/clock.c"
 #include "parts/timers.c"
+#include "parts/programs.c"
+#include "parts/answers.c"
+#include "parts/monitor.c"
 #include "parts/waits.c"
 #include "parts/turns.c"
 #include "parts/filter.c"

@@ -19,12 +19,10 @@ from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.passwords import Passwords
 from replica_manager.services.compose.project import Project
 from replica_manager.services.compose.roles import (
-    AS_DATABASE,
     assign_roles,
     dockerfile_of,
     image_of,
     is_scheduler,
-    is_written_in_go,
 )
 from replica_manager.services.compose.stores import convert_stores
 
@@ -34,7 +32,6 @@ _GUEST_MEMORY_MIB: Final = 512
 _DAEMON_MEMORY_MIB: Final = 256
 """For each daemon without a limit."""
 _DAEMON_CHECKS: Final = {
-    r"\bsupercronic\b": "supercronic is written in Go, so it ignores the agreed time; prefer cron or [[periodic]]",
     r"\bcelery\b(?!.*Scheduler)(?!.* (-S|--scheduler)\b).* (beat|--beat|-B)\b": (
         "Celery's default scheduler writes a file; use --schedule to put it into a directory of `state`"
     ),
@@ -70,9 +67,6 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     if not application:
         return None
     service = project.services[application]
-    if is_written_in_go(project, service):
-        notes.refuse_alone(application, "image", f"is written in Go, which cannot be wrapped; {AS_DATABASE}")
-        return None
     description = {"name": name, "container": {}}
     draft = Draft(project, application, site, notes, Passwords(project), description, dict(service["environment"]))
     stores: dict[str, str] = {one: role for one, role in roles.items() if role in ("postgresql", "mariadb", "redis")}

@@ -15,10 +15,6 @@ Role = Literal[
     "postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program", "daemon"
 ]
 
-AS_DATABASE: Final = (
-    "keep it in Docker, and give it a cell as its PostgreSQL: `spare init DIRECTORY --service postgresql`; "
-    "see docs/serve/postgresql.md"
-)
 _PRODUCTS: Final[dict[Role, str]] = {
     "postgresql": "postgres|postgresql|pgautoupgrade|postgis|pgvector|pgvecto-rs|timescaledb(-ha)?",
     "mariadb": "mariadb|mysql|mysql-server|percona|percona-server",
@@ -38,12 +34,6 @@ _INSTEAD: Final = {
     "minio": "keep the files in a volume",
     "pgbouncer": "connect the application directly to the database",
 }
-_WRITTEN_IN_GO: Final = re.compile(
-    r"(?:^|/)(?:golang|gitea/gitea|forgejo/forgejo|gogs/gogs|miniflux/miniflux|listmonk/listmonk|grafana/grafana(-oss)?"
-    r"|prom/prometheus|mattermost/mattermost-\w+-edition|vikunja/vikunja|neosmemo/memos|deluan/navidrome|gotify/server"
-    r"|photoprism/photoprism|authelia/authelia|binwiederhier/ntfy|syncthing/syncthing|filebrowser/filebrowser)$"
-)
-"""Spares the operator a download. For all other images, the inspection or the build finds the language."""
 _EXTENSION: Final = re.compile("postgis|vectorchord|pgvecto-?rs?|timescaledb")
 _SCHEDULER: Final = re.compile(r"\b(crond?|supercronic|(celery.*)beat|rq-?scheduler|schedule:(work|run)|clockwork)\b")
 _MIGRATION: Final = re.compile(r"\b(migrate|db:prepare|(db|alembic) upgrade|collectstatic)\b[^;&|\n]*\s*\Z")
@@ -95,14 +85,6 @@ def _image(reference: str) -> Image:
 def image_of(project: Project, service: Service) -> Image:
     stages = _stages(project, service)
     return _image(stages[-1][0] if stages else service.get("image", ""))
-
-
-def is_written_in_go(project: Project, service: Service) -> bool:
-    """Return whether the files alone show that. Other applications, too, may compile a helper with Go."""
-    if _WRITTEN_IN_GO.search(image_of(project, service).repository):
-        return True
-    has_compiler = any(_image(base).product == "golang" for base, _ in _stages(project, service))
-    return has_compiler and project.files.is_file(f"{service['build']['context']}/go.mod")
 
 
 def has_same_image(one: Service, other: Service) -> bool:
@@ -192,7 +174,7 @@ def _application(project: Project, roles: dict[str, Role], notes: Notes) -> str:
     exposed = [name for name in programs if project.services[name].get("expose")]
     behind = {other for name in roles if roles[name] == "proxy" for other in _needs(project.services[name])}
     candidates = published or exposed or [name for name in programs if name in behind] or programs
-    if len(candidates) == 1 or (candidates and all(is_written_in_go(project, project.services[n]) for n in candidates)):
+    if len(candidates) == 1:
         return candidates[0]
     problem = "none is a web application; name it with --application. For a database alone, use --from postgresql"
     if candidates:

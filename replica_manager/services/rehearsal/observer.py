@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from exec_wrapper.adapters.go.patching import is_patched
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, ignores_preloading
 from exec_wrapper.protocol.description import CONTAINER_ROOT, Description
 from exec_wrapper.stores.files.selection import Selection
@@ -71,7 +72,7 @@ class Observer:
         end_s = time.time()
         programs, written, read = set(self._servers), set(), set()
         for mask, path, descriptor in self._read_events():
-            if mask & _OPEN_EXEC and ignores_preloading(path, os.pread(descriptor, ELF_HEAD_BYTES, 0)):
+            if mask & _OPEN_EXEC and _bypasses_shim(path, os.pread(descriptor, ELF_HEAD_BYTES, 0)):
                 programs.add(path)
             if mask & _ACCESS and path in self._written:
                 read.add(path)
@@ -122,7 +123,7 @@ class Observer:
             processes += children.get(pid, ())
             with suppress(OSError), open(f"/proc/{pid}/exe", "rb") as program:
                 path = os.readlink(f"/proc/{pid}/exe")
-                if ignores_preloading(path, program.read(ELF_HEAD_BYTES)):
+                if _bypasses_shim(path, program.read(ELF_HEAD_BYTES)):
                     yield path
 
     def _count_calls(self) -> int:
@@ -130,6 +131,10 @@ class Observer:
             return count_outside_calls((self._process / "net/snmp").read_text())
         except OSError:  # The instance has exited.
             return 0
+
+
+def _bypasses_shim(path: str, head: bytes) -> bool:
+    return ignores_preloading(path, head) and not is_patched(head)
 
 
 def _inner(paths: set[str]) -> frozenset[str]:

@@ -84,11 +84,11 @@ static int64_t agreed_wall_ns(void) {
 
 /* PHP's uniqid() spins until the clock changes. The steps grow, so that a longer busy wait ends too. */
 static void end_busy_wait(const void *reader, enum clock_kind kind) {
-    bool is_daemon = process.mode == DAEMON; /* A scheduler may wake up early on purpose, and then spin. */
-    unsigned first = is_daemon ? DAEMON_SPIN_READS : SPIN_READS, between = is_daemon ? 256 : SPIN_READS;
+    /* A scheduler may wake up early on purpose, and then spin. */
+    unsigned first = is_daemon() ? DAEMON_SPIN_READS : SPIN_READS, between = is_daemon() ? 256 : SPIN_READS;
     unsigned *count = &self.read_count;
-    if (is_daemon && kind != WALL) count = &self.monotonic_read_count, first = DAEMON_MONOTONIC_SPIN_READS;
-    if (reader != self.reader && !is_daemon) self.reader = reader, *count = 0;
+    if (is_daemon() && kind != WALL) count = &self.monotonic_read_count, first = DAEMON_MONOTONIC_SPIN_READS;
+    if (reader != self.reader && !is_daemon()) self.reader = reader, *count = 0;
     if (++*count < first || *count % between) return;
     unsigned doublings = (*count - first) / between;
     int64_t step_ns = 1000 << (doublings < SPIN_DOUBLINGS_MAX ? doublings : SPIN_DOUBLINGS_MAX);

@@ -3,59 +3,16 @@
  */
 
 #define LANE_PORT_BASE 61000 /* above the ports that the kernel chooses */
-#define KEPT_MAX 48
 #define GROUPS_MAX 256
 #define COMMAND_BYTES_MAX 131072
 
 static struct {
-    char *kept[KEPT_MAX]; /* NAME=VALUE, which every new program must have */
-    size_t kept_count, kept_bytes;
+    struct kept kept;
     uint16_t port;        /* for HTTP, in network order */
     char *launch, *launch_path;
     size_t launch_bytes;
     uint64_t digest;      /* of the command line; as `Launch.digest` */
 } container;
-
-/* ---- The environment. `su -`, `env -i` and `export PYTHONPATH=...` would all remove the shim or a hook. ---- */
-
-/* Returns the separator if the variable is a list, or else 0. */
-static char list_separator(const char *variable) {
-    size_t size = strcspn(variable, "=");
-    if (memmem(variable, size, "OPT", 3)) return ' ';
-    static const char *const endings[] = {"PATH=", "LIB=", "PRELOAD=", "TUNABLES="};
-    for (size_t index = 0; index < sizeof endings / sizeof *endings; index++)
-        if (memmem(variable, size + 1, endings[index], strlen(endings[index]))) return ':';
-    return 0;
-}
-
-/* The size of the buffer for `with_kept`, in pointers. It is on the stack, because the caller may follow a vfork(). */
-static size_t kept_space(char *const environment[]) {
-    if (!container.kept_count) return 0;
-    size_t bytes = container.kept_bytes;
-    for (; environment && *environment; environment++) bytes += list_separator(*environment) ? strlen(*environment) : 0;
-    return KEPT_MAX + 2 + bytes / sizeof(char *);
-}
-
-static char *const *with_kept(char *const environment[], char *extended[]) {
-    size_t size = 0;
-    for (; environment && environment[size]; size++) extended[size] = environment[size];
-    char *text = (char *)(extended + size + KEPT_MAX + 1);
-    for (size_t index = 0; index < container.kept_count; index++) {
-        char *kept = container.kept[index], separator = list_separator(kept);
-        size_t start = strcspn(kept, "=") + 1, at = 0;
-        while (at < size && strncmp(extended[at], kept, start)) at++;
-        if (at == size) extended[size++] = kept;
-        else if (!extended[at][start]) extended[at] = kept;
-        else if (separator && !strstr(extended[at] + start, kept + start)) {
-            char *own = extended[at] + start;
-            text = stpcpy(extended[at] = text, kept);
-            *text++ = separator;
-            text = stpcpy(text, own) + 1;
-        }
-    }
-    extended[size] = NULL;
-    return extended;
-}
 
 /* ---- Workers. Requests arrive one at a time, so further workers only take memory. ---- */
 
@@ -126,8 +83,6 @@ static void publish_launch(void) {
     if (fd >= 0) REAL(write)(fd, container.launch, container.launch_bytes), close(fd);
 }
 
-union internet_address { struct sockaddr any; struct sockaddr_in four; struct sockaddr_in6 six; };
-
 static bool has_port(const struct sockaddr *address, socklen_t size, uint16_t port) {
     return container.port && address && size >= sizeof(struct sockaddr_in) &&
            (address->sa_family == AF_INET || address->sa_family == AF_INET6) && !memcmp(address->sa_data, &port, 2);
@@ -135,18 +90,10 @@ static bool has_port(const struct sockaddr *address, socklen_t size, uint16_t po
 
 static uint16_t lane_port(void) { return page && page->lane ? htons(LANE_PORT_BASE + page->lane) : container.port; }
 
-/* The adapter takes outside calls on ports 80 and 443 of one address, which keeps a server from binding all. */
-static bool narrow_to_loopback(union internet_address *own) {
-    if (own->any.sa_family == AF_INET && !own->four.sin_addr.s_addr)
-        return own->four.sin_addr.s_addr = htonl(INADDR_LOOPBACK), true;
-    if (own->any.sa_family != AF_INET6 || !IN6_IS_ADDR_UNSPECIFIED(&own->six.sin6_addr)) return false;
-    return memcpy(own->six.sin6_addr.s6_addr + 10, "\xff\xff\x7f\0\0\1", 6), true;
-}
-
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) __asm__("bind");
 int bind_in_container(int fd, const struct sockaddr *address, socklen_t size) {
-    if (container.kept_count) lift_uwsgi_limits();
-    if (!container.kept_count || !address || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
+    if (container.kept.count) lift_uwsgi_limits();
+    if (!container.kept.count || !address || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
         return REAL(syscall)(SYS_bind, fd, address, size);
     union internet_address own = {0};
     memcpy(&own, address, size = size < sizeof own ? size : sizeof own);
@@ -176,10 +123,7 @@ static bool leaves_lane(const struct sockaddr *to, socklen_t size) {
 
 static void enter_container(void) {
     const char *kept = getenv("SPARE_SHIM_KEEPS"), *port = getenv("SPARE_SHIM_PORT"), *path = getenv("SPARE_SHIM_LAUNCH");
-    if (!kept || !port || !path || asprintf(container.kept, "SPARE_SHIM_KEEPS=%s", kept) < 0) return;
-    container.kept_count = 1, container.kept_bytes = strlen(kept) + 2 * KEPT_MAX;
-    for (char *rest = strdup(kept); rest && container.kept_count < KEPT_MAX;)
-        container.kept[container.kept_count++] = strsep(&rest, "\t");
+    if (!kept || !port || !path || !read_kept(&container.kept, kept)) return;
     container.port = htons(atoi(port)), container.launch_path = strdup(path);
     if (process.mode == DAEMON || (open_generation() && !page->parked->digest)) return;
     /* musl passes no arguments to a constructor, but they lie one after the other, beginning with the program's name. */

@@ -17,22 +17,6 @@ static struct listing *find_listing(DIR *directory, bool unlink) {
     return listing;
 }
 
-static int compare_names(const void *left, const void *right) {
-    return strcmp(((const struct dirent *)left)->d_name, ((const struct dirent *)right)->d_name);
-}
-
-/* Gives each entry the inode number of status.c. */
-static void number_entries(struct listing *listing, int fd) {
-    char path[PATH_MAX];
-    if (!path_of(fd, path)) return;
-    uint64_t hash = hash_text(hash_text(HASH_START, path), path[1] ? "/" : "");
-    for (size_t index = 0; index < listing->size; index++) {
-        struct dirent *entry = &listing->entries[index];
-        entry->d_ino = inode_of(hash_text(hash, entry->d_name));
-        entry->d_off = index + 1;
-    }
-}
-
 static struct listing *read_listing(DIR *directory) {
     struct listing *listing = calloc(1, sizeof *listing);
     if (!listing) abort();
@@ -44,8 +28,7 @@ static struct listing *read_listing(DIR *directory) {
         }
         memcpy(&listing->entries[listing->size++], entry, entry->d_name + strlen(entry->d_name) + 1 - (char *)entry);
     }
-    if (listing->size) qsort(listing->entries, listing->size, sizeof *listing->entries, compare_names);
-    number_entries(listing, dirfd(directory));
+    sort_entries(listing->entries, listing->size, dirfd(directory));
     listing->directory = directory;
     pthread_mutex_lock(&listings_lock);
     listing->next = listings;

@@ -1,9 +1,4 @@
-/* The process and the machine. */
-
-#define PID_BASE (1 << 22) /* above the kernel's largest process id */
-#define HOST_NAME "localhost"
-#define KERNEL_RELEASE "5.10.0" /* an old one, so that no program relies on a missing feature */
-#define MEMORY_BYTES (1L << 30)
+/* The C library's functions about the process and the machine; see agreed/machine.c. */
 
 /* Code that takes another process id for a fork, and then stops working: Ruby no longer wakes a thread that waits for a
  * child, and asyncio no longer finds its event loop. In a process that outlives requests, it gets the real id. */
@@ -27,15 +22,12 @@ static void find_fork_watchers(void *library) {
         if (!code->end && (code->start = (uintptr_t)dlsym(library, code->symbol))) dl_iterate_phdr(find_segment, code);
 }
 
-static pid_t agreed_pid(void) { return PID_BASE + page->pid_offset + process.number; }
-
-/* The id follows the request's seed, so that names which contain it are equal on all replicas and differ over time. */
 pid_t getpid(void) {
     uintptr_t caller = (uintptr_t)__builtin_return_address(0);
     if (!has_joined()) return REAL(getpid)(); /* A daemon has a namespace with equal ids on all replicas. */
     for (struct code *code = fork_watchers; code < FORK_WATCHERS_END && !process.number; code++)
         if (code->start <= caller && caller < code->end) return REAL(getpid)();
-    return agreed_pid();
+    return agreed_pid(process.number);
 }
 
 /* Before coreutils 9, these two mix their parent's id into their random bytes. Other programs watch or signal it. */
@@ -46,14 +38,12 @@ pid_t getppid(void) {
 
 int kill(pid_t pid, int number) {
     list_signal(pid, number);
-    return REAL(kill)(in_application() && pid == agreed_pid() ? REAL(getpid)() : pid, number);
+    return REAL(kill)(in_application() && pid == agreed_pid(process.number) ? REAL(getpid)() : pid, number);
 }
 
 int uname(struct utsname *names) {
     int result = REAL(uname)(names);
-    if (!page || result) return result;
-    strcpy(names->nodename, HOST_NAME);
-    if (!is_database) strcpy(names->release, KERNEL_RELEASE), strcpy(names->version, "#1");
+    if (page && !result) rename_machine(names, !is_database);
     return result;
 }
 
@@ -63,13 +53,11 @@ int gethostname(char *name, size_t size) {
     return 0;
 }
 
-/* With one processor, programs such as git and xz also use one thread, so that their output does not vary. */
 int get_nprocs(void) { return is_application() ? 1 : REAL(get_nprocs)(); }
 
 int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
     int result = REAL(sched_getaffinity)(pid >= PID_BASE ? 0 : pid, size, set);
-    for (size_t number = 8 * size - 1; !result && is_application() && CPU_COUNT_S(size, set) > 1; number--)
-        CPU_CLR_S(number, size, set);
+    if (!result && is_application()) keep_one_processor(size, set);
     return result;
 }
 
@@ -83,10 +71,7 @@ long sysconf(int name) {
 }
 
 int sysinfo(struct sysinfo *machine) {
-    if (!in_application()) return REAL(sysinfo)(machine);
-    *machine = (struct sysinfo){
-        .uptime = 1, .totalram = MEMORY_BYTES, .freeram = MEMORY_BYTES / 2, .procs = 1, .mem_unit = 1};
-    return 0;
+    return in_application() ? *machine = agreed_machine, 0 : REAL(sysinfo)(machine);
 }
 
 int getloadavg(double loads[], int size) {

@@ -16,8 +16,7 @@ static void join(void) {
         stop_monotonic_clock();
         if (!process.is_synchronous) page->may_have_loop = true;
         if (__atomic_exchange_n(&process.generation, generation, __ATOMIC_SEQ_CST) == generation) return;
-        uint32_t index = count(&page->member_count);
-        if (index < MEMBERS_MAX) page->members[index] = REAL(getpid)();
+        LIST_PROCESS(members, member_count, REAL(getpid)());
     }
 }
 
@@ -34,8 +33,7 @@ static int accepted(int fd) {
         self.accepted_generation = self.generation;
         if (__atomic_exchange_n(&process.seeded_generation, self.generation, __ATOMIC_SEQ_CST) != self.generation)
             reseed_worker();
-        uint32_t index = count(&page->acceptor_count);
-        if (index < ACCEPTORS_MAX) page->acceptors[index] = REAL(getpid)();
+        LIST_PROCESS(acceptors, acceptor_count, REAL(getpid)());
     }
     return fd;
 }
@@ -119,15 +117,13 @@ __attribute__((constructor)) static void start_shim(void) {
     struct shared_page *mapped = map_page(path);
     is_database = getenv("SPARE_SHIM_DATABASE") != NULL;
     serves_sql = getenv("SPARE_SHIM_SQL") && EXPORTED("ProcessUtility_hook");
-    for (const char *letter = program_invocation_short_name; *letter; letter++)
-        process.program_hash = (process.program_hash ^ (uint8_t)*letter) * 16777619u;
     remember_setting(0, "LD_PRELOAD");
     remember_setting(1, "SPARE_SHIM_PAGE");
     remember_setting(2, "GLIBC_TUNABLES");
     prepare_library(RTLD_DEFAULT);
     process_page = mapped;
     find_supervisor();
-    if (process.mode == DAEMON) process.program_hash = ~process.program_hash; /* The server has other streams. */
+    process.program_hash = hash_of_program(program_invocation_short_name);
     process.is_synchronous = is_synchronous_program(program_invocation_short_name);
     process.needs_steady_clock = mapped->monotonic_offset_ns && EXPORTED("node_module_register");
     if (!is_database) stop_monotonic_clock(), process.generation = open_generation();
@@ -153,7 +149,7 @@ static size_t count_of(char *const environment[]) {
 
 /* The environment of a new program, with the shim's settings; `extended` must have space for them and a NULL. */
 static char *const *with_shim(char *const environment[], char *extended[]) {
-    if (container.kept_count) return with_kept(environment, extended);
+    if (container.kept.count) return with_kept(&container.kept, environment, extended);
     if (!in_application() || !environment) return environment;
     size_t size = 0;
     for (; environment[size]; size++) {
@@ -167,18 +163,18 @@ static char *const *with_shim(char *const environment[], char *extended[]) {
 }
 
 int execve(const char *path, char *const arguments[], char *const environment[]) {
-    char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(environment)];
+    char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(&container.kept, environment)];
     return REAL(execve)(path, arguments, with_shim(environment, extended));
 }
 
 /* Within the C library, these do not pass through the function above. */
 int execv(const char *path, char *const arguments[]) {
-    return container.kept_count ? execve(path, arguments, environ) : REAL(execv)(path, arguments);
+    return container.kept.count ? execve(path, arguments, environ) : REAL(execv)(path, arguments);
 }
 int execvp(const char *name, char *const arguments[]) {
-    if (!container.kept_count) return REAL(execvp)(name, arguments);
-    char *extended[count_of(environ) + kept_space(environ)];
-    return execvpe(name, arguments, with_kept(environ, extended));
+    if (!container.kept.count) return REAL(execvp)(name, arguments);
+    char *extended[count_of(environ) + kept_space(&container.kept, environ)];
+    return execvpe(name, arguments, with_kept(&container.kept, environ, extended));
 }
 
 /* `finish` may use the array `arguments`, and `list` for what follows it. cron starts its jobs in this way. */
@@ -202,7 +198,7 @@ WITH_LISTED_ARGUMENTS(execle, execve(path, arguments, va_arg(list, char *const *
 #define SPAWN(name)                                                                                           \
     int name(pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,                         \
              const posix_spawnattr_t *attributes, char *const arguments[], char *const environment[]) {       \
-        char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(environment)];                  \
+        char *extended[count_of(environment) + SETTING_COUNT + 1 + kept_space(&container.kept, environment)];                  \
         return REAL(name)(pid, path, actions, attributes, arguments, with_shim(environment, extended));       \
     }
 SPAWN(posix_spawn)

@@ -2,32 +2,11 @@
  * lane or thread a connection comes from. To the shim, such a connection is a write.
  */
 
-#define SENDMAIL_SOCKET "/spare-sendmail.sock"
-
-static bool is_terminator(const struct sockaddr *to, socklen_t size) {
-    if (size < sizeof(struct sockaddr_in)) return false;
-    if (to->sa_family == AF_UNIX) return memmem(to, size, SENDMAIL_SOCKET, sizeof SENDMAIL_SOCKET - 1);
-    struct sockaddr_in four = as_ipv4(to, size);
-    for (int index = 0; four.sin_port && index < TERMINATORS_MAX; index++)
-        if (!memcmp(page->terminators[index], (char *)&four + sizeof four.sin_family, sizeof *page->terminators)) return true;
-    return false;
-}
-
-/* The C library looks for nscd and syslog at sockets of their own. */
-static bool may_be_application(const struct sockaddr *to, socklen_t size) {
-    bool is_system = to->sa_family == AF_UNIX && (memmem(to, size, "/nscd/", 6) || memmem(to, size, "/dev/log", 8));
-    return !is_system && !is_database_address((const void *)to, size) && !is_database_port(to, size);
-}
-
 /* Between the requests of the first lane, the adapter refuses the mail or the call, and tells the operator. */
 static bool admit_connection(const struct sockaddr *to, socklen_t size) {
     if (leaves_lane(to, size)) return note_refusal(), false;
     if (!is_application() || !(page->lane || open_generation())) return true;
-    if (!is_terminator(to, size)) {
-        if (process.mode == DAEMON && may_be_application(to, size)) count(&page->local_calls);
-        return true;
-    }
-    if (page->daemon && process.mode != DAEMON) page->has_server_called = true;
+    if (!note_connection(to, size)) return true;
     if (is_restricted()) return note_refusal(), false;
     if (is_stray()) report_stray();
     return true;

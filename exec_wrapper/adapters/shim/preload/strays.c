@@ -20,23 +20,9 @@ static void report_stray(void) {
     __atomic_store_n(&page->stray_pid, REAL(getpid)(), __ATOMIC_SEQ_CST);
 }
 
-/* Whether a pattern that ends with `!` matches the path or one of its directories. fnmatch() would allocate memory. */
-static bool is_excluded(const char *path, const char *pattern) {
-    for (; *pattern != '!'; path++, pattern++) {
-        if (*pattern == '*') return is_excluded(path, pattern + 1) || (*path && *path != '/' && is_excluded(path + 1, pattern));
-        if (!*pattern || *pattern != *path) return false;
-    }
-    return !*path || *path == '/';
-}
-
 static bool leads_to_store(int fd) {
     char path[PATH_MAX];
-    if (path_of(fd, path)) {
-        bool is_state = false; /* The exclusions are last. */
-        for (const char *store = page->stores; *store; store += strlen(store) + 1)
-            is_state = is_below(path, store) || (is_state && !is_excluded(path, store));
-        return is_state;
-    }
+    if (path_of(fd, path)) return is_in_store(path);
     struct sockaddr_un peer;
     socklen_t size = sizeof peer;
     int saved = errno;

@@ -42,7 +42,7 @@ static bool continues_request(const struct wait *wait) {
     if (self.is_timer) return false;
     /* The thread that accepts may be waiting for the next connection, but these two kinds never sleep for that. In a
      * container, any sleep counts, because another worker may answer the barrier. */
-    bool sleeps_for_request = self.runs_loop || process.is_synchronous || container.kept_count;
+    bool sleeps_for_request = self.runs_loop || process.is_synchronous || container.kept.count;
     if (has_accepted() && !(wait->kind == FOR_TIME && sleeps_for_request)) return false;
     if (wait->kind == FOR_TIME && self.has_written) return true;
     if (wait->kind != FOR_EVENTS && self.runs_job) return true;

@@ -2,11 +2,8 @@
  * `exec` could defeat. A write through a memory mapping keeps the real time.
  */
 
-/* Whole seconds: the disk of a virtual machine stores no more. A daemon's files get one time for a whole run, because
- * the moment at which SQLite copies its log depends on whether the server has the database open. */
-#define FILE_TIME ((struct timespec){(process.mode == DAEMON ? page->run_time_us * 1000 : agreed_wall_ns()) / SECOND_NS, 0})
 /* Setting only the modification time raises the same inotify event as a write, so the kernel merges the two. */
-#define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, FILE_TIME})
+#define AGREED_TIMES ((struct timespec[2]){{0, UTIME_OMIT}, file_time()})
 
 static void stamp(int fd) {
     if (fd < 0) return;
@@ -115,7 +112,7 @@ __attribute__((destructor)) static void stamp_output(void) {
 static const struct timespec *with_agreed_now(const struct timespec *times, struct timespec result[2]) {
     if (!in_application()) return times;
     for (int index = 0; index < 2; index++) {
-        result[index] = !times || times[index].tv_nsec == UTIME_NOW ? FILE_TIME : times[index];
+        result[index] = !times || times[index].tv_nsec == UTIME_NOW ? file_time() : times[index];
         if (result[index].tv_nsec != UTIME_OMIT) result[index].tv_nsec = 0;
     }
     return result;

@@ -2,6 +2,7 @@
 
 #define LENGTH_S_MAX 4000000000LL /* A longer wait never ends. */
 #define MODE_QUESTION 0x5350
+#define SPIN_READS (1 << 21) /* through the vDSO in one request; far more than a runtime needs for itself */
 
 static int64_t now_ns = 1000 * SECOND_NS;
 static volatile int64_t *shown_monotonic_ns, *shown_wall_us;
@@ -16,6 +17,14 @@ static void move_clocks(int64_t to_ns) {
         now_ns = to_ns;
     }
     *shown_monotonic_ns = now_ns;
+}
+
+/* The clock stands still while a thread runs. A loop that waits for it to move would never end. */
+static void end_busy_wait(void) {
+    if (page->clock_reads < SPIN_READS) return;
+    int64_t step_ns = takes_turns ? SECOND_NS / 1000 : SECOND_NS;
+    page->clock_reads = 0;
+    move_clocks(now_ns - now_ns % step_ns + step_ns);
 }
 
 /* `time` has seconds and a fraction. Returns NEVER if it is too large, and -1 if it is invalid. */
@@ -54,6 +63,7 @@ static bool read_clock(struct thread *one, struct user_regs_struct *call) {
     case SYS_getitimer: /* The shim asks for the mode; see its clocks.c. */
         return (int)call->rdi == MODE_QUESTION && answer(call, 1 + takes_turns);
     case SYS_clock_gettime:
+        end_busy_wait();
         if (is_cpu_clock(call->rdi)) return false;
         from_ns(is_wall_clock(call->rdi) ? wall_ns() : now_ns, time, 1);
         return answer(call, write_memory(one, call->rsi, time, sizeof time));
@@ -66,17 +76,4 @@ static bool read_clock(struct thread *one, struct user_regs_struct *call) {
         return answer(call, write_memory(one, call->rdi, time, sizeof *time) ?: *time);
     }
     return false;
-}
-
-/* Without the address of the vDSO, a new program reads its clocks with system calls. */
-static void hide_vdso(struct thread *one) {
-    enum { CODE_SEGMENT_64 = 0x33 };
-    struct user_regs_struct start;
-    if (ptrace(PTRACE_GETREGS, one->id, 0, &start) || start.cs != CODE_SEGMENT_64) return;
-    uint64_t word = 0, at = start.rsp;
-    read_memory(one, at, &word, sizeof word);
-    at += (word + 2) * sizeof word; /* after the arguments */
-    while (read_memory(one, at, &word, sizeof word) && word) at += sizeof word; /* the environment */
-    for (at += sizeof word; read_memory(one, at, &word, sizeof word) && word != AT_NULL; at += 2 * sizeof word)
-        if (word == AT_SYSINFO_EHDR) write_memory(one, at, &(uint64_t){AT_IGNORE}, sizeof word);
 }

@@ -92,14 +92,16 @@ static int64_t run(void) {
  * the program may be waiting for the adapter. */
 static int64_t pace(void) {
     struct due due = next_due(0);
-    if (due.at_ns == NEVER) return NEVER;
-    int64_t length_ns = until(due.at_ns, false), quiet_ns = real_ns() - active_ns;
+    bool has_monitor = has_sleeping_monitor(); /* It becomes due without an event. */
+    if (due.at_ns == NEVER && !has_monitor) return NEVER;
+    int64_t length_ns = has_monitor ? NEVER : until(due.at_ns, false), quiet_ns = real_ns() - active_ns;
     int64_t first_look_ns = length_ns < PACE_PAUSE_NS ? length_ns : PACE_PAUSE_NS;
     if (quiet_ns < first_look_ns) return first_look_ns - quiet_ns;
     if (!are_idle(true)) return while_busy(PACE_PAUSE_NS);
     if (handle_events()) return 0;
     busy_since_ns = real_ns(), quiet_ns = busy_since_ns - active_ns;
-    return quiet_ns < length_ns ? length_ns - quiet_ns : expire_next(next_due(0));
+    int64_t left_ns = until((due = next_due(0)).at_ns, false) - quiet_ns;
+    return left_ns <= 0 ? expire_next(due) : has_monitor && left_ns > SCAN_PAUSE_NS_MAX ? SCAN_PAUSE_NS_MAX : left_ns;
 }
 
 /* A daemon gets its own process ids, which are then equal on all replicas. The first process only reaps orphans.
@@ -115,17 +117,13 @@ static void make_namespace(int skipped_count) {
     for (;;) pause();
 }
 
-static volatile int64_t *word_in(const char *path, long offset) {
-    int file = open(path, O_RDWR | O_CLOEXEC | O_NOFOLLOW);
-    char *page = file < 0 ? MAP_FAILED : mmap(NULL, offset + sizeof(int64_t), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-    if (page == MAP_FAILED) fail(path);
-    return close(file), (int64_t *)(page + offset);
-}
-
 int main(int count, char **arguments) {
     if (count < 7) return fputs("usage: spare-supervisor CONTROL PAGE MONOTONIC_OFFSET WALL_OFFSET MODE SKIPPED_IDS STORE...\n", stderr), 2;
     control = atoi(arguments[1]), takes_turns = !strcmp(arguments[5], "turns"), store_paths = arguments + 7;
-    shown_monotonic_ns = word_in(arguments[2], atol(arguments[3])), shown_wall_us = word_in(arguments[2], atol(arguments[4]));
+    int file = open(page_path = arguments[2], O_RDWR | O_CLOEXEC | O_NOFOLLOW);
+    if (file < 0 || (page = mmap(NULL, sizeof *page, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0)) == MAP_FAILED) fail(page_path);
+    close(file);
+    shown_monotonic_ns = (void *)page + atol(arguments[3]), shown_wall_us = (void *)page + atol(arguments[4]);
     if (takes_turns) make_namespace(atoi(arguments[6]));
     make_filter();
     struct rlimit files;

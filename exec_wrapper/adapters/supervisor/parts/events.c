@@ -27,10 +27,12 @@ static bool on_call(struct thread *one) {
     if (ptrace(PTRACE_GETREGS, one->id, 0, &call)) return false;
     bool is_repeated = one->is_restarting && one->entry.rip == call.rip && one->entry.rsp == call.rsp;
     bool is_answered = read_clock(one, &call) || use_timer(one, &call) || set_socket_timeout(one, &call);
-    if (is_answered) return ptrace(PTRACE_SETREGS, one->id, 0, &call), false;
-    one->entry = call, one->is_restarting = false;
+    enum verdict verdict = is_answered ? CHANGED : is_direct(one, &call) ? begin_direct_call(&call) : PASSED;
+    if (verdict == CHANGED) return ptrace(PTRACE_SETREGS, one->id, 0, &call), false;
+    one->entry = call, one->is_restarting = false, one->is_amended = verdict == AMENDED;
     if (begin_wait(one, &call, is_repeated)) ptrace(PTRACE_SETREGS, one->id, 0, &call);
-    one->is_in_call = takes_turns || one->is_waiting || creates_timer(one->entry.orig_rax);
+    note_call(one);
+    one->is_in_call = takes_turns || one->is_waiting || one->is_amended || creates_timer(one->entry.orig_rax);
     if (one->id != turn) return false;
     await_databases();
     return stops_at_point(one);
@@ -40,8 +42,10 @@ static bool on_call(struct thread *one) {
 static bool on_end_of_call(struct thread *one) {
     long result = ptrace(PTRACE_PEEKUSER, one->id, offsetof(struct user_regs_struct, rax), 0);
     if (creates_timer(one->entry.orig_rax)) note_new_timer(one, result);
+    long amended = one->is_amended ? (caller = one, end_direct_call(&one->entry, result)) : result;
+    if (amended != result) ptrace(PTRACE_POKEUSER, one->id, offsetof(struct user_regs_struct, rax), amended);
     if (one->is_waiting) end_wait(one, result);
-    one->is_in_call = false;
+    one->is_in_call = one->is_amended = false;
     return takes_turns && has_yielded(one, result);
 }
 
@@ -54,7 +58,11 @@ static void on_exec(struct thread *one) {
     if (starting == one->id) starting = 0;
     one->is_waiting = one->is_expiring = one->is_in_call = one->is_held = one->is_suspended = false;
     delete_timers(one->process, 1 << POSIX_TIMER | 1 << TIMER_FILE, -1);
-    hide_vdso(one);
+    begin_program(one);
+}
+
+static void on_child(struct thread *child, int event) {
+    if (child && event == PTRACE_EVENT_FORK && child->program.kept && child->program.loader != child->id) number_process(child);
 }
 
 static void on_stop(struct thread *one, int event, int signal) {
@@ -65,7 +73,7 @@ static void on_stop(struct thread *one, int event, int signal) {
     case PTRACE_EVENT_SECCOMP: is_held = on_call(one); break;
     case PTRACE_EVENT_EXEC: on_exec(one); break;
     case PTRACE_EVENT_CLONE: case PTRACE_EVENT_FORK: case PTRACE_EVENT_VFORK:
-        if (!ptrace(PTRACE_GETEVENTMSG, one->id, 0, &child)) thread_of(child, true);
+        if (!ptrace(PTRACE_GETEVENTMSG, one->id, 0, &child)) on_child(thread_of(child, true), event);
         break;
     case PTRACE_EVENT_STOP:
         if (signal == SIGTRAP) break;

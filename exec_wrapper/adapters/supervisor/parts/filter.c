@@ -15,7 +15,6 @@ static int rule_count;
 #define ALLOW BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)
 #define IF_SET(number) ARGUMENT(number), IF(BPF_JEQ, 0, 0, 3), UPPER_HALF(number), IF(BPF_JEQ, 0, 0, 1), ALLOW, TRACE
 #define IF_POSITIVE(number) ARGUMENT(number), IF(BPF_JEQ, 0, 2, 0), IF(BPF_JSET, 1u << 31, 1, 0), TRACE, ALLOW
-#define COUNT(array) (sizeof array / sizeof *array)
 
 /* The statements must end the filter for this call. */
 #define RULE(call, ...) do { \
@@ -38,6 +37,14 @@ static void make_filter(void) {
         LOAD(offsetof(struct seccomp_data, arch)), IF(BPF_JEQ, AUDIT_ARCH_X86_64, 1, 0), ALLOW,
         LOAD(offsetof(struct seccomp_data, nr))};
     memcpy(rules, start, sizeof start), rule_count = COUNT(start);
+    /* The calls of direct programs. Those from a library go on to the other rules. */
+    struct sock_filter direct[] = {
+        IF(BPF_JEQ, SYS_open, 0, 2), ARGUMENT(1), BPF_STMT(BPF_JMP | BPF_JA, 2), IF(BPF_JEQ, SYS_openat, 0, 5), ARGUMENT(2),
+        IF(BPF_JSET, CREATES, 0, 3), LOAD(offsetof(struct seccomp_data, instruction_pointer) + 4),
+        IF(BPF_JGE, LIBRARIES_START >> 32, 1, 0), TRACE, LOAD(offsetof(struct seccomp_data, nr))};
+    for (size_t at = 0; at < COUNT(direct_calls); at++)
+        rules[rule_count++] = (struct sock_filter)IF(BPF_JEQ, direct_calls[at], COUNT(direct_calls) - 1 - at + 6, 0);
+    memcpy(rules + rule_count, direct, sizeof direct), rule_count += COUNT(direct);
     for (size_t at = 0; at < COUNT(of_time); at++) RULE(of_time[at], TRACE);
     /* Their timeouts are out of reach. Libraries fall back to other calls. */
     RULE(IO_URING_SETUP, BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | ENOSYS));

@@ -1,8 +1,16 @@
 /* The threads that the supervisor traces or only watches, and whether they are idle. */
 
-#define SECOND_NS 1000000000LL
 #define NEVER INT64_MAX
 #define ROOTS_MAX 64
+
+/* What a process runs; see programs.c. A child has that of its parent until its exec. */
+struct program {
+    pid_t loader;            /* the process that has executed it */
+    const struct kept *kept; /* NULL unless it is direct */
+    bool is_go;
+    uint32_t hash, number;
+    uint64_t joined_generation;
+};
 
 struct thread {
     pid_t id, process, inner_id; /* the last is its id in its own namespace */
@@ -22,6 +30,12 @@ struct thread {
     uint64_t poll_mark;
     int call_file;
     int given_signal;     /* the last that the adapter has sent to its process */
+    struct program program; /* in the first thread of a process */
+    bool is_amended;        /* its call has a result that `end_direct_call` must see */
+    bool is_root;
+    uint64_t user_generation; /* the request in which that was so */
+    bool is_monitor, is_parked; /* see monitor.c */
+    int wake_count;
     struct thread *next;
 };
 
@@ -82,6 +96,8 @@ static struct thread *thread_of(pid_t id, bool is_traced) {
     if (!(*place = malloc(sizeof **place))) fail("malloc");
     const char *status = text_of(file);
     **place = (struct thread){id, number_in(status, "\nTgid:"), number_in(status, "\nNSpid:"), file, is_traced, true};
+    struct thread *parent = id == (*place)->process ? find_thread(number_in(status, "\nPPid:")) : NULL;
+    if (parent) (*place)->program = parent->program;
     (*place)->call_file = open_of(id, "syscall");
     return *place;
 }
@@ -140,6 +156,8 @@ static pid_t watch_new_threads(void) {
     return last_id;
 }
 
+static bool is_wait_of_scheduler(const char *call);
+
 /* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
 static bool is_blocked(struct thread *one) {
     const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
@@ -148,7 +166,9 @@ static bool is_blocked(struct thread *one) {
     const char *states = one->is_suspended ? "DSZt" : one->is_held ? "t" : one->is_traced ? "SZ" : "ISTZ";
     bool blocked = strchr(states, state[strlen("\nState:\t")]) && !one->is_expiring;
     /* A call such as wait4() sets the state S before it looks for work. This file waits until the thread really sleeps. */
-    if (blocked && state[strlen("\nState:\t")] == 'S') blocked = strncmp(text_of(one->call_file), "running", strlen("running"));
+    const char *call = blocked && state[strlen("\nState:\t")] == 'S' ? text_of(one->call_file) : NULL;
+    if (call) blocked = strncmp(call, "running", strlen("running"));
+    one->is_parked = call ? is_wait_of_scheduler(call) : !one->is_suspended;
     one->is_hot = !blocked || switch_count != one->switch_count;
     one->switch_count = switch_count;
     if (one->is_hot && one->is_traced) active_ns = real_ns();

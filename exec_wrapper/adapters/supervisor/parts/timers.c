@@ -36,10 +36,14 @@ static void delete_timers(pid_t process, int kinds, int id) {
     }
 }
 
-/* Returns a copy of a descriptor if it is a timerfd. A copy that was kept would stay in the program's epoll sets. */
+/* Returns a copy of a descriptor. One that was kept would stay in the program's epoll sets. */
+static int borrow(pid_t process, int descriptor) {
+    int handle = syscall(SYS_pidfd_open, process, 0), file = syscall(SYS_pidfd_getfd, handle, descriptor, 0), saved = errno;
+    return close(handle), errno = saved, file;
+}
+
 static int borrow_timer_file(pid_t process, int descriptor) {
-    int handle = syscall(SYS_pidfd_open, process, 0), file = syscall(SYS_pidfd_getfd, handle, descriptor, 0);
-    close(handle);
+    int file = borrow(process, descriptor);
     if (file >= 0 && timerfd_gettime(file, &(struct itimerspec){0})) close(file), file = -1;
     return file;
 }

@@ -138,8 +138,8 @@ struct due { int64_t at_ns; struct thread *thread; struct timer *timer; };
 static struct due next_due(pid_t process) {
     struct due first = {NEVER};
     for (struct thread *one = threads; one; one = one->next)
-        if (one->is_waiting && !one->is_held && one->deadline_ns < first.at_ns && (!process || one->process == process))
-            first = (struct due){one->deadline_ns, one};
+        if (one->is_waiting && !one->is_held && (!process || one->process == process) && deadline_of(one) < first.at_ns)
+            first = (struct due){deadline_of(one), one};
     for (struct timer *one = timers; one; one = one->next)
         if (one->deadline_ns < first.at_ns && (!process || one->process == process))
             first = (struct due){one->deadline_ns, NULL, one};
@@ -149,5 +149,5 @@ static struct due next_due(pid_t process) {
 /* A thread that keeps running may wait for one that asks for a lock at short intervals. The clock stays where it is. */
 static void expire_short_waits(void) {
     for (struct thread *one = threads; one; one = one->next)
-        if (one->is_waiting && !one->is_held && !one->is_expiring && one->length_ns <= SHORT_WAIT_NS) expire(one);
+        if (one->is_waiting && !one->is_held && !one->is_expiring && !one->is_monitor && one->length_ns <= SHORT_WAIT_NS) expire(one);
 }

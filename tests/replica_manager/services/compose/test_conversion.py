@@ -172,14 +172,6 @@ def test_the_operator_chooses_among_applications() -> None:
     assert "web: environment.API: names the service api" in convert(project, "--without", "api")[1]
 
 
-def test_a_go_application_is_told_only_that() -> None:
-    Path("Dockerfile").write_text("ARG BASE=golang:1\nFROM $BASE AS build\nFROM alpine\n")
-    Path("go.mod").touch()
-    _, line = refusal(web(build=".", privileged=True)).splitlines()
-    assert "written in Go" in line
-    assert "--service postgresql" in line
-
-
 @pytest.mark.parametrize(
     "command",
     [

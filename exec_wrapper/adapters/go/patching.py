@@ -1,0 +1,111 @@
+"""Makes the generator of Go's runtime independent of the history of its process. No I/O.
+
+`runtime.rand` asks the kernel instead, and so gets the request's stream from the supervisor. Only the calls that decide
+the order of maps get a constant. Any other call gets the stream, so at worst replicas differ.
+"""
+
+import bisect
+import re
+import struct
+from typing import Dict, Iterator, List, Tuple
+
+from exec_wrapper.adapters.go.binary import INTERPRETER, Data, Function, Unrecognized, functions, release_of, segments
+
+RELEASES = range(22, 28)
+"""The minor numbers. Each has a test, because the patch depends on the internals of the runtime."""
+_MARK_AT, _MARK = 48, struct.pack("<I", 0x53504F47)
+"""In `e_flags`, which x86-64 does not use; see the supervisor's parts/programs.c."""
+_POSITION_INDEPENDENT = 3
+_PROLOGUE = re.compile(rb"\x55\x48\x89\xe5\x48\x83\xec.\x49\x8b\x46\x30", re.DOTALL)
+"""Of `runtime.rand`. It takes at least 16 bytes of the stack, and loads the current thread."""
+_STREAM = bytes.fromhex(
+    "488d7c24f8 be08000000 31d2"  # lea rdi, [rsp - 8]; mov esi, 8; xor edx, edx
+    "4c8b1424 41b853525053"  # mov r10, [rsp]; mov r8d, GO_STREAM_MARK; see the supervisor's parts/answers.c
+    "b83e010000 0f05"  # getrandom
+    "83f8fc 74de 83f808 7402 0f0b"  # again after EINTR; ud2 after any other failure
+    "488b4424f8 c3"  # mov rax, [rsp - 8]; ret
+)
+_CONSTANT = b"\x48\xb8" + struct.pack("<Q", 0x9E3779B97F4A7C15) + b"\xc3"
+"""mov rax, VALUE; ret"""
+_OF_MAPS = re.compile(
+    r"runtime\.(rand32$|makemap|map(assign|delete|iterinit|clear)|\(\*hmap\)\.|alginit$|initAlgAES$)"
+    r"|internal/runtime/maps\.|maps\.(keys|values)$|internal/sync\.\(\*HashTrieMap\["
+)
+_PADDING = rb"(?:\x66?\x90|\x66?\x0f\x1f[\x00\x40\x44\x80\x84]\0{0,5})*"
+_STORE_BEFORE = re.compile(
+    rb"[\x48\x4c]\x89(?:[\x44\x4c\x54\x5c\x64\x6c\x74\x7c]\x24(.)|[\x84\x8c\x94\x9c\xa4\xac\xb4\xbc]\x24(.{4}))%s\Z"
+    % _PADDING,
+    re.DOTALL,
+)
+"""mov [rsp + OFFSET], REGISTER"""
+_STORE_AFTER = re.compile(rb"%s\x48\x89(?:\x44\x24(.)|\x84\x24(.{4}))" % _PADDING, re.DOTALL)
+"""mov [rsp + OFFSET], rax"""
+_EMPTY_GROUP = b"\x80" * 8
+_CALL_BYTES = 5
+
+
+def is_patched(data: Data) -> bool:
+    """Return whether this is a result of `patch`."""
+    return data[_MARK_AT : _MARK_AT + len(_MARK)] == _MARK
+
+
+def check_release(data: Data) -> None:
+    """Raise `Unrecognized` if the head of a Go program shows that `patch` would. This takes no time."""
+    release = release_of(data)
+    found = re.match(r"go1\.(\d+)(\.\d+)?( |-X:|$)", release)
+    if not found or int(found[1]) not in RELEASES:
+        raise Unrecognized(
+            "is built with %s, but SPARE knows only Go 1.%d to 1.%d" % (release, RELEASES[0], RELEASES[-1])
+        )
+    if data[16] == _POSITION_INDEPENDENT and INTERPRETER not in [one.kind for one in segments(data)]:
+        raise Unrecognized("is both static and position-independent, so its system calls look like those of a library")
+
+
+def patch(data: Data) -> bytearray:
+    """Return a changed copy of a Go program. Raises `Unrecognized`."""
+    check_release(data)
+    known = functions(data)
+    named = {one.name: one for one in known}
+    names = ("runtime.rand", "runtime.bootstrapRand", "runtime.mrandinit")
+    if missing := [name for name in names if name not in named]:
+        raise Unrecognized("has a runtime without %s" % missing[0])
+    generator, seeder, thread_start = (named[name] for name in names)
+    if not _PROLOGUE.match(data, generator.start) or generator.end - generator.start < len(_STREAM + _CONSTANT):
+        raise Unrecognized("has a runtime whose generator is not that of %s" % release_of(data))
+    targets: Dict[int, int] = {}
+    kinds = set()
+    for caller, place, callee in _calls(data, known, (generator.start, seeder.start)):
+        if _OF_MAPS.match(caller.name) or (callee == generator.start and _seeds_map(data, caller, place)):
+            targets[place] = generator.start + len(_STREAM)
+            kinds.add(callee)
+        elif caller == thread_start:  # It runs at any moment, and so must not draw from the stream.
+            targets[place] = seeder.start
+    if len(kinds) < 2:
+        raise Unrecognized("has a runtime whose maps are not those of %s" % release_of(data))
+    result = bytearray(data)
+    result[generator.start : generator.start + len(_STREAM + _CONSTANT)] = _STREAM + _CONSTANT
+    for place, target in targets.items():
+        struct.pack_into("<i", result, place + 1, target - place - _CALL_BYTES)
+    result[_MARK_AT : _MARK_AT + len(_MARK)] = _MARK
+    return result
+
+
+def _calls(data: Data, known: List[Function], callees: Tuple[int, ...]) -> Iterator[Tuple[Function, int, int]]:
+    """Yield the caller, the place and the callee of each direct call."""
+    starts = [one.start for one in known]
+    for found in re.compile(rb"\xe8(?=(.{4}))", re.DOTALL).finditer(data, starts[0], known[-1].end):
+        callee = found.start() + _CALL_BYTES + int.from_bytes(found[1], "little", signed=True)
+        if callee in callees:
+            yield known[bisect.bisect(starts, found.start()) - 1], found.start(), callee
+
+
+def _seeds_map(data: Data, caller: Function, place: int) -> bool:
+    """From Go 1.24 on, the compiler sets up a small map on the stack of any function. It marks a group as empty, stores
+    the address of that group, and then stores the result of this call in the word before that address.
+    """
+    before = _STORE_BEFORE.search(data[place - 32 : place])
+    after = _STORE_AFTER.match(data[place + _CALL_BYTES : place + 32])
+    if not (before and after and _EMPTY_GROUP in data[caller.start : place]):
+        return False
+    group, seed = (int.from_bytes(one[1] or one[2], "little") for one in (before, after))
+    return group == seed + 8

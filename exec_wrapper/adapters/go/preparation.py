@@ -1,0 +1,112 @@
+"""What the setup of an image does with its Go programs."""
+
+import hashlib
+import logging
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from typing import Collection, Iterable, Iterator, List, Set
+
+from exec_wrapper.adapters.container.server import listeners, unix_listeners
+from exec_wrapper.adapters.container.tree import Tree
+from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.go.binary import Unrecognized, mapped, release_of
+from exec_wrapper.adapters.go.patching import check_release, is_patched, patch
+from exec_wrapper.adapters.http import process_table
+from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
+from exec_wrapper.protocol.description import SETTLE_S, Description, GoProgram
+from exec_wrapper.protocol.image_interface import NOTES_LOGGER
+from exec_wrapper.stores.files.selection import selections
+
+_notes = logging.getLogger(NOTES_LOGGER)
+_PROGRAM_BYTES_MIN = 1 << 19
+"""Go's runtime alone is larger."""
+
+
+def is_go(path: str) -> bool:
+    """Return whether a file is a Go program for x86-64; False if it cannot be read."""
+    with suppress(OSError), mapped(path) as data:
+        return bool(release_of(data))
+    return False
+
+
+def obstacle(path: str) -> str:
+    """Return why a program cannot serve requests, as the rest of a sentence about it. Empty if it can."""
+    if not is_go(path):
+        return UNSUPPORTED if is_unsupported(path) else ""
+    try:
+        with mapped(path) as data:
+            check_release(data)
+    except Unrecognized as error:
+        return str(error)
+    return ""
+
+
+def running_servers(process_ids: Collection[int], declared: Collection[int]) -> Set[str]:
+    """Return the usable Go programs of the processes that listen on a socket or are `declared`."""
+    owners, sockets = {one for found in listeners(process_ids).values() for one in found}, unix_listeners()
+    owners.update(one for one in process_ids if sockets.intersection(process_table.open_paths(one).values()))
+    paths = (os.path.realpath("/proc/%d/exe" % one) for one in (*owners, *declared))
+    return {path for path in paths if is_go(path) and not obstacle(path)}
+
+
+def prepare_programs(description: Description, servers: Collection[str], others: Iterable[str]) -> Description:
+    """Patch the Go programs that a supervisor will run, while none is running. Return the description that lists them.
+
+    These are the `servers`, the `others` that the description names, and all in a container.
+
+    Raises:
+        StartFailed: a server cannot be patched.
+    """
+    container, wanted = description.container, {*servers, *map(os.path.realpath, others)}
+    has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
+    if not (servers or has_daemons or description.settle_ms is not None):
+        return description
+    tree = Tree(container.root if container else "")
+    programs: List[GoProgram] = []
+    for path in sorted(filter(is_go, wanted.union(_large_programs(tree) if container else ()))):
+        shown = tree.inner(path) if tree.contains(path) else path
+        try:
+            if any(store.holds(path) for store in selections(description)):
+                raise Unrecognized("is a part of the state, which the build must not change; move it out of there")
+            programs.append(_patch_file(path, shown))
+        except Unrecognized as error:
+            if path in servers:
+                raise StartFailed("the Go program %s %s" % (shown, error)) from error
+            if path in wanted:
+                _notes.warning("warning: the Go program %s %s, so its results may differ", shown, error)
+    for one in programs:
+        digests = (one.path, one.release, one.original_digest[:12], one.digest[:12])
+        _notes.warning("note: changed the generator in the image's copy of %s (%s), from SHA-256 %s to %s", *digests)
+    if not servers:
+        return replace(description, go_programs=programs)
+    if description.settle_ms is None:
+        _notes.warning("note: a Go server needs the virtual clock, so the image has settle_s = %d", SETTLE_S)
+    # In a lane, the supervisor would not notice a refused write.
+    return replace(
+        description, go_programs=programs, settle_ms=description.settle_ms or SETTLE_S * 1000, read_prefixes=[]
+    )
+
+
+def _large_programs(tree: Tree) -> Iterator[str]:
+    for _, entry in tree.files(skipped=[tree.resolve(one) for one in ("/proc", "/sys", "/dev")]):
+        status = entry.stat(follow_symlinks=False)
+        if entry.is_file(follow_symlinks=False) and status.st_mode & 0o111 and status.st_size >= _PROGRAM_BYTES_MIN:
+            yield entry.path
+
+
+def _patch_file(path: str, shown: str) -> GoProgram:
+    """Replace the file, because it may have other names."""
+    with mapped(path) as data:
+        if is_patched(data):
+            raise Unrecognized("has been changed by an earlier build; use the original")
+        changed, release, digest = patch(data), release_of(data), hashlib.sha256(data).hexdigest()
+    status = os.stat(path)
+    with tempfile.NamedTemporaryFile(dir=os.path.dirname(path), delete=False) as file:
+        file.write(changed)
+    os.chown(file.name, status.st_uid, status.st_gid)
+    shutil.copystat(path, file.name)  # This includes its capabilities.
+    os.replace(file.name, path)
+    return GoProgram(shown, release, digest, hashlib.sha256(changed).hexdigest())

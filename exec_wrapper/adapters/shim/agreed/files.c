@@ -1,0 +1,144 @@
+/* The status of files and file systems.
+ *
+ * Replicas agree on a file's path, type, mode, owner, size and modification time. The rest is derived from these.
+ * The inode number is a hash of the path without symbolic links. It applies between requests too, because programs
+ * compare it with an earlier value: SQLite does so before each write.
+ */
+
+#define FILE_BLOCK_BYTES 4096
+#define DISK_BLOCKS (1L << 24)
+#define HASH_START 0xcbf29ce484222325u
+#define INODE_BITS 48 /* JavaScript numbers have 53 */
+#define CACHED_INODES 8192
+
+/* Reads a link in /proc. Returns false unless it leads to a path. */
+static bool read_link(const char *link, char path[PATH_MAX]) {
+    static const char deleted[] = " (deleted)";
+    int saved = errno;
+    ssize_t size = readlink(link, path, PATH_MAX - 1), rest = size - (sizeof deleted - 1);
+    errno = saved;
+    if (size <= 0 || path[0] != '/') return false;
+    path[rest > 0 && !memcmp(path + rest, deleted, sizeof deleted - 1) ? rest : size] = 0;
+    return true;
+}
+
+static bool is_below(const char *path, const char *directory) {
+    size_t size = strlen(directory);
+    return !strncmp(path, directory, size) && (path[size] == '/' || !path[size]);
+}
+
+/* FNV-1a. */
+static uint64_t hash_text(uint64_t hash, const char *text) {
+    for (; *text; text++) hash = (hash ^ (uint8_t)*text) * 0x100000001b3u;
+    return hash;
+}
+
+static uint64_t inode_of(uint64_t hash) { return (hash ^ hash >> INODE_BITS) % (1L << INODE_BITS) | 1L << 32; }
+
+/* The device number, and below it the inode number. These directories are file systems of their own in a domain. */
+static uint64_t identity_of(const char *path) {
+    static const char *mounts[] = {"/", "/tmp", "/run", "/proc", "/sys", "/dev", "/dev/shm"};
+    uint64_t device = sizeof mounts / sizeof *mounts;
+    while (device > 1 && !is_below(path, mounts[device - 1])) device--;
+    return device << INODE_BITS | inode_of(hash_text(HASH_START, path));
+}
+
+static bool is_fixed(const struct stat *status) { return !status->st_uid && !(status->st_mode & 022) && !is_root(); }
+
+/* Resolving a path takes three system calls. The result is cached for an absolute path, and for a file that the process
+ * cannot move. An entry holds its key XOR its value, so one that two threads have written matches no key. */
+static uint64_t find_identity(const struct stat *status, int directory, const char *path, int flags) {
+    static volatile struct { uint64_t check, identity; } cache[CACHED_INODES];
+    uint64_t key = (status->st_ino * 0x9e3779b97f4a7c15u ^ status->st_dev) * 0x9e3779b97f4a7c15u;
+    if (path[0] == '/') key = hash_text(key, path);
+    size_t slot = (key >> 32) % CACHED_INODES;
+    uint64_t identity = cache[slot].identity;
+    if (identity && (cache[slot].check ^ identity) == key) return identity;
+    char resolved[PATH_MAX];
+    identity = resolve_path(directory, path, flags, resolved) ? identity_of(resolved) : 0;
+    if (path[0] == '/' || is_fixed(status)) cache[slot].check = key ^ identity, cache[slot].identity = identity;
+    return identity;
+}
+
+static struct foreign_file *find_foreign_file(const struct stat *real) {
+    for (uint32_t at = 0; at < page->foreign_count && at < FOREIGN_FILES_MAX; at++) {
+        struct foreign_file *file = &page->foreign_files[at];
+        if (file->inode == real->st_ino && file->device == real->st_dev && file->user == real->st_uid) return file;
+    }
+    return NULL;
+}
+
+static void make_canonical(struct stat *status, int directory, const char *path, int flags) {
+    bool is_directory = S_ISDIR(status->st_mode), is_file = S_ISREG(status->st_mode);
+    if (in_request()) {
+        /* The time of a directory or a link is not replicated. "Now" makes a cache of its content expire. */
+        if (!is_file && !is_fixed(status)) status->st_mtime = agreed_wall_ns() / SECOND_NS;
+        struct foreign_file *foreign = is_file ? find_foreign_file(status) : NULL;
+        if (foreign) status->st_mtime = foreign->time_s;
+        status->st_atim = status->st_ctim = status->st_mtim = (struct timespec){status->st_mtime, 0};
+    }
+    if (!is_file && !is_directory && !S_ISLNK(status->st_mode)) return;
+    /* All names of a file must have the same number. A store has no such file between requests. */
+    uint64_t identity = !is_directory && status->st_nlink > 1 ? 0 : find_identity(status, directory, path, flags);
+    if (identity) status->st_dev = identity >> INODE_BITS, status->st_ino = identity % (1L << INODE_BITS);
+    if (is_directory) status->st_nlink = 1, status->st_size = FILE_BLOCK_BYTES; /* 1: the subdirectories are not counted */
+    status->st_blksize = FILE_BLOCK_BYTES;
+    status->st_blocks = (status->st_size + FILE_BLOCK_BYTES - 1) / FILE_BLOCK_BYTES * (FILE_BLOCK_BYTES / 512);
+}
+
+static struct statx as_statx(const struct stat *status) {
+    struct statx_timestamp time = {status->st_mtime, status->st_mtim.tv_nsec};
+    return (struct statx){
+        .stx_mask = STATX_BASIC_STATS | STATX_BTIME, .stx_blksize = status->st_blksize, .stx_nlink = status->st_nlink,
+        .stx_uid = status->st_uid, .stx_gid = status->st_gid, .stx_mode = status->st_mode, .stx_ino = status->st_ino,
+        .stx_size = status->st_size, .stx_blocks = status->st_blocks,
+        .stx_atime = time, .stx_btime = time, .stx_ctime = time, .stx_mtime = time,
+        .stx_rdev_major = major(status->st_rdev), .stx_rdev_minor = minor(status->st_rdev),
+        .stx_dev_major = major(status->st_dev), .stx_dev_minor = minor(status->st_dev)};
+}
+
+/* Every file system that has blocks is 64 GiB large and half full. The adapter undoes a request that fills a disk. */
+#define MAKE_HALF_FULL(disk) do { \
+    if (!(disk)->f_blocks) break; \
+    (disk)->f_bsize = (disk)->f_frsize = FILE_BLOCK_BYTES; \
+    (disk)->f_blocks = (disk)->f_files = DISK_BLOCKS; \
+    (disk)->f_bfree = (disk)->f_bavail = (disk)->f_ffree = DISK_BLOCKS / 2; \
+    memset(&(disk)->f_fsid, 0, sizeof (disk)->f_fsid); } while (0)
+
+/* The time of a write, in whole seconds: the disk of a virtual machine stores no more. A daemon's files get one time for
+ * a whole run, because the moment at which SQLite copies its log depends on whether the server has the database open. */
+static struct timespec file_time(void) {
+    return (struct timespec){(is_daemon() ? page->run_time_us * 1000 : agreed_wall_ns()) / SECOND_NS, 0};
+}
+
+static int compare_names(const void *left, const void *right) {
+    return strcmp(((const struct dirent *)left)->d_name, ((const struct dirent *)right)->d_name);
+}
+
+/* Puts the entries of the open `directory` into the order of their names, and gives them their inode numbers. */
+static void sort_entries(struct dirent *entries, size_t size, int directory) {
+    char path[PATH_MAX];
+    if (size) qsort(entries, size, sizeof *entries, compare_names);
+    if (!resolve_path(directory, "", 0, path)) return;
+    uint64_t hash = hash_text(hash_text(HASH_START, path), path[1] ? "/" : "");
+    for (size_t index = 0; index < size; index++) {
+        entries[index].d_ino = inode_of(hash_text(hash, entries[index].d_name));
+        entries[index].d_off = index + 1;
+    }
+}
+
+/* Whether a pattern that ends with `!` matches the path or one of its directories. fnmatch() would allocate memory. */
+static bool is_excluded(const char *path, const char *pattern) {
+    for (; *pattern != '!'; path++, pattern++) {
+        if (*pattern == '*') return is_excluded(path, pattern + 1) || (*path && *path != '/' && is_excluded(path + 1, pattern));
+        if (!*pattern || *pattern != *path) return false;
+    }
+    return !*path || *path == '/';
+}
+
+static bool is_in_store(const char *path) {
+    bool is_state = false; /* The exclusions are last. */
+    for (const char *store = page->stores; *store; store += strlen(store) + 1)
+        is_state = is_below(path, store) || (is_state && !is_excluded(path, store));
+    return is_state;
+}

@@ -1,0 +1,246 @@
+/* The system calls of direct programs. Each gets the answer that the shim gives for the function of the same name. */
+
+#define LIBRARIES_START 0x6a0000000000 /* Linux maps a program below this address, and its libraries above. */
+#define GO_STREAM_MARK 0x53505253      /* see go/patching.py */
+#define DRAW_BYTES_MAX (32 << 20)      /* as in the kernel */
+#define LISTINGS_MAX 256
+#define POSITION_BITS 22
+#define CREATES (O_CREAT | O_TRUNC | (O_TMPFILE & ~O_DIRECTORY))
+
+static const int direct_calls[] = {
+    SYS_read, SYS_write, SYS_getrandom, SYS_newfstatat, SYS_fstat, SYS_stat, SYS_lstat, STATX, SYS_statfs, SYS_fstatfs,
+    SYS_getdents64, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_sendfile, SYS_splice, SYS_copy_file_range,
+    SYS_ftruncate, SYS_fallocate, SYS_truncate, SYS_creat, SYS_utimensat, SYS_futimesat, SYS_utimes, SYS_utime,
+    SYS_getpid, SYS_getppid, SYS_kill, SYS_tgkill, SYS_pidfd_open, SYS_uname, SYS_sched_getaffinity, SYS_sysinfo,
+    SYS_getrusage, SYS_accept, SYS_accept4, SYS_connect, SYS_bind};
+
+static bool is_direct(struct thread *one, const struct user_regs_struct *call) {
+    return call->rip < LIBRARIES_START && program_of(caller = one)->kept;
+}
+
+/* Returns the caller's text, or an empty one for a null pointer. The next call overwrites it. */
+static const char *text_at(uint64_t address) {
+    static char text[PATH_MAX];
+    size_t size = 4096 - address % 4096;
+    if (!address || !read_memory(caller, address, text, size)) return "";
+    if (!memchr(text, 0, size)) read_memory(caller, address + size, text + size, sizeof text - size);
+    return text[sizeof text - 1] = 0, text;
+}
+
+/* Changes a structure that the kernel has written for the caller. `value` points to a copy. */
+#define AMEND(type, address, change) do { \
+    type copy, *value = &copy; \
+    if (read_memory(caller, address, value, sizeof copy)) { change; write_memory(caller, address, value, sizeof copy); } \
+    } while (0)
+
+/* ---- Randomness ---- */
+
+static bool answer_draw(struct user_regs_struct *call, uint32_t stream, uint64_t address, size_t size) {
+    char *data = malloc(size = size < DRAW_BYTES_MAX ? size : DRAW_BYTES_MAX);
+    if (!data) fail("malloc");
+    draw_from(stream, data, size);
+    long result = address || !size ? write_memory(caller, address, data, size) : -EFAULT;
+    return free(data), answer(call, result ?: (long)size);
+}
+
+/* ---- Files ---- */
+
+static void report_write(const char *link) {
+    char path[PATH_MAX];
+    if ((in_request() && !page->names_writers) || !read_inner_link(link, path) || !is_in_store(path)) return;
+    sscanf(text_of(caller->status_file), "Name: %31[^\n]", page->stray_program);
+    __atomic_store_n(&page->stray_pid, caller->process, __ATOMIC_SEQ_CST);
+}
+
+/* Gives a file the time of a write, or else only removes the fraction from its time. */
+static void stamp(int directory, const char *path, int flags, bool is_now) {
+    struct stat status;
+    int file = *path ? open_path(directory, path, flags) : -1;
+    const char *link = *path ? own_link_to(file) : link_to(directory);
+    report_write(link);
+    if (in_request() && (is_now || !stat(link, &status)))
+        utimensat(AT_FDCWD, link, (struct timespec[]){{0, UTIME_OMIT}, is_now ? file_time() : (struct timespec){status.st_mtime}}, 0);
+    if (file >= 0) close(file);
+}
+
+/* Returns the descriptor to which a call writes, or -1. */
+static int written_by(const struct user_regs_struct *call) {
+    switch (call->orig_rax) {
+    case SYS_write: case SYS_writev: case SYS_pwrite64: case SYS_pwritev: case SYS_pwritev2: case SYS_sendfile:
+    case SYS_ftruncate: case SYS_fallocate:
+        return call->rdi;
+    case SYS_splice: case SYS_copy_file_range: return call->rdx;
+    }
+    return -1;
+}
+
+static bool opening_changes(int directory, uint64_t path, int flags) {
+    if (!(flags & O_CREAT) || flags & (O_TRUNC | O_EXCL)) return flags & CREATES;
+    int file = open_path(directory, text_at(path), 0);
+    return file < 0 || (close(file), false);
+}
+
+static void amend_statx(struct statx *given, int directory, const char *path, int flags) {
+    struct stat status = {
+        .st_dev = makedev(given->stx_dev_major, given->stx_dev_minor), .st_ino = given->stx_ino, .st_nlink = given->stx_nlink,
+        .st_mode = given->stx_mode, .st_uid = given->stx_uid, .st_gid = given->stx_gid, .st_size = given->stx_size,
+        .st_rdev = makedev(given->stx_rdev_major, given->stx_rdev_minor), .st_blksize = given->stx_blksize,
+        .st_blocks = given->stx_blocks, .st_mtim = {given->stx_mtime.tv_sec, given->stx_mtime.tv_nsec}};
+    make_canonical(&status, directory, path, flags);
+    *given = as_statx(&status);
+}
+
+/* A directory is read at once. Its file offset then says which listing it has, and how far the caller is in that. */
+static struct listing { dev_t device; ino_t inode; struct dirent *entries; size_t size; bool is_unfinished; } listings[LISTINGS_MAX];
+
+static long read_listing(struct listing *listing, int file, const struct stat *status, int descriptor) {
+    static _Alignas(struct dirent) char data[1 << 15];
+    size_t capacity = 0;
+    long size = lseek(file, 0, SEEK_SET);
+    free(listing->entries), *listing = (struct listing){0};
+    while (size >= 0 && (size = syscall(SYS_getdents64, file, data, sizeof data)) > 0)
+        for (struct dirent *entry = (void *)data; (char *)entry < data + size; entry = (void *)entry + entry->d_reclen) {
+            if (listing->size == capacity) listing->entries = realloc(listing->entries, (capacity = 2 * capacity + 16) * sizeof *entry);
+            if (!listing->entries) fail("malloc");
+            memcpy(&listing->entries[listing->size++], entry, entry->d_reclen);
+        }
+    if (size < 0) return -errno;
+    if (listing->size >> POSITION_BITS) return -EOVERFLOW;
+    sort_entries(listing->entries, listing->size, descriptor);
+    return listing->device = status->st_dev, listing->inode = status->st_ino, 0;
+}
+
+static size_t free_listing(void) {
+    static size_t last;
+    for (int tries = 0; listings[last = (last + 1) % LISTINGS_MAX].is_unfinished && tries < LISTINGS_MAX; tries++) continue;
+    return last;
+}
+
+static long list_directory(int file, int descriptor, uint64_t address, size_t capacity) {
+    struct stat status;
+    off_t offset = lseek(file, 0, SEEK_CUR);
+    if (offset < 0 || fstat(file, &status) || !S_ISDIR(status.st_mode)) return offset < 0 ? -errno : -ENOTDIR;
+    size_t slot = offset ? (offset >> POSITION_BITS) % LISTINGS_MAX : free_listing(), position = offset % (1 << POSITION_BITS);
+    struct listing *listing = listings + slot;
+    bool is_known = offset && listing->device == status.st_dev && listing->inode == status.st_ino;
+    long size = is_known ? 0 : read_listing(listing, file, &status, descriptor);
+    char *data = size ? NULL : malloc(capacity = capacity < 1 << 20 ? capacity : 1 << 20);
+    if (!data) return size ?: -ENOMEM;
+    for (struct dirent *entry; position < listing->size && size + (entry = listing->entries + position)->d_reclen <= capacity;) {
+        entry->d_off = slot << POSITION_BITS | ++position;
+        memcpy(data + size, entry, entry->d_reclen), size += entry->d_reclen;
+    }
+    listing->is_unfinished = size > 0;
+    long result = !size && position < listing->size ? -EINVAL : write_memory(caller, address, data, size);
+    if (!result && position && lseek(file, slot << POSITION_BITS | position, SEEK_SET) < 0) result = -errno;
+    return free(data), result ?: size;
+}
+
+/* ---- Processes and connections ---- */
+
+static bool shows_agreed_pid(const struct program *program) { return in_request() && !takes_turns && program->kept; }
+
+/* Replaces an agreed id in the first argument by the real one. The caller's own number is preferred. */
+static bool find_real_pid(struct user_regs_struct *call) {
+    pid_t wanted = call->rdi;
+    struct thread *one = find_thread(caller->process);
+    if (wanted < PID_BASE) return false;
+    if (call->orig_rax != SYS_tgkill && one && agreed_pid(one->program.number) != wanted)
+        for (one = threads; one && (one->id != one->process || !one->program.kept || agreed_pid(one->program.number) != wanted);) one = one->next;
+    return one && (call->rdi = one->process);
+}
+
+static void join(void) {
+    struct program *program = program_of(caller);
+    if (!in_request() || takes_turns || program->joined_generation == page->generation) return;
+    program->joined_generation = page->generation;
+    LIST_PROCESS(members, member_count, caller->process);
+}
+
+/* The caller's address is in use, which matters only if the adapter has a part of it. */
+static long bind_to_loopback(const struct user_regs_struct *call) {
+    union internet_address own = {0};
+    socklen_t size = (socklen_t)call->rdx < sizeof own ? call->rdx : sizeof own;
+    bool is_container = variable_in(program_of(caller)->kept->variables, "SPARE_SHIM_LAUNCH=");
+    int file = is_container && read_memory(caller, call->rsi, &own, size) && narrow_to_loopback(&own) ? borrow(caller->process, call->rdi) : -1;
+    long result = file >= 0 && !bind(file, &own.any, size) ? 0 : -EADDRINUSE;
+    return close(file), result;
+}
+
+/* ---- Dispatch ---- */
+
+enum verdict { PASSED, CHANGED, AMENDED }; /* the last is left to `end_direct_call` */
+
+static enum verdict begin_direct_call(struct user_regs_struct *call) {
+    struct stat status;
+    struct sockaddr_storage to = {0};
+    struct program *program = program_of(caller);
+    int file = written_by(call);
+    if (file >= 0) return !stat(link_to(file), &status) && S_ISREG(status.st_mode) ? AMENDED : PASSED;
+    switch (call->orig_rax) {
+    case SYS_read:
+        if (!in_request() || stat(link_to(call->rdi), &status)) return PASSED;
+        if (S_ISSOCK(status.st_mode)) join();
+        return is_random_file(&status) && answer_draw(call, call->rdx, call->rsi, call->rdx);
+    case SYS_getrandom: /* In Go, each place that calls the runtime's generator has its own stream. */
+        return in_request() && answer_draw(call, call->r8 == GO_STREAM_MARK ? 1u << 31 | call->r10 % 4096 : call->rsi, call->rdi, call->rsi);
+    case SYS_open: return opening_changes(AT_FDCWD, call->rdi, call->rsi) ? AMENDED : PASSED;
+    case SYS_openat: return opening_changes(call->rdi, call->rsi, call->rdx) ? AMENDED : PASSED;
+    case SYS_getdents64:
+        if ((file = borrow(caller->process, call->rdi)) < 0) return answer(call, -errno);
+        answer(call, list_directory(file, call->rdi, call->rsi, (uint32_t)call->rdx));
+        return close(file), CHANGED;
+    case SYS_getpid: return shows_agreed_pid(program) && answer(call, agreed_pid(program->number));
+    case SYS_getppid:; /* Before its exec, a child of Go compares this with the id that its parent has seen. */
+        struct thread *parent = program->loader == caller->process ? NULL : find_thread(number_in(text_of(caller->status_file), "\nPPid:"));
+        return parent && shows_agreed_pid(&parent->program) && answer(call, agreed_pid(parent->program.number));
+    case SYS_kill: case SYS_tgkill: case SYS_pidfd_open: return find_real_pid(call);
+    case SYS_sysinfo:
+        return in_request() && answer(call, write_memory(caller, call->rdi, &agreed_machine, offsetof(struct sysinfo, mem_unit) + 4));
+    case SYS_getrusage: return in_request() && answer(call, write_memory(caller, call->rsi, (long[18]){0}, sizeof(long[18])));
+    case SYS_connect:
+        if (in_request() && (socklen_t)call->rdx <= sizeof to && read_memory(caller, call->rsi, &to, (socklen_t)call->rdx))
+            note_connection((struct sockaddr *)&to, call->rdx);
+        return PASSED;
+    }
+    for (size_t at = 0; at < COUNT(direct_calls); at++)
+        if (call->orig_rax == direct_calls[at]) return AMENDED;
+    return PASSED;
+}
+
+/* Returns the result that the caller gets. */
+static long end_direct_call(const struct user_regs_struct *call, long result) {
+    struct timespec times[2] = {{0}, {0, UTIME_NOW}};
+    char processors[1024];
+    if (call->orig_rax == SYS_bind && result == -EADDRINUSE) return bind_to_loopback(call);
+    if (result < 0) return result;
+    if (written_by(call) >= 0 && (result || call->orig_rax == SYS_ftruncate || call->orig_rax == SYS_fallocate))
+        stamp(written_by(call), "", 0, true);
+    switch (call->orig_rax) {
+    case SYS_open: case SYS_openat: case SYS_creat: stamp(result, "", 0, true); break;
+    case SYS_truncate: stamp(AT_FDCWD, text_at(call->rdi), 0, true); break;
+    case SYS_utime: case SYS_utimes: stamp(AT_FDCWD, text_at(call->rdi), 0, !call->rsi); break;
+    case SYS_futimesat: stamp(call->rdi, text_at(call->rsi), 0, !call->rdx); break;
+    case SYS_utimensat:
+        if (call->rdx) read_memory(caller, call->rdx, times, sizeof times);
+        if (times[1].tv_nsec != UTIME_OMIT) stamp(call->rdi, text_at(call->rsi), call->r10, times[1].tv_nsec == UTIME_NOW);
+        break;
+    case SYS_fstat: AMEND(struct stat, call->rsi, make_canonical(value, call->rdi, "", 0)); break;
+    case SYS_stat: AMEND(struct stat, call->rsi, make_canonical(value, AT_FDCWD, text_at(call->rdi), 0)); break;
+    case SYS_lstat: AMEND(struct stat, call->rsi, make_canonical(value, AT_FDCWD, text_at(call->rdi), AT_SYMLINK_NOFOLLOW)); break;
+    case SYS_newfstatat: AMEND(struct stat, call->rdx, make_canonical(value, call->rdi, text_at(call->rsi), call->r10)); break;
+    case STATX: AMEND(struct statx, call->r8, amend_statx(value, call->rdi, text_at(call->rsi), call->rdx)); break;
+    case SYS_statfs: case SYS_fstatfs:
+        if (in_request()) AMEND(struct statfs, call->rsi, MAKE_HALF_FULL(value));
+        break;
+    case SYS_uname: AMEND(struct utsname, call->rdi, rename_machine(value, true)); break;
+    case SYS_sched_getaffinity:
+        if (result > sizeof processors || !read_memory(caller, call->rdx, processors, result)) break;
+        keep_one_processor(result, (cpu_set_t *)processors), write_memory(caller, call->rdx, processors, result);
+        break;
+    case SYS_accept: case SYS_accept4:
+        join();
+        if (in_request() && !takes_turns) LIST_PROCESS(acceptors, acceptor_count, caller->process);
+    }
+    return result;
+}
