@@ -40,12 +40,16 @@ class Tree:
                 pending += target.split("/")[::-1]
         return "" if pending else done
 
-    def read(self, path: str, bytes_max: int) -> bytes:
-        """Return the beginning of a file; nothing if there is no such file."""
+    def read(self, path: str, bytes_max: int, start: int = 0) -> bytes:
+        """Return a part of a file; nothing if there is no such file."""
         offset, size = self._extents.get(self.resolve(path), (0, 0))
         with self._archive.open("rb") as file:
-            file.seek(offset)
-            return file.read(min(size, bytes_max))
+            file.seek(offset + start)
+            return file.read(min(max(size - start, 0), bytes_max))
+
+    def size(self, path: str) -> int:
+        """Return the size of a file; 0 if there is no such file."""
+        return self._extents.get(self.resolve(path), (0, 0))[1]
 
     def files_below(self, directory: str) -> list[str]:
         """Return the paths of the regular files at any depth in a directory."""

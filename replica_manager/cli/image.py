@@ -3,6 +3,7 @@
 import contextlib
 import shutil
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from images.programs import Program
     from images.progress import BuildProgress
     from replica_manager.config.schema import Config
+    from replica_manager.services.verdict import Verdict
 
 DEFAULT_DIRECTORY = LOCAL / "images"
 """The image directory of a checkout. See `data_directory` for other places."""
@@ -73,7 +75,13 @@ def build(
         click.echo("recipes: " + ", ".join(recipe_names()))
         click.echo("services: " + ", ".join(template_names()))
         return ExitCode.OK
-    place = _service_place(recipe)
+    place, verdicts = _service_place(recipe), []
+
+    def show_verdict(verdict: "Verdict") -> None:
+        verdicts.append(asdict(verdict))
+        if verdict.objections or verdict.examined != "description":
+            click.echo(verdict.render(), err=True)
+
     if place is None:
         built = build_image(recipe, _catalog(settings, directory), ProgressLine().show, variant, is_refresh=refresh)
     elif variant is not None:
@@ -82,9 +90,10 @@ def build(
         from replica_manager.services.site import open_site
 
         catalog = site_catalog(settings, directory, place)
-        built = open_site(place, catalog).build(catalog, ProgressLine().show, is_refresh=refresh)
+        site = open_site(place, catalog)
+        built = site.build(catalog, ProgressLine().show, is_refresh=refresh, show_verdict=show_verdict)
     if output == "json":
-        print_json({"image": _document(built)})
+        print_json({"image": _document(built), "verdict": verdicts[0] if verdicts else None})
     else:
         click.echo(built.image_id)
     return ExitCode.OK

@@ -47,19 +47,26 @@ def check(description: Path, output: str) -> int:
     """Check a service description.
 
     Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
-    (default: the current directory).
+    (default: the current directory). Also says what its variables show not to work in a cell. A container's image is
+    left to the build.
     """
-    from replica_manager.services.description_check import check_description
+    from images.services.secrets import SECRETS_DIRECTORY_NAME
+    from replica_manager.services.description_check import check_description, load_description
     from replica_manager.services.site import description_path
+    from replica_manager.services.verdict import judge
 
     path = description_path(description)
     findings = check_description(path)
     error_count = sum(finding.severity == "error" for finding in findings)
+    verdict = None if error_count else judge(load_description(path), path.with_name(SECRETS_DIRECTORY_NAME))
     if output == "json":
-        print_json({"file": str(path), "ok": not error_count, "findings": [asdict(finding) for finding in findings]})
+        document = {"file": str(path), "ok": not error_count, "findings": [asdict(finding) for finding in findings]}
+        print_json(document | {"verdict": verdict and asdict(verdict)})
     else:
         for finding in findings:
             click.echo(_wrapped(finding.render(str(path))))
+        if verdict and verdict.objections:
+            click.echo(verdict.render())
         click.echo(f"{path}: {check_summary(error_count, len(findings) - error_count)}", err=True)
     return ExitCode.USAGE if error_count else ExitCode.OK
 

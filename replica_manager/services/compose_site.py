@@ -6,7 +6,7 @@ import shlex
 import shutil
 import stat
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from images.catalog import Catalog
+from images.containers.cache import ContainerImage
 from images.containers.configuration import resolve
 from images.containers.fetch import open_container
 from images.errors import ImageError, RecipeInvalid
@@ -28,12 +29,16 @@ from replica_manager.services import container_programs
 from replica_manager.services.compose.conversion import Choices, convert, render
 from replica_manager.services.compose.draft import Draft
 from replica_manager.services.compose.mounts import add_file_imports, add_image_volumes
+from replica_manager.services.compose.network import _configuration
 from replica_manager.services.compose.notes import Note, Notes, Refusal
 from replica_manager.services.compose.passwords import Passwords
 from replica_manager.services.compose.project import Project, read_project
-from replica_manager.services.description_check import CELL_FILE, check_description
+from replica_manager.services.compose.roles import image_of, is_proxy
+from replica_manager.services.description_check import CELL_FILE, check_description, load_description
 from replica_manager.services.errors import ServiceError
+from replica_manager.services.evidence import Fact, proxy_facts
 from replica_manager.services.new_site import NewSite, cell_name, container_cell, require_absent
+from replica_manager.services.verdict import judge
 from replica_manager.system.manual import locate_pages
 
 _FILE_MIB_MAX: Final = 4
@@ -104,16 +109,18 @@ def create_compose_site(
     if url:
         _set_url(draft, url)
     with ExitStack() as undo:
-        _examine(draft, settings["hypervisor"].get("image_dir", HypervisorSection().image_dir), progress, undo)
+        image = _examine(draft, settings["hypervisor"].get("image_dir", HypervisorSection().image_dir), progress, undo)
         _require_no_refusal(project, notes)
         files = _write_site(directory, draft, cell, undo)
         for finding in check_description(directory / DESCRIPTION_FILE):
             text = f"{finding.message}; {finding.suggestion or 'change the compose file'}"
             notes.add("refused" if finding.severity == "error" else "check", draft.application, finding.path, text)
         _require_no_refusal(project, notes)
+        service = load_description(directory / DESCRIPTION_FILE)
+        verdict = judge(service, directory / SECRETS_DIRECTORY_NAME, image, _facts(draft, has_image=image is not None))
         undo.pop_all()
     add_file_imports(draft)
-    report = _report(draft, origin, is_on_hosts="kind" in settings["cell"])
+    report = _report(draft, origin, is_on_hosts="kind" in settings["cell"]) + f"{verdict.render()}\n\n"
     return NewSite(files, draft.description["url"], has_gateway="gateway" in settings), report
 
 
@@ -132,17 +139,17 @@ def _read(origin: Origin, name: str, notes: Notes) -> Project:
     return read_project(paths, HostFiles(), origin.shell, notes, env_files, origin.profiles)
 
 
-def _examine(draft: Draft, image_dir: str, progress: Report | None, undo: ExitStack) -> None:
-    """Report now what the build would find in the image, if that can be fetched."""
+def _examine(draft: Draft, image_dir: str, progress: Report | None, undo: ExitStack) -> ContainerImage | None:
+    """Report now what the build would find in the image, and return the image, if it can be fetched."""
     name, notes = draft.application, draft.notes
     later = "was not examined; if it declares volumes that the project does not mount, import their data too"
     if progress is None or "image" not in draft.description["container"]:
         notes.add("check", name, "image", later)
-        return
+        return None
     values = {key: value for key, value in draft.description.items() if key in ("name", "container", "environment")}
     service = msgspec.convert(values, ServiceDescription)
     assert service.container is not None
-    site = Path(draft.site)
+    site, image = Path(draft.site), None
     _make_directory(site, 0o777, undo)
     try:
         catalog = _catalog(site / image_dir, undo)
@@ -161,6 +168,24 @@ def _examine(draft: Draft, image_dir: str, progress: Report | None, undo: ExitSt
         notes.add("check" if hint.startswith("Set ") else "refused", name, "image", f"{error} {hint}")
     except (ImageError, OSError) as error:
         notes.add("check", name, "image", f"{later}. {' '.join(str(error).split())}")
+    return image
+
+
+def _facts(draft: Draft, *, has_image: bool) -> Iterator[Fact]:
+    """Yield the facts for the verdict that the description does not keep."""
+    services = draft.project.services
+    if not has_image:
+        base = image_of(draft.project, services[draft.application]).repository
+        yield Fact("base", base, f"{draft.application} is based on the image {base}")
+    for name, service in services.items():
+        if name == draft.application or is_proxy(service):
+            labels = [f"{key}={value}" for key, value in service.get("labels", {}).items()]
+            yield from proxy_facts(labels, f"a label of {name} mentions WebSockets")
+        if name != draft.application and (name in draft.proxies or is_proxy(service)):
+            try:
+                yield from proxy_facts(_configuration(draft, name).split("\n"), f"the proxy {name} forwards WebSockets")
+            except Refusal as refusal:  # The proxy is left out, so its files need not be readable.
+                draft.notes.add("check", name, "configuration", f"is left out of the verdict: {refusal}")
 
 
 def _require_no_refusal(project: Project, notes: Notes) -> None:

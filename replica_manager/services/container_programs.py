@@ -12,7 +12,7 @@ from typing import Final
 
 from exec_wrapper.adapters.go import preparation
 from images.containers.cache import ContainerImage
-from images.containers.configuration import DEFAULT_PATH, command_line
+from images.containers.configuration import DEFAULT_PATH, Configuration, command_line
 from images.containers.tree import Tree
 from images.services.schema import Container
 
@@ -70,6 +70,7 @@ class _Search:
         self._tree, self._variables, self._directory = tree, variables, directory
         self._replaced = tuple(tree.resolve(path) + "/" for path in replaced)
         self._command_count = 0
+        self.reached: dict[str, list[str]] = {}
 
     def ends(self, words: Sequence[str]) -> Iterator[str]:
         """Yield the programs in which a command may end."""
@@ -77,6 +78,7 @@ class _Search:
         if not words or (name := posixpath.basename(words[0])) in _COMPANIONS:
             return
         path, arguments = self._find(words[0]), words[1:]
+        self.reached[path] = list(arguments)
         head = self._read(path)
         if not path or self._command_count > _COMMANDS_MAX:
             yield _UNKNOWN
@@ -149,3 +151,14 @@ class _Search:
     def _read(self, path: str) -> bytes:
         is_replaced = (self._tree.resolve(path) + "/").startswith(self._replaced)
         return b"#!" if is_replaced else self._tree.read(path, _SCRIPT_BYTES_MAX)
+
+
+def final_commands(
+    tree: Tree, config: Configuration, container: Container, environment: Mapping[str, str], replaced: Sequence[str]
+) -> dict[str, list[str]]:
+    """Return the programs that the command reaches, without launchers, each with its arguments. See `obstacle`."""
+    variables = {"PATH": DEFAULT_PATH, **config.environment, **environment}
+    search = _Search(tree, variables, container.directory or config.directory, replaced)
+    entrypoint, command = command_line(container, config)
+    list(search.ends([*entrypoint, *command]))
+    return {path: words for path, words in search.reached.items() if posixpath.basename(path) not in _LAUNCHERS}

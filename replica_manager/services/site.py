@@ -13,6 +13,7 @@ from msgspec import structs
 from exec_wrapper.protocol.description import DESCRIPTION_PATH
 from images.build import build_definition
 from images.catalog import Catalog, Image
+from images.containers.cache import ContainerImage
 from images.containers.configuration import resolve
 from images.containers.fetch import open_container, source_label
 from images.containers.tree import Tree
@@ -35,6 +36,7 @@ from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.config.findings import ConfigError
 from replica_manager.services import container_programs
 from replica_manager.services.description_check import load_description
+from replica_manager.services.verdict import Verdict, judge
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,13 +47,24 @@ class Site:
     directory: Path
     secrets_directory: Path
 
-    def build(self, catalog: Catalog, report: Report = lambda _: None, *, is_refresh: bool = False) -> Image:
+    def build(
+        self,
+        catalog: Catalog,
+        report: Report = lambda _: None,
+        *,
+        is_refresh: bool = False,
+        show_verdict: Callable[[Verdict], None] | None = None,
+    ) -> Image:
         """Return the site's image. It is built unless the catalog has an image with the same inputs.
+
+        `show_verdict` is called once the container's image, if any, is there, and before the build begins.
 
         Raises:
             ImageError: see `images.build.build`.
         """
-        service, layer = self._with_image(catalog, report, is_refresh)
+        service, layer, image = self._with_image(catalog, report, is_refresh)
+        if show_verdict:
+            show_verdict(judge(self.description, self.secrets_directory, image))
         definition = define_service(service, self.directory, self.secrets_directory, layer)
         return build_definition(definition, catalog, report, is_refresh=is_refresh)
 
@@ -61,10 +74,10 @@ class Site:
 
     def _with_image(
         self, catalog: Catalog, report: Report, is_refresh: bool
-    ) -> tuple[ServiceDescription, ContainerLayer | None]:
+    ) -> tuple[ServiceDescription, ContainerLayer | None, ContainerImage | None]:
         service = self.description
         if (container := service.container) is None:
-            return service, None
+            return service, None, None
         image = open_container(container, self.directory, catalog, report, is_refresh=is_refresh)
         if obstacle := container_programs.obstacle(
             image, container, service.environment, [file.path for file in service.file]
@@ -74,7 +87,7 @@ class Site:
         layer = ContainerLayer(origin, image.tree, image.size_mib, has_jvm(Tree(image.tree)))
         if layer.has_jvm:
             service = structs.replace(service, state=[*service.state, JAVA_SESSIONS])
-        return resolve(service, image.config), layer
+        return resolve(service, image.config), layer, image
 
     def secret(self, name: str) -> str:
         """Return a secret; it exists once the site has been created or built."""

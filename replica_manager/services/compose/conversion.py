@@ -79,6 +79,7 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     workers, once, proxies = ([one for one in roles if roles[one] == role] for role in ("worker", "once", "proxy"))
     draft.daemons.update({one: project.services[one]["environment"] for one in roles if roles[one] == "daemon"})
     draft.writers.extend([application, *workers, *draft.daemons, *proxies])
+    draft.proxies.extend(proxies)
     for job in (*workers, *once):
         share_environment(draft, job)
     _convert_application(draft, proxies, choices)

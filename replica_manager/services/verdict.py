@@ -1,0 +1,221 @@
+"""Says before the build what will not work in a cell, as far as an image and a description show. It never refuses.
+
+`evidence` lists facts about the application. `_SIGNS` says which of them point to which limit of a cell. A limit that
+has a fact becomes an objection.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+from images.containers.cache import ContainerImage
+from images.services.schema import ServiceDescription
+from replica_manager.services.evidence import Fact, ImageEvidence, Source, description_facts
+from replica_manager.system.manual import locate_pages
+
+Scope = Literal["description", "part-of-image", "image"]
+_EVIDENCE_MAX: Final = 3
+_EXAMINED: Final[dict[Scope, str]] = {
+    "description": "the settings alone",
+    "part-of-image": "the settings and a part of the image, which is too large to read in full",
+    "image": "the settings and the image",
+}
+
+
+class _Limit(NamedTuple):
+    name: str
+    subject: str
+    effect: str
+    next_step: str
+    certain: dict[Source, str]
+    """For each source, a pattern for the whole name of a fact that proves the application to reach the limit."""
+    possible: dict[Source, str]
+    """Likewise, for a fact that only suggests it."""
+
+
+def _store(subject: str, words: str, instead: str, schemes: str = "", drivers: Mapping[Source, str] = {}) -> _Limit:
+    """`words` name the store in a variable, as in MONGO_HOST or CACHE_DRIVER=memcached.
+
+    A URL with one of the `schemes` is certain. A store that speaks HTTP has none, since a rule may allow calls to it.
+    """
+    url = rf"[^=]*=(jdbc:)?({schemes or words})://.*"
+    address = rf"(\w*_)?({words})(_\w*)?_(hosts?|hostname|ur[il]s?|servers?|endpoint|addr(ess)?|brokers|bucket\w*)=.*"
+    choice = rf"\w*(driver|backend|engine|adapter|provider|storage|store|type|disk)=([\w.]*\.)?({words})(\.\w+)?"
+    setting = f"{url}|{address}|{choice}"
+    effect = "a cell has only files, SQLite, PostgreSQL, MariaDB and Redis, so requests that need this store fail"
+    next_step = f"if the application uses it, {instead}; see docs/serve/databases.md"
+    possible: dict[Source, str] = {"variable": setting, "image-variable": setting, **drivers}
+    return _Limit("store", subject, effect, next_step, {"variable": url} if schemes else {}, possible)
+
+
+def _runtime(subject: str, certain: dict[Source, str], possible: dict[Source, str]) -> _Limit:
+    effect = (
+        "its generators are not reseeded for each request, so a request that shows or stores their numbers gets 502"
+    )
+    next_step = (
+        "rehearse logins and writes. If replicas differ, keep the application outside; see docs/serve/postgresql.md"
+    )
+    return _Limit("randomness", f"random numbers of {subject}", effect, next_step, certain, possible)
+
+
+_SQL: Final = "switch to PostgreSQL or MariaDB"
+_STREAM_SETTING: Final = (
+    r"(?!\w*(disable|_no_))(\w*_)?(web_?sockets?|socket_?io|action_?cable)(_\w*)?=.*|[^=]*=wss?://.*"
+)
+# Libraries that frameworks install whether or not they are used are no signs. Examples are Python's `websockets`, the
+# gem `actioncable`, Go's driver for MongoDB, and the clients of S3, Memcached, Elasticsearch and AMQP.
+_SIGNS: Final = (
+    _Limit(
+        "start",
+        "the image's start through s6-overlay",
+        "it runs only as process 1, so the build fails",
+        "set `entrypoint`, `command` and `user` under [container] to start the application directly",
+        {"program": "s6-overlay"},
+        {},
+    ),
+    _Limit(
+        "start",
+        "the image's JVM",
+        "it cannot load the agent that makes replicas agree, so the build fails",
+        "use an image with OpenJDK 11 or later; see docs/serve/java.md",
+        {"jvm": ".*"},
+        {},
+    ),
+    _Limit(
+        "stream",
+        "WebSockets and event streams",
+        "they get 501, so live updates fail; a page that falls back to long polling delays all other clients",
+        "switch them off, or list their paths in `refuse`; see docs/serve/environment.md#event-streams",
+        {},
+        {
+            "npm": r"socket\.io|sockjs|express-ws|@fastify/websocket|@nestjs/websockets|graphql-ws|y-websocket"
+            r"|@hocuspocus/server|sails-hook-sockets|better-sse",
+            "npm-direct": r"ws|uwebsockets\.js",
+            "python": "channels|python-socketio|flask-sock(ets|etio)?|flask-sse|sse-starlette|django-eventstream"
+            "|gevent-websocket|streamlit|jupyter-server",
+            "gem": "faye-websocket|message_bus|anycable(-rails)?|stimulus_reflex",
+            "composer": "cboden/ratchet|laravel/reverb|beyondcode/laravel-websockets|symfony/mercure",
+            "jar": "spring-websocket|atmosphere-runtime|cometd-java-server.*|quarkus-websockets.*",
+            "go": r"github\.com/((gorilla|coder)/websocket|gobwas/ws|olahol/melody|r3labs/sse)(/v\d+)?"
+            r"|nhooyr\.io/websocket",
+            "crate": "(tokio-)?tungstenite|actix-ws|actix-web-actors|rocket_ws",
+            "file": r".*/(app/channels/\w+_channel\.rb|lib/phoenix_live_view-[^/]*/ebin/phoenix_live_view\.app)",
+            "proxy": r".*(\$http_upgrade|websocket|\bwss?://).*",
+            "variable": _STREAM_SETTING,
+            "image-variable": _STREAM_SETTING,
+        },
+    ),
+    _store(
+        "MongoDB",
+        "mongo(db)?",
+        _SQL,
+        r"mongodb(\+srv)?",
+        {
+            "npm-direct": "mongodb|mongoose",
+            "python": "mongoengine|motor|flask-pymongo",
+            "gem": "mongoid",
+            "composer": "mongodb/laravel-mongodb|doctrine/mongodb-odm",
+            "jar": "spring-data-mongodb",
+            "crate": "mongodb",
+        },
+    ),
+    _store("SQL Server or Oracle", "mssql|sqlserver|oracle", _SQL, r"(mssql|sqlserver|oracle)(\+\w+)?"),
+    _store("ClickHouse, Cassandra, CouchDB, InfluxDB or Neo4j", "clickhouse|cassandra|couchdb|influx(db)?|neo4j", _SQL),
+    _store("a search server", "elastic(search)?|opensearch|meili(search)?|typesense|solr", "let it search in SQL"),
+    _store("S3", "s3|minio", "keep the files in a volume"),
+    _store(
+        "a message broker",
+        "amqps?|rabbit(mq)?|kafka|nats|mqtt",
+        "use Redis as the broker",
+        "(py)?amqps?|kafka|nats|mqtts?",
+    ),
+    _store("Memcached", "memcached?", "use Redis as the cache", "(py)?memcached?"),
+    _Limit(
+        "store",
+        "a database or an index inside the JVM",
+        "it keeps data in memory, which is not replicated",
+        f"if the application uses it, {_SQL}; see docs/serve/java.md#what-does-not-fit",
+        {"variable": "[^=]*=jdbc:(h2|hsqldb|derby):.*"},
+        {"jar": "h2|hsqldb|derby|lucene-core"},
+    ),
+    _runtime(".NET", {"program": r"\.NET"}, {"file": r".*/libcoreclr\.so", "base": ".*/dotnet/(aspnet|runtime|sdk)"}),
+    _runtime("Erlang or Elixir", {}, {"file": r".*/bin/beam\.smp", "base": "(.*/)?(erlang|elixir)"}),
+    _runtime("Deno", {"program": "Deno"}, {"file": ".*/bin/deno", "base": "(.*/)?denoland/deno"}),
+    _runtime("Bun", {"program": "Bun"}, {"file": ".*/bin/bun", "base": "(.*/)?oven/bun"}),
+    _runtime("Rust", {}, {"program": "Rust", "base": "(.*/)?rust"}),
+    _runtime("C++", {}, {"program": r"C\+\+ with std::random_device"}),
+    _runtime(
+        "an interpreter without SPARE's hook",
+        {"option": r"python[\d.]* (?-i:-[a-zA-V]*[EIS]\w*)|perl (?-i:-w?Tw?)"},
+        {},
+    ),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """A limit of a cell that the application reaches, or may reach."""
+
+    limit: str
+    """`start`, `stream`, `store` or `randomness`."""
+    subject: str
+    is_certain: bool
+    evidence: tuple[str, ...]
+    """It has no value of a variable, and only printable characters."""
+    effect: str
+    next_step: str
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The objections to an application, the certain ones first. The fields are keys of `-o json`."""
+
+    examined: Scope
+    objections: tuple[Objection, ...]
+
+    def render(self) -> str:
+        """Return the verdict as lines for the operator."""
+        lines = [f"Verdict, from {_EXAMINED[self.examined]}:"]
+        for one in self.objections:
+            lines.append(f"  {'Will' if one.is_certain else 'May'} not work: {one.subject}")
+            lines += [f"    Evidence: {'; '.join(one.evidence)}", f"    Effect: {one.effect}"]
+            lines.append(f"    Next: {locate_pages(one.next_step)}")
+        if not self.objections:
+            lines.append("  No sign of a stream, an unknown store or unagreed randomness. A rehearsal tests the rest.")
+        return "\n".join(lines)
+
+
+def judge(
+    service: ServiceDescription, secrets: Path, image: ContainerImage | None = None, further: Iterable[Fact] = ()
+) -> Verdict:
+    """Return the verdict on a service, given the directory of its secrets and the image of its container."""
+    inside = ImageEvidence(image, service) if image else None
+    patterns: dict[Source, list[tuple[re.Pattern[str], int, bool]]] = {}
+    for index, limit in enumerate(_SIGNS):
+        for is_certain, signs in ((True, limit.certain), (False, limit.possible)):
+            for source, pattern in signs.items():
+                patterns.setdefault(source, []).append((re.compile(pattern, re.I | re.S), index, is_certain))
+    found: dict[tuple[int, bool], dict[str, str]] = {}
+    for fact in chain(description_facts(service, secrets), further, inside.facts() if inside else ()):
+        for compiled, index, is_certain in patterns.get(fact.source, ()):
+            if (
+                compiled.fullmatch(fact.name)
+                and len(known := found.setdefault((index, is_certain), {})) < _EVIDENCE_MAX
+            ):
+                known.setdefault(fact.name, _printable(fact.text))
+    objections = []
+    for index, limit in enumerate(_SIGNS):
+        if texts := found.get((index, True)) or found.get((index, False)):
+            evidence, is_certain = tuple(dict.fromkeys(texts.values())), (index, True) in found
+            objections.append(Objection(limit.name, limit.subject, is_certain, evidence, limit.effect, limit.next_step))
+    examined: Scope = "description" if inside is None else "part-of-image" if inside.is_partial else "image"
+    return Verdict(examined, tuple(sorted(objections, key=lambda one: not one.is_certain)))
+
+
+def _printable(text: str) -> str:
+    text = text if len(text) <= 160 else f"{text[:80]}...{text[-77:]}"
+    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in text)
