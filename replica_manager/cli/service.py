@@ -47,8 +47,7 @@ def check(description: Path, output: str) -> int:
     """Check a service description.
 
     Reports all errors and warnings with line numbers. DESCRIPTION is a TOML file, or a directory with service.toml
-    (default: the current directory). Also says what its variables show not to work in a cell. A container's image is
-    left to the build.
+    (default: the current directory). Also warns of variables that name a stream or a store which a cell lacks.
     """
     from images.services.secrets import SECRETS_DIRECTORY_NAME
     from replica_manager.services.description_check import check_description, load_description
@@ -65,9 +64,11 @@ def check(description: Path, output: str) -> int:
     else:
         for finding in findings:
             click.echo(_wrapped(finding.render(str(path))))
+        warning_count = len(findings) - error_count
         if verdict and verdict.objections:
             click.echo(verdict.render())
-        click.echo(f"{path}: {check_summary(error_count, len(findings) - error_count)}", err=True)
+            warning_count += len(verdict.objections)
+        click.echo(f"{path}: {check_summary(error_count, warning_count)}", err=True)
     return ExitCode.USAGE if error_count else ExitCode.OK
 
 

@@ -212,6 +212,7 @@ def test_check_repeats_the_verdict_on_a_secret_and_succeeds() -> None:
     services = {"web": {"image": "a", "environment": {"DB": "mongodb://a:hunter2@db/a"}}, "db": {"image": "mongo"}}
     reports = [convert(services, "--without", "db"), CliRunner().invoke(check, ["shop"]).output]
     assert list(map(headings, reports)) == [["Will not work: MongoDB"]] * 2
+    assert "1 warning" in reports[1]
     result = CliRunner().invoke(check, ["shop", "-o", "json"], standalone_mode=False)
     document = json.loads(result.stdout)
     assert (result.return_value, document["ok"], document["findings"]) == (0, True, [])
