@@ -101,9 +101,10 @@ static uint64_t mapped(const volatile void *word) { return PAGE_ADDRESS + ((cons
 
 /* Overwrites the kernel's vDSO at `address`. Returns where the program must start instead of `entry`, or 0. */
 static uint64_t replace_vdso(uint64_t address, uint64_t entry) {
+    enum { VERSION_HASH = 0x3ae75f6 };
     struct image {
-        Elf64_Ehdr head; Elf64_Phdr segments[2]; Elf64_Dyn dynamic[4]; Elf64_Sym symbols[2];
-        uint32_t hash[5]; char names[24], code[512];
+        Elf64_Ehdr head; Elf64_Phdr segments[2]; Elf64_Dyn dynamic[6]; Elf64_Sym symbols[2];
+        uint32_t hash[5]; uint16_t versions[2]; Elf64_Verdef version; Elf64_Verdaux version_name; char names[32], code[512];
     };
 #define AT(field) offsetof(struct image, field)
     struct image image = {
@@ -111,9 +112,10 @@ static uint64_t replace_vdso(uint64_t address, uint64_t entry) {
          .e_phoff = AT(segments), .e_ehsize = sizeof(Elf64_Ehdr), sizeof(Elf64_Phdr), 2},
         {{PT_LOAD, PF_R | PF_X, 0, 0, 0, sizeof image, sizeof image, 4096},
          {PT_DYNAMIC, PF_R, AT(dynamic), AT(dynamic), AT(dynamic), sizeof image.dynamic, sizeof image.dynamic, 8}},
-        {{DT_SYMTAB, {AT(symbols)}}, {DT_STRTAB, {AT(names)}}, {DT_HASH, {AT(hash)}}},
+        {{DT_SYMTAB, {AT(symbols)}}, {DT_STRTAB, {AT(names)}}, {DT_HASH, {AT(hash)}},
+         {DT_VERSYM, {AT(versions)}}, {DT_VERDEF, {AT(version)}}},
         {{0}, {1, ELF64_ST_INFO(STB_GLOBAL, STT_FUNC), 0, 1, AT(code) + (vdso_clock - vdso_start), 0}},
-        {1, 2, 1}, "\0__vdso_clock_gettime"};
+        {1, 2, 1}, {0, 2}, {1, 0, 2, 1, VERSION_HASH, sizeof image.version}, {22}, "\0__vdso_clock_gettime\0LINUX_2.6"};
     struct vdso_words words = {entry, mapped(shown_monotonic_ns), mapped(shown_wall_us), mapped(&page->clock_reads)};
     int file = strlen(page_path) < sizeof words.path ? open_path(AT_FDCWD, page_path, 0) : -1;
     if (file < 0) return 0;

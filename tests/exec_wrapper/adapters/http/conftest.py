@@ -84,6 +84,10 @@ class Sites:
         self._adapters.append(GenericAdapter(description or self.describe(**changes)))
         return self._adapters[-1]
 
+    def stop(self, adapter: GenericAdapter) -> None:
+        self._adapters.remove(adapter)
+        adapter.close()
+
     def close(self) -> None:
         for adapter in self._adapters:
             adapter.close()

@@ -1,0 +1,165 @@
+// A small server. Each path shows one source of differences between replicas. With arguments, it is a command.
+package main
+
+import (
+	"bufio"
+	secure "crypto/rand"
+	"fmt"
+	"hash/maphash"
+	"io"
+	"math/rand"
+	modern "math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+	_ "unsafe"
+)
+
+// Some libraries do this.
+//
+//go:linkname fastrand64 runtime.fastrand64
+func fastrand64() uint64
+
+var (
+	notes   = os.Getenv("NOTES")
+	pending = make(chan string, 999)
+	old     = fill(map[string]int{})
+	own     = rand.New(rand.NewSource(time.Now().UnixNano()))
+)
+
+//go:noinline
+func fill(table map[string]int) map[string]int {
+	for at := 0; at < 40; at++ {
+		table[fmt.Sprint("k", at)] = at
+	}
+	return table
+}
+
+func add(name, text string) {
+	file, _ := os.OpenFile(filepath.Join(notes, name), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o644)
+	file.WriteString(text + "\n")
+	file.Close()
+}
+
+func answer(w io.Writer, path, argument string) {
+	switch path {
+	case "/clock":
+		start := time.Now()
+		time.Sleep(30 * time.Millisecond)
+		fmt.Fprintln(w, start.UnixMicro(), time.Since(start))
+	case "/spin":
+		for start := time.Now(); time.Since(start) < time.Millisecond; {
+		}
+		fmt.Fprintln(w, time.Now().UnixMicro())
+	case "/tokens":
+		bytes := make([]byte, 16)
+		secure.Read(bytes)
+		seeded := maphash.String(maphash.MakeSeed(), "")
+		fmt.Fprintf(w, "%x %x %x %x %x %x", bytes, rand.Int63(), rand.Int63(), modern.Uint64(), fastrand64(), seeded)
+	case "/own-generator":
+		fmt.Fprint(w, own.Int63())
+	case "/maps":
+		onStack, shared := map[int]int{}, sync.Map{}
+		for at := 0; at < 40; at++ {
+			onStack[at] = at
+			shared.Store(fmt.Sprint(at), at)
+		}
+		for key := range onStack {
+			fmt.Fprint(w, key, " ")
+		}
+		shared.Range(func(key, _ any) bool { fmt.Fprint(w, key, " "); return true })
+		for _, table := range []map[string]int{old, fill(map[string]int{})} {
+			for key := range table {
+				fmt.Fprint(w, key, " ")
+			}
+		}
+	case "/goroutines":
+		order, group := make(chan int, 8), sync.WaitGroup{}
+		for at := 0; at < 8; at++ {
+			group.Add(1)
+			go func() { defer group.Done(); os.ReadDir(notes); fill(map[string]int{}); order <- at }()
+		}
+		for group.Wait(); len(order) > 0; {
+			fmt.Fprint(w, <-order)
+		}
+		runtime.GC()
+	case "/files":
+		file, _ := os.CreateTemp(notes, "file")
+		file.WriteString("text")
+		status, _ := file.Stat()
+		file.Close()
+		directory, _ := os.Open(notes)
+		names, _ := directory.Readdirnames(0)
+		directory.Close()
+		host, _ := os.Hostname()
+		fmt.Fprintln(w, status.ModTime().Unix(), host, runtime.NumCPU(), os.Getpid(), names)
+	case "/child": // The output exceeds a pipe, so the child blocks while this thread waits for it.
+		start, child := time.Now(), exec.Command("/bin/sh", "-c", "date +%s | tee "+notes+"/child; head -c 300000 /dev/urandom")
+		child.Env, child.SysProcAttr = []string{}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+		output, err := child.Output()
+		fmt.Fprintf(w, "%s%x %v %v", output[:11], output[len(output)-8:], err, time.Since(start))
+	case "/save":
+		pending <- argument
+	}
+}
+
+func serve(link net.Conn) {
+	defer link.Close()
+	reader := bufio.NewReader(link)
+	first, _ := reader.ReadString('\n')
+	for line := first; len(line) > 2; {
+		line, _ = reader.ReadString('\n')
+	}
+	if words := strings.Fields(first); len(words) == 3 {
+		var body strings.Builder
+		path, argument, _ := strings.Cut(words[1], "?")
+		answer(&body, path, argument)
+		fmt.Fprintf(link, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", body.Len(), body.String())
+	}
+}
+
+// Takes each file of a queue, as a worker does.
+func work() {
+	for range time.Tick(300 * time.Millisecond) {
+		jobs, _ := filepath.Glob(filepath.Join(notes, "job-*"))
+		for _, job := range jobs {
+			var result strings.Builder
+			for _, path := range []string{"/tokens", "/maps", "/goroutines", "/child"} {
+				answer(&result, path, "")
+			}
+			add("done", fmt.Sprintf("%s %d %q", filepath.Base(job), time.Now().UnixMicro(), result.String()))
+			os.Remove(job)
+		}
+	}
+}
+
+func main() {
+	if len(os.Args) > 1 && os.Args[1] == "work" {
+		work()
+	} else if len(os.Args) > 1 {
+		answer(os.Stdout, os.Args[1], "")
+		return
+	}
+	go func() {
+		for range time.Tick(2 * time.Second) {
+			for len(pending) > 0 {
+				add("saved", <-pending)
+			}
+		}
+	}()
+	kind, address, _ := strings.Cut(os.Getenv("ADDRESS"), ":")
+	listener, err := net.Listen(kind, address)
+	if err != nil {
+		panic(err)
+	}
+	for {
+		link, _ := listener.Accept()
+		go serve(link)
+	}
+}

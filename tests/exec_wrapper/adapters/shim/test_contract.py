@@ -1,0 +1,59 @@
+"""A program gets the same facts from the shim and, if it is static, from the supervisor."""
+
+import os
+import shutil
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from exec_wrapper.adapters.http.launcher import spawn
+from exec_wrapper.adapters.shim import Shim
+from exec_wrapper.adapters.supervisor import START_NS, Supervisor, path_beside
+from tests.exec_wrapper.adapters.http.conftest import USER
+from tests.exec_wrapper.adapters.shim.conftest import NOW_S, SEED
+from tests.needs import need
+
+WRITTEN = ("write", "writev", "pwrite", "pwritev", "sendfile", "copy_file_range", "ftruncate", "truncate", "fallocate")
+WRITTEN += ("O_TRUNC", "futimens", "utimensat", "utimes")
+NAMES = sorted(f"{number * 7919 % 3001}" for number in range(3000))
+"""They need several calls of getdents()."""
+
+
+def facts(shim_library: str, tmp_path: Path, linking: str, seed: bytes = SEED) -> dict[str, object]:
+    need("gcc")
+    program, place = tmp_path / "facts", tmp_path / "files"
+    subprocess.run(["gcc", linking, "-o", program, Path(__file__).with_name("facts.c")], check=True)
+    shutil.rmtree(place, ignore_errors=True)
+    (place / "many").mkdir(parents=True)
+    for name in (*WRITTEN, "explicit", "unchanged"):
+        (place / name).write_text("old")
+        os.utime(place / name, (5, 5))
+    for name in sorted(NAMES, key=hash):
+        (place / "many" / name).touch()
+    (place / "link").symlink_to(place / "write")
+    with closing(Shim(shim_library, tmp_path / "run")) as shim, shim.request(NOW_S * 1_000_000 + 250, seed):
+        shim.set_settled_clock(START_NS)
+        shim.reset_settled_time()
+        with closing(Supervisor(path_beside(shim_library), shim.settled_clocks, takes_turns=False)) as supervisor:
+            options = {"supervisor": supervisor, "stdout": subprocess.PIPE}
+            child = spawn([str(program)], USER, shim.preloaded({}), str(place), **options)
+            output = child.communicate(timeout=120)[0].decode()
+    assert child.returncode == 0
+    times = {path.name: path.stat().st_mtime_ns / 1e9 for path in place.iterdir() if path.name not in ("many", "link")}
+    return dict(line.split(":", 1) for line in output.splitlines()) | {"times": times}
+
+
+@pytest.mark.slow
+def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> None:
+    shown = facts(shim_library, tmp_path, "-static")
+    assert shown == facts(shim_library, tmp_path, "-rdynamic")
+    assert shown["clock"] == f"{NOW_S}.000250000 {NOW_S}"
+    assert shown["child"] == str(NOW_S)
+    assert shown["times"] == dict.fromkeys((*WRITTEN, "created"), NOW_S) | {"explicit": 7, "unchanged": 5}
+    assert shown["listing"].split() == [".", "..", *NAMES]
+    assert shown["stat"] == shown["fstat"] == shown["fstatat"] != shown["lstat"]
+    assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
+    other = facts(shim_library, tmp_path, "-static", bytes(32))
+    assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "pid"}
