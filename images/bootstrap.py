@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from exec_wrapper.protocol.description import CONTAINER_ROOT
+from exec_wrapper.protocol.image_interface import RESOLVER_PATH
 from images.apt_sources import proxy_options, sources_for
 from images.child_process import run
 from images.overlay import BUILD_SCRIPT, GUEST_ROOT
@@ -55,6 +56,7 @@ _STRIP_HOOK: Final = (
     " etc/machine-id etc/dpkg/dpkg.cfg.d/99mmdebstrap"
     " var/lib/apt var/lib/dpkg/*-old var/cache/debconf var/cache/apt var/cache/ldconfig"
     " && find var/log -type f -delete && find var/tmp run tmp -mindepth 1 -delete"
+    f" && if [ -e .{RESOLVER_PATH} ]; then mv .{RESOLVER_PATH} etc/resolv.conf; fi"
 )
 
 

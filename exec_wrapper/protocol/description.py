@@ -25,6 +25,8 @@ KEEPS_DATA_VARIABLE = "SPARE_KEEPS_DATA"
 """Set for the `prepare_command` of a database that starts from its former data directory."""
 SETTLE_S = 5
 """The value of `settle_s` in a new description, and its default with `[node]` or a Go server."""
+ANY_HOST = "*"
+"""The `url` of a rule for calls to any public host."""
 STOP_GRACE_S = 10
 """As in Docker."""
 OUTSIDE_STORE = "(outside)"
@@ -230,7 +232,7 @@ class OutsideRule:
     """A rule that allows HTTP calls to the outside."""
 
     url: str
-    """`SCHEME://HOST[:PORT][/PREFIX]`, as the operator wrote it."""
+    """`SCHEME://HOST[:PORT][/PREFIX]`, as the operator wrote it, or `ANY_HOST`."""
     methods: List[str]
     kind: str
     """One of "deferred", "lookup" and "effect"."""
@@ -324,6 +326,11 @@ class Description:
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
     go_programs: List[GoProgram] = field(default_factory=list)
     """The setup finds these."""
+
+    @property
+    def calls_any_host(self) -> bool:
+        """Whether the adapter answers for every public name. `outside_certificate` then has its authority's key."""
+        return any(rule.url == ANY_HOST for rule in self.outside)
 
     def to_json(self) -> str:
         """Return the content of `service.json`."""

@@ -27,5 +27,8 @@ AUTHORITY_PATH = "/usr/local/share/ca-certificates/spare-outside.crt"
 AUTHORITY_LISTS = ("cacert.pem", "cacerts.pem", "cacerts.txt", "ca-bundle.crt", "ca-certificates.crt")
 """What libraries call their own lists of authorities: certifi, botocore, httplib2, Excon, WordPress, Stripe."""
 
+RESOLVER_PATH = "/etc/spare/resolv.conf"
+"""If the service may call any public host, the build moves this file to /etc, and copies it into a container."""
+
 PHP_SESSIONS = "/var/lib/php/sessions"
 """A state directory of each service in PHP. The official PHP images would keep their sessions in /tmp."""

@@ -11,7 +11,7 @@ from typing import Any, Callable, List, NamedTuple, Optional, Sequence, Tuple, T
 from urllib.parse import unquote, urlsplit
 
 from exec_wrapper.protocol import http_messages as http
-from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.description import ANY_HOST, OutsideRule
 from exec_wrapper.protocol.wire import CONTINUATION_PREFIX, GATEWAY_PREFIX
 
 DEFERRED, LOOKUP, EFFECT, MAIL = "deferred", "lookup", "effect", "mail"
@@ -87,10 +87,25 @@ def error_answer(status: int, name: str, text: str) -> Answer:
 
 _URL = re.compile(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?([/?][\x21\x22\x24-\x7e]*)?")
 _AMBIGUOUS_PATH = re.compile(r"[/\\]\.\.?([/\\;]|$)")
+_PUBLIC_NAME = re.compile(
+    r"(?=.{,253}$)([a-z0-9_-]{1,63}\.)+(?!(localhost|localdomain|local|internal|arpa)$)([a-z]{2,63}|xn--[a-z0-9-]{1,59})",
+    re.ASCII | re.IGNORECASE,
+)
+
+
+def is_public_name(host: str) -> bool:
+    """Return whether a name could be in the public DNS.
+
+    Its last label has no digit, which excludes every spelling of an IP address, and a domain's name, such as `s0.g1`.
+    """
+    return _PUBLIC_NAME.fullmatch(host) is not None
 
 
 def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> Optional[OutsideRule]:
-    """Return the rule with the longest path prefix that allows the call. A prefix matches only whole segments."""
+    """Return the rule with the longest path prefix that allows the call. A prefix matches only whole segments.
+
+    A rule for `ANY_HOST` applies if no other does, to a public name and the default port of the scheme.
+    """
     origin, path = split_url(url) or ("", "")
     best, best_length = None, -1
     for rule in rules:
@@ -98,6 +113,9 @@ def find_rule(rules: Sequence[OutsideRule], method: str, url: str) -> Optional[O
         is_below = path == prefix or path.startswith(prefix if prefix.endswith("/") else prefix + "/")
         if its_origin == origin and is_below and method in rule.methods and len(prefix) > best_length:
             best, best_length = rule, len(prefix)
+    usual = re.fullmatch(r"http://(.*):80|https://(.*):443", origin)
+    if best is None and usual and is_public_name(usual[1] or usual[2]):
+        return next((rule for rule in rules if rule.url == ANY_HOST and method in rule.methods), None)
     return best
 
 
@@ -112,6 +130,7 @@ def split_url(url: str) -> Optional[Tuple[str, str]]:
     if _AMBIGUOUS_PATH.search(unquote(unquote(parts.path))):
         return None
     host, _, port = parts.netloc.lower().partition(":")
+    host = host[:-1] if host.endswith(".") and host != "." else host  # An absolute name must not evade its host's rule.
     return "%s://%s:%d" % (parts.scheme, host, int(port or (443 if parts.scheme == "https" else 80))), parts.path or "/"
 
 

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from exec_wrapper.protocol.description import OutsideRule
+from exec_wrapper.protocol.description import ANY_HOST, OutsideRule
 from images.errors import RecipeInvalid
 from images.services.schema import CallKind, Mail, Outside, ServiceDescription
 from images.services.secrets import create_secret, read_secret
@@ -46,6 +46,11 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """The value of each `secret` and `password`, by name."""
     authorities: dict[str, str] = {}
     """The content of each `ca_file`, by the value of that key, for `ssl.create_default_context(cadata=...)`."""
+
+    @property
+    def calls_any_host(self) -> bool:
+        """Whether a rule allows calls to any public host."""
+        return any(rule.url == ANY_HOST for rule in self.outside)
 
     def __repr__(self) -> str:
         return f"GatewaySettings(name={self.name!r}, secrets={sorted(self.secrets)})"

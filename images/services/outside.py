@@ -2,24 +2,21 @@
 
 The adapter answers for the hosts of all rules, with one certificate from an authority that only this site's images
 trust. The authority's key exists only in memory, while it signs that certificate. The certificate is kept with the
-site's secrets, so that another build for the same hosts has the same inputs.
+site's secrets, so that another build for the same hosts has the same inputs. An image that may call any public host
+keeps the key, and signs a certificate for each name.
 """
 
 import hashlib
 import re
 import shlex
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
 from exec_wrapper.protocol import image_interface
+from exec_wrapper.protocol.certificates import new_chain
+from exec_wrapper.protocol.description import ANY_HOST
 from images.errors import RecipeInvalid
 from images.overlay import PROJECT_ROOT
 from images.recipe import RecipeFile, RecipeStep
@@ -37,24 +34,24 @@ AUTHORITY_PATH: Final = image_interface.AUTHORITY_PATH
 SENDMAIL_PATHS: Final = ("/usr/sbin/sendmail", "/usr/lib/sendmail")
 
 _SENDMAIL: Final = PROJECT_ROOT / "exec_wrapper/adapters/outside/sendmail_program.py"
-# The agreed time of a request may be any time. The end is what RFC 5280 prescribes for "does not expire".
-_VALID_FROM: Final = datetime(1970, 1, 2, tzinfo=UTC)
-_VALID_UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _PEM: Final = re.compile(
-    r"-----BEGIN PRIVATE KEY-----[^-]+-----END PRIVATE KEY-----\n"
-    r"(-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----\n){2}"
+    r"(?=-----BEGIN PRIVATE)((-----BEGIN PRIVATE KEY-----[^-]+-----END PRIVATE KEY-----\n)?"
+    r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----\n){2}"
 )
+_RESOLVER: Final = "nameserver 127.0.0.1\noptions timeout:10 attempts:1\n"
+"""A query that timed out on one busy replica would make that replica differ."""
 
 
 def hosts(service: ServiceDescription, scheme: str = "") -> list[str]:
-    """Return the hosts of all rules, or of those with one scheme; sorted, in lower case."""
+    """Return the hosts of all rules, or of those with one scheme; sorted, in lower case. `ANY_HOST` has both."""
     urls = (urlsplit(rule.url) for rule in service.outside)
-    return sorted({url.hostname or "" for url in urls if scheme in ("", url.scheme)})
+    return sorted({url.hostname or ANY_HOST for url in urls if scheme in ("", url.scheme) or not url.scheme})
 
 
 def packages(service: ServiceDescription) -> list[str]:
     """Return the Debian packages that the rules need."""
-    return ["ca-certificates"] * bool(hosts(service, "https"))
+    names = hosts(service, "https")
+    return ["ca-certificates"] * bool(names) + ["iproute2", "python3-cryptography"] * (ANY_HOST in names)
 
 
 def files(service: ServiceDescription, certificate: str) -> list[RecipeFile]:
@@ -69,12 +66,14 @@ def files(service: ServiceDescription, certificate: str) -> list[RecipeFile]:
             RecipeFile(CERTIFICATE_PATH, certificate, mode="0600"),
             RecipeFile(AUTHORITY_PATH, authority_of(certificate)),
         ]
+    if ANY_HOST in hosts(service):
+        found.append(RecipeFile(image_interface.RESOLVER_PATH, _RESOLVER))
     return found
 
 
 def steps_before_set_up(service: ServiceDescription) -> list[RecipeStep]:
     """Return the step that adds the hosts to `/etc/hosts`, which may have come from a `[[file]]`."""
-    lines = shlex.quote("".join(f"\n{ADDRESS} {host}" for host in hosts(service)))
+    lines = shlex.quote("".join(f"\n{ADDRESS} {host}" for host in hosts(service) if host != ANY_HOST))
     return [RecipeStep("naming the outside hosts", f"echo {lines} >> /etc/hosts")] if service.outside else []
 
 
@@ -106,13 +105,15 @@ def steps_after_set_up(service: ServiceDescription, state_directories: Iterable[
 def certificate_for(names: Sequence[str], secrets_directory: Path) -> Path:
     """Return a PEM file with a key, its certificate for these hosts, and the authority's. Create it if it is missing.
 
+    If `ANY_HOST` is among the names, the file also has the authority's key.
+
     Raises:
         RecipeInvalid: the file is damaged.
         OSError: it cannot be read or written.
     """
     path = secrets_directory / f".outside-{hashlib.sha256(' '.join(names).encode()).hexdigest()[:16]}.pem"
     if not path.exists():
-        create_once(path, _new_certificate(names))
+        create_once(path, new_chain(names, keeps_authority=ANY_HOST in names).decode())
     if not _PEM.fullmatch(path.read_text(encoding="ascii", errors="replace")):
         raise RecipeInvalid(f"The certificate {path} is damaged.", "Delete it to have a new one generated.")
     return path
@@ -121,30 +122,3 @@ def certificate_for(names: Sequence[str], secrets_directory: Path) -> Path:
 def authority_of(certificate: str) -> str:
     """Return the authority's certificate from the text of a `certificate_for`."""
     return certificate[certificate.rindex("-----BEGIN CERTIFICATE-----") :]
-
-
-def _new_certificate(names: Sequence[str]) -> str:
-    authority_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
-    issuer, subject = (
-        x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]) for name in ("SPARE authority", "SPARE adapter")
-    )
-
-    # From version 3.13, Python refuses certificates that lack the key identifiers or the authority's key usage.
-    def sign(name: x509.Name, public: ec.EllipticCurvePublicKey, *more: x509.ExtensionType) -> bytes:
-        is_ca = name is issuer
-        usage = x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
-        builder = x509.CertificateBuilder(issuer, name, public, x509.random_serial_number(), _VALID_FROM, _VALID_UNTIL)
-        for extension in (x509.BasicConstraints(is_ca, 0 if is_ca else None), usage):
-            builder = builder.add_extension(extension, critical=True)
-        issued_by = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
-        for other in (x509.SubjectKeyIdentifier.from_public_key(public), issued_by, *more):
-            builder = builder.add_extension(other, critical=False)
-        return builder.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-
-    for_hosts = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
-    parts = (
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
-        sign(subject, key.public_key(), for_hosts, x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])),
-        sign(issuer, authority_key.public_key()),
-    )
-    return b"".join(parts).decode()

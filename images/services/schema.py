@@ -66,8 +66,8 @@ HostAndPort = Annotated[str, _text(rf"(?:{_HOST}|\[[0-9a-fA-F:]+\]):{_PORT}", "t
 OutsideUrl = Annotated[
     str,
     _text(
-        rf"https?://{_HOST}(?::{_PORT})?(?:/[A-Za-z0-9._~!$&'()+,;=:@%/-]{{0,1000}})?",
-        "the form https://HOST/PATH, without a user, a query or a wildcard",
+        rf"\*|https?://{_HOST}(?::{_PORT})?(?:/[A-Za-z0-9._~!$&'()+,;=:@%/-]{{0,1000}})?",
+        "the form https://HOST/PATH, without a user, a query or a wildcard, or just * for any public host",
     ),
 ]
 Sender = Annotated[str, _text(rf"[A-Za-z0-9.!#$%&'+/=?^_`{{|}}~-]{{0,64}}@{_HOST}", "the form NAME@DOMAIN or @DOMAIN")]
@@ -427,7 +427,7 @@ class Outside(Struct, frozen=True):
     """A rule that allows HTTP calls. Only `url`, `methods`, `kind` and `timeout_s` enter the image."""
 
     url: OutsideUrl
-    """The scheme, host and port of the calls, and a prefix of their path."""
+    """The scheme, host and port of the calls, and a prefix of their path. `*` stands for any public host."""
     methods: list[Method] = field(default_factory=lambda: ["GET", "POST"])
     kind: CallKind | None = None
     """If None, GET and HEAD are lookups, and the other methods are effects."""

@@ -17,6 +17,7 @@ from images.services.schema import template_names
 from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.proxy.gateway.any_host import cell_addresses
 from replica_manager.proxy.gateway.http_sender import HEAD_BYTES_MAX
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.gateway.part import GatewayHooks
@@ -48,7 +49,10 @@ def gateway_hooks(
     metrics = GatewayMetrics()
     if registry is not None:
         registry.register(metrics.registry)
-    sender = Sender(settings, metrics, is_durable=is_durable)
+    own, unknown = cell_addresses(config) if settings.calls_any_host else (set(), [])
+    for host in unknown:
+        tell(f'gateway: the cell\'s host {host} cannot be resolved, so url = "*" may reach it; write its address')
+    sender = Sender(settings, metrics, is_durable=is_durable, cell=own)
     with sender.running():
         yield GatewayHooks(
             functools.partial(Gateway, settings, sender, metrics), functools.partial(_confine, account, tell)

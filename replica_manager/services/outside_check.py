@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from exec_wrapper.protocol.description import ANY_HOST
 from exec_wrapper.protocol.outside_messages import split_url
 from images.errors import RecipeInvalid
 from images.services.compiler import source_files
@@ -34,6 +35,9 @@ def check_outside(service: ServiceDescription, directory: Path, report: Report) 
         sections["mail",] = service.mail
         _check_mail(service.mail, report)
     for index, rule in enumerate(service.outside):
+        if rule.url == ANY_HOST:
+            _check_any_host(service, index, report)
+            continue
         _check_credential(rule, ("outside", index), report)
         if _check_url(service, rule, ("outside", index, "url"), report):
             _check_calls(service, index, report)
@@ -82,6 +86,29 @@ def _check_mail(mail: Mail, report: Report) -> None:
         report.warning(("mail", "relay"), f"port {port} usually needs another `tls`", f'tls = "{usual}"', uses=uses)
 
 
+def _check_any_host(service: ServiceDescription, index: int, report: Report) -> None:
+    rule, path = service.outside[index], ("outside", index)
+    hint = "give that host a rule of its own, which takes precedence"
+    if key := next((one for one in ("secret", "header", "field", "prefix") if getattr(rule, one)), None):
+        report.error((*path, key), "a rule for any host would send the secret to any host", hint)
+    if rule.address is not None:
+        report.error((*path, "address"), "a rule for any host reaches only public addresses", hint)
+    if rule.kind in (None, "effect"):
+        message = 'a rule for any host needs kind = "lookup" or kind = "deferred"'
+        hint = "an effect needs a rule with its host, because all other writes wait for it"
+        report.error((*path, "kind" if rule.kind else "url"), message, hint, uses=[(*path, "kind")])
+    for port in _DEFAULT_PORTS.values():
+        if _listens_on(service, port):
+            report.error((*path, "url"), f"the service itself listens on port {port}", "give the service another port")
+    _check_calls(service, index, report)
+
+
+def _listens_on(service: ServiceDescription, port: int) -> bool:
+    """A container may share a port, because the shim narrows its server's address to 127.0.0.1."""
+    sockets = [process.ready for process in service.process] + [service.http.socket if service.http else ""]
+    return f"127.0.0.1:{port}" in sockets or any(one and one.port == port for one in (service.node, service.java))
+
+
 def _check_credential(rule: Outside, path: KeyPath, report: Report) -> None:
     uses = [(*path, key) for key in ("secret", "header", "field", "methods", "url", "address")]
     place = "header" if rule.header else "field" if rule.field else ""
@@ -108,7 +135,6 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
         report.error(path, "the port is not between 1 and 65535")
         return False
     host, port = origin
-    sockets = [process.ready for process in service.process] + [service.http.socket if service.http else ""]
     kinds = {rule.kind or default_kind(method) for method in rule.methods}
     uses = [(*path[:-1], "kind"), (*path[:-1], "methods"), ("url",)]
     is_own = is_own_url(service, rule.url)
@@ -124,8 +150,7 @@ def _check_url(service: ServiceDescription, rule: Outside, path: KeyPath, report
         report.error(path, "the path has a segment `.` or `..`", "write the path as the server understands it")
     elif port == _SMTP_PORT:
         report.error(path, f"port {_SMTP_PORT} is for mail", "use [mail]")
-    elif f"127.0.0.1:{port}" in sockets or any(one and one.port == port for one in (service.node, service.java)):
-        # A container may share the port, because the shim narrows its server's address to 127.0.0.1.
+    elif _listens_on(service, port):
         report.error(path, f"the service itself listens on port {port}", "give the service another port")
     else:
         if is_own and "lookup" in kinds:
@@ -141,7 +166,7 @@ def _check_calls(service: ServiceDescription, index: int, report: Report) -> Non
         report.error((*path, "methods"), "no method is allowed", 'write ["GET"], for example')
     for at, other in enumerate(service.outside[:index]):
         shared = [method for method in dict.fromkeys(rule.methods) if method in other.methods]
-        if shared and split_url(rule.url) == split_url(other.url):
+        if shared and (split_url(rule.url) or rule.url) == (split_url(other.url) or other.url):
             line = report.positions.get(("outside", at))
             earlier = f"the rule in line {line}" if line else "an earlier rule"
             message, hint = f"{earlier} already covers {' and '.join(shared)} for this URL", "remove one of the two"

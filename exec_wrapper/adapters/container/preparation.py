@@ -17,7 +17,13 @@ from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import is_go, obstacle
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.protocol.description import Container, Description, Lasting, Process, StoreSpec
-from exec_wrapper.protocol.image_interface import AUTHORITY_LISTS, AUTHORITY_PATH, NOTES_LOGGER, PHP_SESSIONS
+from exec_wrapper.protocol.image_interface import (
+    AUTHORITY_LISTS,
+    AUTHORITY_PATH,
+    NOTES_LOGGER,
+    PHP_SESSIONS,
+    RESOLVER_PATH,
+)
 from exec_wrapper.stores.files.selection import FILE_ENDINGS, SQLITE_SUFFIXES, selections
 
 _notes = logging.getLogger(NOTES_LOGGER)
@@ -305,6 +311,8 @@ def finish_tree(
         tree.remove(inner)
     if description.outside_certificate:
         trust_authority(container, Path(AUTHORITY_PATH).read_bytes())
+    if description.calls_any_host:
+        tree.write("/etc/resolv.conf", Path(RESOLVER_PATH).read_bytes(), 0o644)
     # Those in the state are undone together with all that a start writes.
     kept = [one for one in leftovers if not any(store.holds(tree.root + one) for store in selections(description))]
     return replace(description, container=replace(container.spec, leftovers=kept, lasting=list(lasting)))

@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 from exec_wrapper.protocol.description import Description
 
 SMTP = ("127.0.0.1", 25)
+NAME_SERVER = ("127.0.0.1", 53)
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 

@@ -21,7 +21,7 @@ from exec_wrapper.adapters.outside.calls import OpenCall, speak_http
 from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, can_be_address, speak_sendmail, speak_smtp
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
-from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, require_own_network
+from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, close_other_ports, require_own_network
 from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.strays import MEMORY_S
 from exec_wrapper.protocol import outside_messages as m
@@ -67,7 +67,10 @@ class ServiceExits:
             **{address: partial(self._take_mailer, speak_smtp) for address in tcp if address == addresses.SMTP},
         }
         waiting: Dict[Address, Speak] = {one: partial(self._take_caller, one[1]) for one in tcp if one not in greeting}
-        self._terminator = Terminator(greeting, waiting, description.outside_certificate)
+        every_name_at = description.outside_address if waiting and description.calls_any_host else ""
+        if every_name_at:
+            close_other_ports(every_name_at, [port for host, port in tcp if host == every_name_at])
+        self._terminator = Terminator(greeting, waiting, description.outside_certificate, every_name_at)
         self._alarm, self._trigger = socket.socketpair()
         self.alarms: Sequence[int] = [self._alarm.fileno()] if waiting else []
 

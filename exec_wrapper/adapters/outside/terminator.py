@@ -14,16 +14,22 @@ import ssl
 import subprocess
 import threading
 from contextlib import ExitStack, suppress
+from functools import lru_cache
 from pathlib import Path
-from typing import Callable, Dict, Mapping, Optional, Tuple, Union
+from typing import Callable, Dict, Mapping, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.adapters.errors import StartFailed
+from exec_wrapper.adapters.outside.addresses import NAME_SERVER
+from exec_wrapper.adapters.outside.names import answer_query
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
+from exec_wrapper.protocol.outside_messages import is_public_name
 
 _logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 256
 """Beyond this, the oldest connection is closed."""
+CERTIFICATES_MAX = 64
+"""How many of the certificates for single hosts are cached."""
 _STEPS_MAX = 4096
 _PIECE_BYTES = 256 * 1024
 _TLS_HANDSHAKE = b"\x16"
@@ -36,8 +42,16 @@ Speak = Callable[[Stream, bool], Dialogue]
 class Terminator:
     """Listens at the given addresses. Dialogues run under `lock`."""
 
-    def __init__(self, greeting: Mapping[Address, Speak], waiting: Mapping[Address, Speak], certificate: str) -> None:
+    def __init__(
+        self,
+        greeting: Mapping[Address, Speak],
+        waiting: Mapping[Address, Speak],
+        certificate: str,
+        every_name_at: str = "",
+    ) -> None:
         """The server speaks first at the addresses in `greeting`. At those in `waiting`, the client may start TLS.
+
+        With `every_name_at`, each public name resolves to that address, and gets a certificate.
 
         Raises:
             StartFailed: an address or the certificate is unusable.
@@ -49,6 +63,13 @@ class Terminator:
         with ExitStack() as resources:
             self._events = resources.enter_context(select.epoll())
             self._tls = _tls_context(certificate) if certificate else None
+            self._name_servers: Dict[int, Tuple[socket.socket, str]] = {}
+            if every_name_at:
+                assert self._tls is not None
+                _issue_on_demand(self._tls, certificate)
+                server = resources.enter_context(_listen_for_queries())
+                self._name_servers[server.fileno()] = server, every_name_at
+                self._events.register(server, select.EPOLLIN)
             for address, speak in {**greeting, **waiting}.items():
                 listener = resources.enter_context(_listen(address))
                 self._listeners[listener.fileno()] = listener, speak, address in waiting
@@ -76,8 +97,13 @@ class Terminator:
                 ready = dict(self._events.poll(0))
                 if not ready or self._is_closed:
                     break
-                descriptor = next(one for one in (*self._connections, *self._listeners) if one in ready)
-                (self._advance if descriptor in self._connections else self._accept)(descriptor)
+                descriptor = next(
+                    one for one in (*self._connections, *self._listeners, *self._name_servers) if one in ready
+                )
+                if descriptor in self._name_servers:
+                    self._resolve(*self._name_servers[descriptor])
+                else:
+                    (self._advance if descriptor in self._connections else self._accept)(descriptor)
             return self._step_count
 
     def wake(self) -> None:
@@ -90,6 +116,15 @@ class Terminator:
         while not self._is_closed:
             self._events.poll()
             self.serve()
+
+    def _resolve(self, server: socket.socket, address: str) -> None:
+        self._step_count += 1
+        try:
+            query, client = server.recvfrom(512)
+            if answer := answer_query(query, address):
+                server.sendto(answer, client)
+        except OSError as error:
+            _logger.warning("a DNS query of the service was not answered: %s", error)
 
     def _accept(self, descriptor: int) -> None:
         listener, speak, may_use_tls = self._listeners[descriptor]
@@ -211,6 +246,35 @@ def require_own_network() -> None:
         raise StartFailed("the service could reach the network of this host; run it in a network namespace of its own")
 
 
+def close_other_ports(address: str, ports: Sequence[int]) -> None:
+    """Make a connection to another port of `address` fail with EACCES. Raises `StartFailed`.
+
+    Otherwise a call to `http://any.example:8080/` would reach the service itself, if it listens on all addresses.
+    """
+    rules = [
+        "add priority 1 to %s %s %d lookup local" % (address, end, one) for one in ports for end in ("sport", "dport")
+    ]
+    rules += ["add priority 2 to %s prohibit" % address, "add priority 3 lookup local", "delete priority 0"]
+    try:
+        if not subprocess.check_output(["ip", "rule", "list", "priority", "2"], stderr=subprocess.STDOUT, text=True):
+            script = "".join("rule %s\n" % rule for rule in rules)
+            subprocess.check_output(["ip", "-batch", "-"], input=script, stderr=subprocess.STDOUT, text=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        cause = str(getattr(error, "output", error)).strip()
+        message = 'cannot set the routing rules for url = "*": %s; use a kernel with CONFIG_IP_MULTIPLE_TABLES'
+        raise StartFailed(message % cause) from error
+
+
+def _listen_for_queries() -> socket.socket:
+    server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    try:
+        server.bind(NAME_SERVER)
+    except OSError as error:
+        server.close()
+        raise StartFailed("cannot answer DNS queries at %s:%d: %s" % (*NAME_SERVER, error)) from error
+    return server
+
+
 def _listen(address: Address) -> socket.socket:
     try:
         if isinstance(address, Path):
@@ -241,3 +305,25 @@ def _tls_context(certificate: str) -> ssl.SSLContext:
     except OSError as error:
         raise StartFailed("cannot load the certificate %s: %s; rebuild the image" % (certificate, error)) from error
     return context
+
+
+def _issue_on_demand(context: ssl.SSLContext, certificate: str) -> None:
+    """Let `context` show a certificate for whichever public name the client asks for."""
+    try:
+        from exec_wrapper.protocol.certificates import Issuer  # noqa: PLC0415 - other images lack its library
+
+        issuer = Issuer(Path(certificate).read_bytes())
+    except (ImportError, ValueError) as error:
+        raise StartFailed("cannot issue certificates with %s: %s; rebuild the image" % (certificate, error)) from error
+
+    @lru_cache(CERTIFICATES_MAX)
+    def context_for(name: str) -> ssl.SSLContext:
+        with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # `ssl` reads only files.
+            file.write(issuer.chain_for(name))
+            return _tls_context("/proc/self/fd/%d" % file.fileno())
+
+    def choose(connection: Union[ssl.SSLSocket, ssl.SSLObject], name: Optional[str], _: object) -> None:
+        if is_public_name(name := (name or "").lower().rstrip(".")):
+            connection.context = context_for(name)
+
+    context.sni_callback = choose

@@ -4,12 +4,18 @@ import asyncio
 import os
 import socket
 import ssl
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.gateway.guards import Refused, is_public
 
 ADDRESSES_MAX = 4
 """How many addresses of one name are tried."""
+
+Found = Sequence[tuple[Any, ...]]
+"""A result of `getaddrinfo`."""
+Resolve = Callable[[Address], Awaitable[Found]]
 
 
 def tls_context(authorities: str | None) -> ssl.SSLContext:
@@ -23,7 +29,9 @@ def tls_context(authorities: str | None) -> ssl.SSLContext:
     return context
 
 
-async def connect(place: Address, timeout_s: float, *, must_be_public: bool) -> socket.socket:
+async def connect(
+    place: Address, timeout_s: float, *, must_be_public: bool, resolve: Resolve | None = None
+) -> socket.socket:
     """Resolve a name once, and connect to an address that was checked, so that no second look-up can change it.
 
     Raises:
@@ -31,7 +39,7 @@ async def connect(place: Address, timeout_s: float, *, must_be_public: bool) -> 
         OSError: no address accepts the connection within its share of `timeout_s`.
     """
     loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(*place, type=socket.SOCK_STREAM)
+    found = await (resolve(place) if resolve else loop.getaddrinfo(*place, type=socket.SOCK_STREAM))
     allowed = [one for one in found if not must_be_public or is_public(str(one[4][0]))]
     if not allowed:
         raise Refused(f"{place.host} has no public address; to allow another one, set `address`")

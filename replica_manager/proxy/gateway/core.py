@@ -2,7 +2,7 @@
 
 Each client request, parked call, delivery and job is a *task*: a generator that yields one action at a time, and
 receives its result. The gateway stores nothing, and any number of gateways may serve one cell, because the ledger
-decides who may send what. The rules G1 to G12 are in docs/internals/rules.md.
+decides who may send what. The rules G1 to G13 are in docs/internals/rules.md.
 """
 
 import json
@@ -23,10 +23,12 @@ RESUMES_MAX, FAILURES_MAX = 3, 10
 """How often a `resume`, and any other message, may be ordered and fail."""
 DELIVERIES_MAX = 4
 """The mails, and separately the deferred calls, that are delivered at the same time."""
+ANY_HOST_DELIVERIES_MAX = 32
+"""Replaces that for deferred calls if they may go to any host, since some of those hosts will be slow."""
 RENEW_MS = m.LEASE_MS // 4
 """The pause between two renewals of a lease. Two in a row may be lost."""
 REMEMBERED_MAX = 256
-"""The mails for which a gateway remembers the result of a slow attempt."""
+"""The mails for which a gateway remembers the result of a slow attempt, and the silent remote sides."""
 SHUN_MS, SHUN_MS_MAX = 30_000, 240_000
 """The pause before the first probe of a silent remote side, and its limit while probes succeed but calls do not."""
 PROBE_MS = 5000
@@ -125,6 +127,7 @@ class GatewayCore:
         has_relay: bool,
         may_park: bool,
         now_ms: int,
+        calls_any_host: bool = False,
     ) -> None:
         """`seal` is `outside_messages.encode_message` with the wall clock and the key. No nonce may ever be used twice.
 
@@ -134,6 +137,10 @@ class GatewayCore:
         self._new_nonce = new_nonce
         self._has_relay = has_relay
         self._may_park = may_park
+        self._deliveries_max = {
+            m.MAIL: DELIVERIES_MAX,
+            m.DEFERRED: ANY_HOST_DELIVERIES_MAX if calls_any_host else DELIVERIES_MAX,
+        }
         self._now_ms = now_ms
         self._output: list[Output] = []
         self._tasks: dict[int, _Task[object]] = {}
@@ -363,6 +370,8 @@ class GatewayCore:
         """
         pause_ms, is_silent = self._shun_ms.get(origin, SHUN_MS), True
         self._shun_ms[origin] = min(2 * pause_ms, SHUN_MS_MAX)
+        if len(self._shun_ms) > REMEMBERED_MAX:
+            del self._shun_ms[next(iter(self._shun_ms))]
         self._note(SHUNNED, f"{origin} did not answer, and gets no effects for at least {pause_ms // 1000} s")
         while is_silent:
             yield _Sleep(pause_ms)
@@ -399,7 +408,7 @@ class GatewayCore:
             self._start_once((m.WORK, worker), self._work(worker, job))
         for kind, due in ((m.MAIL, listing.mail if self._has_relay else ()), (m.DEFERRED, listing.deferred)):
             self._due[kind] = deque(due)
-            for number in range(DELIVERIES_MAX if due else 0):
+            for number in range(self._deliveries_max[kind] if due else 0):
                 self._start_once((kind, str(number)), self._deliver_due(kind, str(number)))
 
     def _deliver_due(self, kind: str, number: str) -> _Task[None]:

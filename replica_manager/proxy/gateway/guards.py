@@ -13,16 +13,24 @@ from typing import NamedTuple
 from urllib.parse import quote, quote_plus, unquote, unquote_to_bytes, urlsplit
 
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import ANY_HOST
 from images.services.gateway import guest_rule
 from images.services.schema import Outside
 from replica_manager.proxy.gateway.mail_form import repaired, with_ascii_domain
 
 MASKED_CHARACTERS_MIN = 8
 """A shorter secret is not masked in answers, because it could occur there by chance."""
+ANY_HOST_CALL_BYTES_MAX = 1024 * 1024
+"""The URL, the headers and the body of a call that only a rule for any host allows."""
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class Refused(Exception):
     """Raised when a guard refuses a call or a mail, of which nothing was sent. The message contains no secret."""
+
+
+class Limited(Exception):
+    """Raised when a limit allows no further call or mail for now. Nothing was sent."""
 
 
 # -- addresses -------------------------------------------------------------------------------------------------
@@ -34,11 +42,15 @@ _NOT_PUBLIC = tuple(
 """Protocol assignments, tunnels, and Azure's platform address, which some releases of Python take for global."""
 
 
+def destination(text: str) -> IpAddress:
+    """Return the address at which a packet for an IP address arrives, after NAT64."""
+    address = ipaddress.ip_address(text)
+    return ipaddress.IPv4Address(address.packed[-4:]) if address in _NAT64 else address
+
+
 def is_public(text: str) -> bool:
     """Return whether an IP address belongs to the public Internet."""
-    address = ipaddress.ip_address(text)
-    if address in _NAT64:
-        address = ipaddress.IPv4Address(address.packed[-4:])
+    address = destination(text)
     is_unicast = address in _GLOBAL_UNICAST if address.version == 6 else not address.is_multicast
     return is_unicast and address.is_global and not any(address in network for network in _NOT_PUBLIC)
 
@@ -93,15 +105,26 @@ def find_rule(rules: Sequence[Outside], kind: str, call: m.Call) -> Outside:
     if kind not in (found.kind, m.PROBE):
         raise Refused(f"it is of the kind {kind} in the image, but {found.kind} in the gateway's rule")
     decoded = [guest_rule(rule) for rule in rules if _same_route(rule, call)]
-    if any(len(_plain_path(other.url)) > len(_plain_path(found.url)) for other in decoded):
+    if any(found.url == ANY_HOST or len(_plain_path(other.url)) > len(_plain_path(found.url)) for other in decoded):
         raise Refused("its path is another spelling of a path that has its own rule")
     return rules[known.index(found)]
+
+
+def rule_for_host(rule: Outside, kind: str, call: m.Call) -> Outside:
+    """Return a rule for any host as one for this call's host. It has no secret and no `address`. Raises `Refused`."""
+    if kind not in (m.LOOKUP, m.DEFERRED):
+        raise Refused(f"a rule for any host allows no {kind}")
+    if len(m.pack(call)) > ANY_HOST_CALL_BYTES_MAX:
+        raise Refused(f"it exceeds {ANY_HOST_CALL_BYTES_MAX >> 20} MiB; give its host a rule of its own")
+    url = urlsplit(call.url)
+    origin = f"{url.scheme}://{(url.hostname or '').removesuffix('.')}"
+    return Outside(origin, kind=rule.kind, ca_file=rule.ca_file, timeout_s=rule.timeout_s, per_minute=rule.per_minute)
 
 
 def _same_route(rule: Outside, call: m.Call) -> bool:
     """Return whether `rule` would match the call if both paths were decoded."""
     origins = {(m.split_url(url) or ("", ""))[0] for url in (rule.url, call.url)}
-    return _plain_path(call.url).startswith(_plain_path(rule.url)) and len(origins) == 1 and call.method in rule.methods
+    return len(origins) == 1 and _plain_path(call.url).startswith(_plain_path(rule.url)) and call.method in rule.methods
 
 
 def _plain_path(url: str) -> str:

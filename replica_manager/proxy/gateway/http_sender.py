@@ -14,7 +14,7 @@ import h11
 from exec_wrapper.protocol import outside_messages as m
 from images.services.schema import Outside
 from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.proxy.gateway.connections import connect, describe_error
+from replica_manager.proxy.gateway.connections import Resolve, connect, describe_error
 from replica_manager.proxy.gateway.core import Failure
 from replica_manager.proxy.gateway.guards import Request
 
@@ -22,7 +22,9 @@ HEAD_BYTES_MAX = 64 * 1024
 _PIECE_BYTES = 16 * 1024
 
 
-async def send_call(request: Request, rule: Outside, tls: ssl.SSLContext, timeout_s: float) -> m.Answer | Failure:
+async def send_call(
+    request: Request, rule: Outside, tls: ssl.SSLContext, timeout_s: float, resolve: Resolve | None = None
+) -> m.Answer | Failure:
     """Send a request, and read its answer. Raises `Refused` if the host has no public address."""
     url, protocol = urlsplit(rule.url), h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
     host, is_tls = url.hostname or "", url.scheme == "https"
@@ -33,7 +35,7 @@ async def send_call(request: Request, rule: Outside, tls: ssl.SSLContext, timeou
         head = protocol.send(h11.Request(method=request.method, target=request.target, headers=headers))
         data = head + protocol.send(h11.Data(request.body)) + protocol.send(h11.EndOfMessage())
         async with asyncio.timeout(timeout_s):
-            connection = await connect(place, timeout_s, must_be_public=rule.address is None)
+            connection = await connect(place, timeout_s, must_be_public=rule.address is None, resolve=resolve)
             reader, writer = await asyncio.open_connection(
                 sock=connection, ssl=tls if is_tls else None, server_hostname=host if is_tls else None
             )

@@ -7,16 +7,18 @@ the thread stays in the machine's network when the proxy enters the namespace of
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import ANY_HOST
 from images.services.gateway import GatewaySettings
 from images.services.schema import Outside
 from replica_manager.proxy.gateway import guards
-from replica_manager.proxy.gateway.connections import tls_context
+from replica_manager.proxy.gateway.any_host import Resolver, Turns
+from replica_manager.proxy.gateway.connections import Resolve, tls_context
 from replica_manager.proxy.gateway.core import Failure, Send
 from replica_manager.proxy.gateway.http_sender import send_call
 from replica_manager.proxy.gateway.mail_sender import Relay
@@ -34,13 +36,21 @@ Result = m.Answer | Failure
 class Sender:
     """The only part of the gateway that uses API keys and passwords."""
 
-    def __init__(self, settings: GatewaySettings, metrics: GatewayMetrics, *, is_durable: bool) -> None:
-        """`is_durable` says whether the cell syncs its log before it replies."""
+    def __init__(
+        self,
+        settings: GatewaySettings,
+        metrics: GatewayMetrics,
+        *,
+        is_durable: bool,
+        cell: Collection[guards.IpAddress] = (),
+    ) -> None:
+        """`is_durable` says whether the cell syncs its log before it replies. `cell` has the addresses of its hosts."""
         self._settings, self._metrics, self._is_durable = settings, metrics, is_durable
         mail = settings.mail
         ca_files = {one.ca_file for one in (mail, *settings.outside) if one is not None}
         self._tls = {name: tls_context(None if name is None else settings.authorities[name]) for name in ca_files}
         self._limits: dict[tuple[str, int], guards.RateLimit] = {}
+        self._resolver, self._turns = Resolver(cell), {m.LOOKUP: Turns(), m.DEFERRED: Turns()}
         self._relay: Relay | None = None
         if mail is not None and mail.relay is not None:
             site_host = urlsplit(settings.url).hostname or "localhost"
@@ -77,13 +87,15 @@ class Sender:
             else:
                 rule = guards.find_rule(self._settings.outside, send.kind, send.item)
                 name = rule.url
-                if send.kind == m.PROBE:
+                if rule.url == ANY_HOST:
+                    result = await self._send_to_any_host(send.item, rule, send)
+                elif send.kind == m.PROBE:
                     result = await send_call(guards.probe_request(rule), rule, self._tls[rule.ca_file], rule.timeout_s)
                 else:
-                    result = await self._send_call(send.item, rule, send.key)
+                    result = await self._send_call(send.item, rule, send.key, rule.url)
         except guards.Refused as refusal:
             result, result_name = Failure(str(refusal), is_permanent=True), "refused"
-        except _RateLimited as limit:
+        except guards.Limited as limit:
             result, result_name = Failure(str(limit)), "rate_limited"
         except Exception as error:  # noqa: BLE001 - one odd item must not end the gateway at every attempt
             result = Failure(f"the gateway has failed with {type(error).__name__}", may_be_sent=True)
@@ -100,14 +112,21 @@ class Sender:
         await self._wait_for_token("[mail]", settings.per_minute, TOKEN_WAIT_S)
         return await self._relay.send(mail, DELIVERY_S)
 
-    async def _send_call(self, call: m.Call, rule: Outside, key: str) -> Result:
+    async def _send_to_any_host(self, call: m.Call, rule: Outside, send: Send) -> Result:
+        own, limit = guards.rule_for_host(rule, send.kind, call), f"the {send.kind} rule for any host"
+        async with self._turns[send.kind].take(urlsplit(own.url).netloc):
+            return await self._send_call(call, own, send.key, limit, self._resolver.resolve)
+
+    async def _send_call(
+        self, call: m.Call, rule: Outside, key: str, limit: str, resolve: Resolve | None = None
+    ) -> Result:
         if rule.kind == m.EFFECT and not self._is_durable:
             raise guards.Refused(NOT_DURABLE)
         secret, is_deferred = self._secret(rule.secret), rule.kind == m.DEFERRED
         request = guards.rebuild_call(call, rule, secret, key)
-        await self._wait_for_token(rule.url, rule.per_minute, TOKEN_WAIT_S if is_deferred else 0)
+        await self._wait_for_token(limit, rule.per_minute, TOKEN_WAIT_S if is_deferred else 0)
         timeout_s = min(rule.timeout_s, DELIVERY_S) if is_deferred else rule.timeout_s
-        result = await send_call(request, rule, self._tls[rule.ca_file], timeout_s)
+        result = await send_call(request, rule, self._tls[rule.ca_file], timeout_s, resolve)
         if isinstance(result, Failure):
             return result
         if is_deferred and result.status >= 300:
@@ -119,12 +138,8 @@ class Sender:
         limit = self._limits.setdefault((name, per_minute), guards.RateLimit(per_minute))
         wait_s = limit.reserve(time.monotonic(), wait_s_max)
         if wait_s is None:
-            raise _RateLimited(f"{name} has reached per_minute = {per_minute}")
+            raise guards.Limited(f"{name} has reached per_minute = {per_minute}")
         await asyncio.sleep(wait_s)
 
     def _secret(self, name: str | None) -> str | None:
         return None if name is None else self._settings.secrets[name]
-
-
-class _RateLimited(Exception):
-    """Raised when a rule has no token. Nothing was sent."""

@@ -109,6 +109,7 @@ class Gateway:
             settings.mail is not None and settings.mail.relay is not None,
             any(rule.kind != m.DEFERRED for rule in settings.outside),
             _now_ms(),
+            settings.calls_any_host,
         )
         self._connections: dict[ReplySink, _Client] = {}
         self._sessions: dict[int, _Session] = {}

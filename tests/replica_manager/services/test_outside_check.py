@@ -10,6 +10,7 @@ from tests.replica_manager.services.test_description_check import NODE, PHP, PRO
 SITE = TOP + PHP
 MAIL = SITE + '[mail]\nsenders = ["@shop.test"]\n'
 KEY = 'secret = "api_key"\nheader = "Authorization"\n'
+LOOKUP = 'kind = "lookup"\n'
 API_KEY = "sk_0123456789abcdef"
 
 
@@ -39,6 +40,14 @@ def directory(tmp_path: Path) -> Path:
         (MAIL + 'relay = "relay.test:587"\nuser = "a"', 8, "needs `password`"),
         (MAIL + 'relay = "relay.test:587"\nuser = "a"\npassword = "Pa55-word"', 9, "not the secret itself"),
         (SITE + rule("https://*.pay.test/"), 6, "wildcard"),
+        (SITE + rule("https://*"), 6, "just * for any public host"),
+        (SITE + rule("*"), 6, 'needs kind = "lookup" or kind = "deferred"'),
+        (SITE + rule("*", 'kind = "effect"'), 7, "an effect needs a rule with its host"),
+        (SITE + rule("*", LOOKUP + KEY), 8, "would send the secret to any host"),
+        (SITE + rule("*", LOOKUP + 'field = "key"'), 8, "would send the secret to any host"),
+        (SITE + rule("*", LOOKUP + 'address = "10.0.0.1:80"'), 8, "only public addresses"),
+        (SITE + rule("*", LOOKUP) + rule("*", 'kind = "deferred"'), 9, "different `methods`"),
+        (SITE + PROCESS + 'ready = "127.0.0.1:80"\n' + rule("*", LOOKUP), 10, "listens on port 80"),
         (SITE + rule("https://pay.test/?a=1"), 6, "a query"),
         (SITE + rule("https://pay.test:70000"), 6, "the port"),
         (SITE + rule("https://pay..test"), 6, "not a valid host name"),
@@ -105,6 +114,7 @@ def test_a_service_without_rules_keeps_its_mail_server_and_its_state_directories
 def test_rules_may_differ_only_in_their_methods_or_be_nested(directory: Path) -> None:
     text = MAIL + 'relay = "[::1]:25"\ntls = "none"\n' + rule(more='methods = ["GET"]\n' + KEY)
     text += rule(more='methods = ["POST"]\n') + rule("https://pay.test/v1/tokens", 'kind = "lookup"\n')
+    text += rule("*", LOOKUP + 'methods = ["GET"]\n') + rule("*", 'kind = "deferred"\nmethods = ["POST"]\n')
     text += rule("http://search.test:9200", KEY + 'address = "10.0.0.5:9200"\n')
     assert check_description(written(directory, text)) == []
 

@@ -21,10 +21,10 @@ CLAIMED = m.Status(m.CLAIMED, "id", 0, m.pack(m.Claimed(m.EFFECT, m.pack(CALL), 
 class Gateway:
     """A core whose first poll stays open until a test answers it."""
 
-    def __init__(self, has_relay: bool = True, may_park: bool = True) -> None:
+    def __init__(self, has_relay: bool = True, may_park: bool = True, calls_any_host: bool = False) -> None:
         numbers = count()
         self.now_ms = 0
-        self.core = GatewayCore(m.pack, lambda: f"n{next(numbers)}", has_relay, may_park, 0)
+        self.core = GatewayCore(m.pack, lambda: f"n{next(numbers)}", has_relay, may_park, 0, calls_any_host)
         (self.poll,) = self.take()
 
     def take(self) -> list[Any]:
@@ -298,3 +298,19 @@ def test_a_gateway_that_stops_begins_no_further_job_of_a_worker(gateway: Gateway
     (work,) = gateway.listed(m.Listing(jobs=[("rq", "run.1")]))
     gateway.core.stop()
     assert (step_of(work), gateway.decide(work, ran("run.2")), gateway.core.open_count) == (("run.1", False), [], 0)
+
+
+@pytest.mark.parametrize(("calls_any_host", "count"), [(False, 4), (True, 32)])
+def test_more_calls_are_delivered_at_once_if_they_may_go_to_any_host(calls_any_host: bool, count: int) -> None:
+    gateway = Gateway(calls_any_host=calls_any_host)
+    assert len(gateway.listed(m.Listing(deferred=[(f"id{number}", 0) for number in range(64)]))) == count
+
+
+def test_the_memory_of_silent_remote_sides_is_limited(gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core, "REMEMBERED_MAX", 2)
+    for number in range(4):
+        call = m.pack(m.Call("GET", f"https://host{number}.test/"))
+        claimed = CLAIMED._replace(body=m.pack(m.unpack(m.Claimed, CLAIMED.body)._replace(packed_item=call)))
+        time_out(gateway, gateway.decide(gateway.claim(), claimed)[0])
+        gateway.sent(gateway.wait()[0], Failure("a rule for any host allows no probe"))
+    assert (len(gateway.core._shun_ms), gateway.core._shunned) == (2, set())

@@ -1,0 +1,126 @@
+"""What a call needs if the service's users choose its host. The rule is G13 in docs/internals/rules.md.
+
+It belongs to the sender's event loop. Nothing about a host is kept once its calls and its look-up have ended.
+"""
+
+import asyncio
+import errno
+import ipaddress
+import socket
+import time
+from collections.abc import AsyncIterator, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from replica_manager.config.schema import Config, ServerSection, WitnessSection
+from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.proxy.gateway.connections import Found
+from replica_manager.proxy.gateway.core import ANY_HOST_DELIVERIES_MAX
+from replica_manager.proxy.gateway.guards import IpAddress, Limited, Refused, destination, is_public
+
+HOST_CALLS_MAX, CALLS_MAX = 6, ANY_HOST_DELIVERIES_MAX * 3 // 4
+"""The calls of one kind that are in progress to one host, and to all. The other deliveries are for named rules."""
+SLOW_S = 3
+"""How long a call waits for its turn. It does not wait for a call that is older than this."""
+LOOK_UPS_MAX = 64
+_NOT_OWN = (errno.EADDRNOTAVAIL, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EAFNOSUPPORT, errno.EACCES)
+
+
+class _Turn(NamedTuple):
+    host: str
+    began_s: float
+    ended: asyncio.Future[None]
+
+
+class Turns:
+    """Keeps a slow host from taking up all deliveries, or all places for parked requests."""
+
+    def __init__(self) -> None:
+        self._open: list[_Turn] = []
+
+    @asynccontextmanager
+    async def take(self, host: str) -> AsyncIterator[None]:
+        """Run the block when there is room for another call to `host`. Raises `Limited`."""
+        came_s = time.monotonic()
+        while len(ahead := [one for one in self._open if one.host == host]) >= HOST_CALLS_MAX or (
+            len(ahead := self._open) >= CALLS_MAX
+        ):
+            wait_s = min(came_s, ahead[0].began_s) + SLOW_S - time.monotonic()
+            if wait_s <= 0:
+                others = "public hosts" if ahead is self._open else host
+                raise Limited(f"{len(ahead)} earlier calls to {others} are still waiting for an answer")
+            await asyncio.wait([one.ended for one in ahead], timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        self._open.append(turn := _Turn(host, time.monotonic(), asyncio.get_running_loop().create_future()))
+        try:
+            yield
+        finally:
+            self._open.remove(turn)
+            turn.ended.set_result(None)
+
+
+class Resolver:
+    """A look-up cannot be cancelled. So these have threads of their own, and calls to one host share one."""
+
+    def __init__(self, cell: Collection[IpAddress]) -> None:
+        """`cell` has the addresses of the cell's hosts."""
+        self._cell, self._threads = cell, ThreadPoolExecutor(LOOK_UPS_MAX, "gateway-resolver")
+        self._open: dict[Address, asyncio.Future[Found]] = {}
+
+    async def resolve(self, place: Address) -> Found:
+        """Return the addresses that may be called. Raises `Refused`, `Limited` or `OSError`."""
+        if place not in self._open:
+            if len(self._open) >= LOOK_UPS_MAX:
+                raise Limited(f"{LOOK_UPS_MAX} earlier names are still being resolved")
+            self._open[place] = asyncio.wrap_future(self._threads.submit(self._look_up, place))
+            # Reading the exception keeps asyncio from reporting it if every call has given up.
+            self._open[place].add_done_callback(lambda _: self._open.pop(place).exception())
+        return await asyncio.shield(self._open[place])
+
+    def _look_up(self, place: Address) -> Found:
+        found = socket.getaddrinfo(*place, type=socket.SOCK_STREAM)
+        if allowed := [one for one in found if self._is_allowed(str(one[4][0]))]:
+            return allowed
+        raise Refused(f"{place.host} has no public address outside the cell; it needs its own rule with `address`")
+
+    def _is_allowed(self, text: str) -> bool:
+        return is_public(text) and destination(text) not in self._cell and not _is_own(destination(text))
+
+
+def _is_own(address: IpAddress) -> bool:
+    """Return whether this machine has the address now. Connecting a datagram socket sends nothing.
+
+    Binding alone proves nothing, because a host with a floating address lets programs bind to any address.
+    """
+    try:
+        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            if address.version == 4:  # Otherwise the source for a secondary address would be the primary one.
+                probe.bind((str(address), 0))
+            probe.connect((str(address), 9))
+            return ipaddress.ip_address(probe.getsockname()[0]) == address
+    except OSError as error:
+        if error.errno in _NOT_OWN:
+            return False
+        raise
+
+
+def cell_addresses(config: Config) -> tuple[set[IpAddress], list[str]]:
+    """Return the addresses of all hosts that the cell file names, and the names that cannot be resolved."""
+    addresses, unknown = set[IpAddress](), []
+    for host in sorted(set(filter(None, _cell_hosts(config)))):
+        try:
+            addresses.update(destination(str(one[4][0])) for one in socket.getaddrinfo(host, None))
+        except (socket.gaierror, UnicodeError):
+            unknown.append(host)
+    return addresses, unknown
+
+
+def _cell_hosts(config: Config) -> Iterable[str]:
+    members: list[ServerSection | WitnessSection] = [*config.server, *config.witness]
+    places = [one for server in config.server for one in (server.public_address, server.framed_address)]
+    places += [one for it in members for one in (it.private_address, it.management_address, it.admin_address)]
+    logins = [*config.gateway.hosts, *config.front.hosts, config.standby.follower_host]
+    logins += [one for it in members for one in (it.host, it.ssh) if config.cell.kind == "hosts"]
+    yield from (parse_address(one).host for one in places if one)
+    yield from (one.rpartition("@")[2].strip("[]") for one in logins)
+    yield config.front.address
