@@ -18,6 +18,10 @@ _NOT_HTTP: Final = frozenset({22, 25, 443, 465, 587, 2222, 2525, 3443, 8443, 922
 _DEFAULT_PORT: Final = 8080
 _CALLS: Final = "docs/serve/mail-calls-jobs.md"
 _API_KEY: Final = re.compile("(?i)api_?(key|token)$|access_(key|token)$|client_secret$|dsn$")
+_CALLS_ANY_HOST: Final = re.compile(
+    "(?i)rss|feed(?!back)|webhook|link_?preview|bookmark|miniflux|wallabag|linkding|gitea|forgejo|gogs|mastodon"
+)
+"""In the name of an image or a variable, it hints that users name the hosts which the application calls."""
 _STORE_SCHEMES: Final = re.compile("postg|psql|pgsql|mysql|mariadb|redis|valkey|mongodb|amqp|sqlserver")
 _DOCUMENTS: Final = re.compile("/usr/share/(nginx/html|caddy)|/var/www|/srv|/usr/local/apache2/htdocs")
 _PROXY_WORK: Final = {
@@ -71,6 +75,10 @@ def convert_hosts(draft: Draft, inside: list[str]) -> None:
     if keys := sorted({key for (_, key), value in variables.items() if value and _API_KEY.search(key)}):
         advice = f"if the application calls other sites with {', '.join(keys)}, add [[outside]] rules; see {_CALLS}"
         draft.notes.add("check", draft.application, "environment", advice)
+    image = draft.project.services[draft.application].get("image") or ""
+    if any(map(_CALLS_ANY_HOST.search, [image, *(key for _, key in variables)])):
+        advice = f'if users name hosts for it to call, as for feeds, add [[outside]] with url = "*"; see {_CALLS}'
+        draft.notes.add("check", draft.application, "image", advice)
 
 
 def convert_proxy(draft: Draft, name: str) -> None:

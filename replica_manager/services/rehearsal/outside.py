@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.adapters.outside.outbox import SHOWN_MAX
 from exec_wrapper.protocol import outside_messages as m
+from exec_wrapper.protocol.description import ANY_HOST
 from exec_wrapper.protocol.operator_requests import OUTBOX, OperatorRequest
 from images.services.gateway import default_kind, guest_rule, read_signing_key, single_kind_rules
 from images.services.schema import Method, OutsideUrl, Sender, ServiceDescription
@@ -32,6 +33,15 @@ CONTACTS_MAX: Final = 200
 _ANY_METHOD: Final = "*"
 """In the notice about a host that has no rule. The call has failed before the service could send its request."""
 _EFFECT_REMARK: Final = '  # or "lookup" for a login, "deferred" for a webhook'
+_MANY_HOSTS: Final = 2
+_ANY_HOST_ADVICE: Final = """\
+# Only if the service's users choose the hosts, as for feeds, allow any public host instead.
+# Read "Call any public host" in docs/serve/mail-calls-jobs.md first.
+# [[outside]]
+# url = "*"
+# methods = ["GET"]
+# kind = "lookup"
+"""
 
 Order = Callable[[Callable[[int], bytes]], bytes]
 """Executes the payload that its argument makes for an agreed time, and returns the reply."""
@@ -102,7 +112,7 @@ class CannedGateway:
         service, missing = self.site.description, [one for one in self.contacts.values() if not one.rule]
         senders = [one.target for one in missing if one.kind == m.MAIL]
         calls = [one.target for one in missing if one.kind != m.MAIL]
-        return "\n".join([*_mail_section(service, senders), *_call_rules(service, calls)])
+        return "\n".join([*_mail_section(service, senders), *_call_rules(service, calls), *_advice(service, calls)])
 
     def _note(self, kind: str, target: str, rule: str, number: int) -> None:
         if (kind, target) in self.contacts or len(self.contacts) < CONTACTS_MAX:
@@ -179,6 +189,14 @@ def _call_rules(service: ServiceDescription, calls: Iterable[str]) -> Iterator[s
             elif method != _ANY_METHOD:
                 lines.append(f'kind = "{default_kind(method)}"' + _EFFECT_REMARK * (default_kind(method) == m.EFFECT))
             yield "\n".join([*lines, ""])
+
+
+def _advice(service: ServiceDescription, calls: Iterable[str]) -> Iterator[str]:
+    """Suggest a rule for any host. It is a comment, so that pasting the proposed rules does not add it."""
+    urls = [url for call in calls if m.split_url(url := call.partition(" ")[2]) and not is_own_url(service, url)]
+    hosts = set(filter(m.is_public_name, (urlsplit(url).netloc for url in urls)))
+    if len(hosts) >= _MANY_HOSTS and all(rule.url != ANY_HOST for rule in service.outside):
+        yield _ANY_HOST_ADVICE
 
 
 def _is_valid(text: str, wanted: object) -> bool:

@@ -146,3 +146,9 @@ def test_the_application_is_the_service_behind_the_proxy() -> None:
     project["front"]["depends_on"] = ["web"]
     description, _ = convert(project)
     assert (description["container"]["command"], description["daemon"][0]["command"]) == (["serve"], ["work"])
+
+
+@pytest.mark.parametrize(("variable", "is_suggested"), [("FEED_INTERVAL", True), ("INTERVAL", False)])
+def test_a_rule_for_any_host_is_suggested_but_not_written(variable: str, is_suggested: bool) -> None:
+    description, report = convert(web(environment=[f"{variable}=60"]))
+    assert ('"*"' in report, "outside" in description) == (is_suggested, False)

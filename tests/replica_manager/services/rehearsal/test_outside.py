@@ -1,5 +1,6 @@
 """What a rehearsal reports about mail and calls, and that its proposed rules allow them."""
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -75,3 +76,13 @@ def test_an_unusable_answer_is_refused(
     Path("big").write_bytes(bytes(600_000))
     with pytest.raises(ServiceError, match=words):
         read_answers([option])
+
+
+def test_a_rule_for_any_host_is_suggested_only_as_a_comment(tmp_path: Path) -> None:
+    calls = ("* https://one.test/", "GET http://two.test/rss")
+    assert '"*"' not in gateway_after(tmp_path, SITE, calls[0]).missing_rules()
+    rules = gateway_after(tmp_path, SITE, *calls).missing_rules()
+    assert "*" not in [rule["url"] for rule in tomllib.loads(rules)["outside"]]
+    suggested = rules[rules.index("# [[outside]]") :].replace("# ", "")
+    allowed = gateway_after(tmp_path, SITE + suggested, calls[1])
+    assert [contact.rule for contact in allowed.contacts.values()] == ["*"]
