@@ -55,7 +55,7 @@ def test_a_feed_reader_fetches_from_hosts_that_no_rule_names(directory: Path, ca
         assert "inner.test has no public address" in ask("add", "http://old.test/moved?http://inner.test/")
         assert "exceeds 512 KiB" in ask("add", "http://plain.test/large")
         assert "Network is unreachable" in ask("add", f"http://{internets.PUBLIC}/")
-        assert "Permission denied" in ask("loop", "plain.test")
+        assert "Network is unreachable" in ask("loop", "plain.test")
         assert "not known" in ask("add", "http://db.internal/")
         assert set(internet.reached) == {internets.PUBLIC}
         require_undisturbed(cell)

@@ -247,14 +247,14 @@ def require_own_network() -> None:
 
 
 def close_other_ports(address: str, ports: Sequence[int]) -> None:
-    """Make a connection to another port of `address` fail with EACCES. Raises `StartFailed`.
+    """Make the other ports of `address` unreachable, which a rehearsal reports. Raises `StartFailed`.
 
     Otherwise a call to `http://any.example:8080/` would reach the service itself, if it listens on all addresses.
     """
     rules = [
         "add priority 1 to %s %s %d lookup local" % (address, end, one) for one in ports for end in ("sport", "dport")
     ]
-    rules += ["add priority 2 to %s prohibit" % address, "add priority 3 lookup local", "delete priority 0"]
+    rules += ["add priority 2 to %s unreachable" % address, "add priority 3 lookup local", "delete priority 0"]
     try:
         if not subprocess.check_output(["ip", "rule", "list", "priority", "2"], stderr=subprocess.STDOUT, text=True):
             script = "".join("rule %s\n" % rule for rule in rules)
