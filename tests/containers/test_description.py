@@ -218,5 +218,5 @@ def test_an_image_is_refused_only_if_its_command_ends_in_a_program_without_the_s
     files |= {"bin": link("../../usr/bin"), "loop": link("/loop"), "entry": f"#!/usr/bin/env bash\n{script}\n"}
     image = ContainerImage("", Configuration(command=command.split()), write_archive(tmp_path / "tree", files), 1)
     found = obstacle(image, Container())
-    assert "bin/forge' is static or written in Go" in found if is_refused else not found
+    assert "bin/forge' is static and not written in Go" in found if is_refused else not found
     assert not obstacle(image, Container(), replaced=["/bin/forge"])

@@ -18,13 +18,13 @@ PASSWORD = "correct-horse-7"
 HOOK_URL = "http://hooks.example.org/gitea"
 _ENTRY = """#!/bin/bash -e
 # As in Gitea's own image, a variable GITEA__SECTION__KEY is a setting.
-[ -e /data/custom/conf/app.ini ] || {
-  mkdir -p /data/custom/conf
-  for name in $(compgen -e | grep ^GITEA__); do
-    rest=${name#GITEA__} && section=${rest%%__*}
-    printf '[%s]\\n%s = %s\\n' "${section//_0X2E_/.}" "${rest#*__}" "${!name}"
-  done >/data/custom/conf/app.ini
-}
+file=/data/custom/conf/app.ini
+mkdir -p "${file%/*}" && touch $file
+for name in $(compgen -e | grep ^GITEA__); do
+  rest=${name#GITEA__} && section=${rest%%__*} && line="${rest#*__} = ${!name}"
+  section="[${section//_0X2E_/.}]"
+  sed -n "/^\\\\$section/,/^\\\\[/p" $file | grep -qxF "$line" || printf '%s\\n' "$section" "$line" >>$file
+done
 exec "$@"
 """
 ENVIRONMENT = {

@@ -241,6 +241,9 @@ class Service:
             if process.spec.is_stateless or (process.spec.replace_workers and not process.spec.restart_on_rewind):
                 kept += process.process_ids()[: None if process.spec.is_stateless else 1]
         process_table.kill_all([one for one in self._paused if one not in kept])
+        for process in self._application:
+            if process.process_id not in kept:
+                process.kill()  # A traced process looks alive until the supervisor has seen its exit.
         self._paused = [one for one in self._paused if one in kept]
         self.lacks_workers = bool(self._application)
 

@@ -70,7 +70,9 @@ class ServiceExits:
         every_name_at = description.outside_address if waiting and description.calls_any_host else ""
         if every_name_at:
             close_other_ports(every_name_at, [port for host, port in tcp if host == every_name_at])
-        self._terminator = Terminator(greeting, waiting, description.outside_certificate, every_name_at)
+        # Go resolves names without the C library, so the shim cannot report them.
+        on_unknown = shim.note_unknown_host if description.go_programs and description.has_own_network else None
+        self._terminator = Terminator(greeting, waiting, description.outside_certificate, every_name_at, on_unknown)
         self._alarm, self._trigger = socket.socketpair()
         self.alarms: Sequence[int] = [self._alarm.fileno()] if waiting else []
 

@@ -1,10 +1,11 @@
-"""The name server of a domain that may call any public host. An answer depends only on its query. No I/O.
+"""The name server of a domain that may call any public host, or has Go programs. No I/O.
 
 Source: RFC 1035, section 4.1.
 """
 
 import socket
 import struct
+from typing import Callable
 
 from exec_wrapper.protocol.outside_messages import is_public_name
 
@@ -16,8 +17,11 @@ _IPV4_QUESTION = b"\0\1\0\1"
 _LABEL_BYTES_MAX = 63
 
 
-def answer_query(query: bytes, address: str) -> bytes:
-    """Give every public name one IPv4 address and no other record. Return nothing for a packet that is no query."""
+def answer_query(query: bytes, address: str, on_unknown: Callable[[str], None] = lambda _name: None) -> bytes:
+    """Give every public name one IPv4 address and no other record. Return nothing for a packet that is no query.
+
+    Without an `address`, no name exists, and `on_unknown` gets the public ones.
+    """
     if len(query) < _HEADER.size:
         return b""
     identity, flags, question_count = _HEADER.unpack_from(query)[:3]
@@ -33,6 +37,9 @@ def answer_query(query: bytes, address: str) -> bytes:
     question, record = query[_HEADER.size : end + 5], b""
     if not is_public_name(".".join(labels)):
         own_flags |= _NO_SUCH_NAME
+    elif not address:
+        own_flags |= _NO_SUCH_NAME
+        on_unknown(".".join(labels).lower())
     elif question.endswith(_IPV4_QUESTION):
         # Its lifetime is 0, so that a process that has asked before does the same as a new one.
         record = b"\xc0\x0c" + _IPV4_QUESTION + struct.pack("!IH", 0, 4) + socket.inet_aton(address)

@@ -48,10 +48,12 @@ class Terminator:
         waiting: Mapping[Address, Speak],
         certificate: str,
         every_name_at: str = "",
+        on_unknown_name: Optional[Callable[[str], None]] = None,
     ) -> None:
         """The server speaks first at the addresses in `greeting`. At those in `waiting`, the client may start TLS.
 
-        With `every_name_at`, each public name resolves to that address, and gets a certificate.
+        With `every_name_at`, each public name resolves to that address, and gets a certificate. Otherwise,
+        `on_unknown_name` learns the names that the service asks a name server for.
 
         Raises:
             StartFailed: an address or the certificate is unusable.
@@ -67,6 +69,8 @@ class Terminator:
             if every_name_at:
                 assert self._tls is not None
                 _issue_on_demand(self._tls, certificate)
+            self._on_unknown_name = on_unknown_name or (lambda _name: None)
+            if every_name_at or on_unknown_name:
                 server = resources.enter_context(_listen_for_queries())
                 self._name_servers[server.fileno()] = server, every_name_at
                 self._events.register(server, select.EPOLLIN)
@@ -121,7 +125,7 @@ class Terminator:
         self._step_count += 1
         try:
             query, client = server.recvfrom(512)
-            if answer := answer_query(query, address):
+            if answer := answer_query(query, address, self._on_unknown_name):
                 server.sendto(answer, client)
         except OSError as error:
             _logger.warning("a DNS query of the service was not answered: %s", error)

@@ -448,6 +448,11 @@ class Shim:
         """Name the TCP ports of the SQL databases, so that connections to them show their lane and their writer."""
         self._page.database_ports[: len(ports)] = ports
 
+    def note_unknown_host(self, host: str) -> None:
+        """Do what the shim does for a name that does not resolve. The shim may then add the port."""
+        if self.is_open:
+            self._page.unknown_host = host.encode()[: _Page.unknown_host.size - 2] + b":"
+
     def take_unknown_host(self) -> str:
         """Return the last `HOST:PORT` that a request could not resolve since the last call. The port may be empty."""
         found: bytes = self._page.unknown_host

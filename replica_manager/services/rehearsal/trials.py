@@ -25,7 +25,7 @@ from replica_manager.services.rehearsal import places
 from replica_manager.services.rehearsal.cures import Remedy, Run, Search
 from replica_manager.services.rehearsal.findings import Cause, Finding, Result
 from replica_manager.services.rehearsal.outside import CannedGateway
-from replica_manager.services.rehearsal.remedies import propose
+from replica_manager.services.rehearsal.remedies import propose, propose_for_programs
 from replica_manager.services.rehearsal.runner import InitialState, Rehearsal, Retest
 from replica_manager.services.rehearsal.session import Session
 from replica_manager.services.rehearsal.settings import Setting, with_settings
@@ -57,7 +57,9 @@ class Trials:
 
     def _propose(self, finding: Finding, run: Run) -> list[Remedy]:
         service = self._described(run.settings)
-        return propose(finding, run.result, service, self._in_image(CONTAINER_ROOT if service.container else "/"))
+        known = propose_for_programs([one.path for one in self.image.manifest.go_programs or ()], service)
+        root = self._in_image(CONTAINER_ROOT if service.container else "/")
+        return known + propose(finding, run.result, service, root)
 
     def _rehearse(self, settings: Sequence[Setting], before: Result, targets: Sequence[Finding]) -> Result:
         old, new = (asdict(compile_description(self._described(added))) for added in ((), settings))

@@ -169,5 +169,5 @@ def test_a_static_server_is_refused_before_the_build(tmp_path: Path) -> None:
     text = TOP + '[http]\nsocket = "127.0.0.1:80"\n[[file]]\npath = "/srv/server"\nsource = "server"\n'
     text += '[[process]]\nname = "my-server"\ncommand = ["./server"]\ndirectory = "/srv"\nready = "127.0.0.1:80"\n'
     (finding,) = check_description(written(tmp_path, text))
-    assert (finding.severity, "/srv/server is static or written in Go" in finding.message) == ("error", True)
+    assert (finding.severity, "/srv/server is static and not written in Go" in finding.message) == ("error", True)
     assert check_description(written(tmp_path, text + "preload = false")) == []

@@ -187,7 +187,7 @@ def test_a_service_that_cannot_start_names_the_cause(sites: Sites, changes: dict
 def test_the_setup_refuses_a_static_server_before_its_first_step(sites: Sites) -> None:
     description = sites.describe(steps_before_start=[Step("never", "false", USER)])
     server = replace(description.processes[0], command=[str(static_busybox()), "httpd"])
-    with pytest.raises(StartFailed, match="busybox, which is static or written in Go"):
+    with pytest.raises(StartFailed, match="busybox, which is static and not written in Go"):
         set_up(replace(description, processes=[server]))
 
 
