@@ -181,7 +181,7 @@ def test_a_change_to_the_context_is_seen_unless_it_is_ignored(tmp_path: Path, ig
     assert (context.fingerprint() != before) == is_seen
 
 
-STATIC = b"\x7fELF\x02\x01".ljust(64, b"\0")
+STATIC = (b"\x7fELF\x02\x01".ljust(16, b"\0") + b"\x02\0\x3e").ljust(64, b"\0")
 DYNAMIC = STATIC[:32] + struct.pack("<Q14xHH6xI", 64, 56, 1, 3)
 GO = DYNAMIC + b"\x04\0\0\0Go\0\0"
 PROGRAMS = {"sh": DYNAMIC, "node": DYNAMIC, "sshd": DYNAMIC, "tini": STATIC, "gosu": GO, "forge": GO, "waiter": GO}
@@ -218,5 +218,5 @@ def test_an_image_is_refused_only_if_its_command_ends_in_a_program_without_the_s
     files |= {"bin": link("../../usr/bin"), "loop": link("/loop"), "entry": f"#!/usr/bin/env bash\n{script}\n"}
     image = ContainerImage("", Configuration(command=command.split()), write_archive(tmp_path / "tree", files), 1)
     found = obstacle(image, Container())
-    assert "bin/forge' is static and not written in Go" in found if is_refused else not found
+    assert "bin/forge' is built with an unknown release" in found if is_refused else not found
     assert not obstacle(image, Container(), replaced=["/bin/forge"])

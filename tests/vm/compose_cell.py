@@ -3,7 +3,7 @@
 import json
 import shutil
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,11 +25,13 @@ def compose_cell(
     services: Mapping[str, Mapping[str, Any]],
     driver: str = "lxc",
     mode: str = "spare",
+    prepare: Callable[[Path], None] = lambda _site: None,
 ) -> Iterator[ProbeCell]:
     """Only the cell file is edited, for a busy machine with other cells.
 
     Args:
         services: those without an image get `image`, and a volume at /data.
+        prepare: does what the operator does before the build, such as a rehearsal.
     """
     directory = site.parent
     (site / "var").mkdir(parents=True)
@@ -46,6 +48,7 @@ def compose_cell(
         document["gateway"]["address"] = f"127.0.0.1:{free_port()}"
         document["drills"] = {"enabled": mode == "spare"}
         (site / "spare.toml").write_text(config_text(document))
+        prepare(site)
         spare(site, "image", "build", ".")
     try:
         with ProbeCell(site / "spare.toml").running() as cell:

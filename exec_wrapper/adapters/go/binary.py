@@ -15,6 +15,8 @@ EXECUTABLE, WRITABLE = 1, 2
 _HEAD = re.compile(rb"\x7fELF\x02\x01.{10}[\x02\x03]\0\x3e\0.{44}", re.DOTALL)
 """Of a program for x86-64."""
 _BUILD_INFO = re.compile(rb"\xff Go buildinf:\x08(.).{16}(.)", re.DOTALL)
+_NOTE, _NOTES_BYTES = b"\x04\0\0\0Go\0\0", 8192
+"""Most Go programs begin with this note, even if they hide their release."""
 _NAME_BYTES_MAX = 200
 _TABLE = re.compile(rb"\xf1\xff\xff\xff\0\0\x01\x08")
 _EXIT = re.compile(re.escape(bytes.fromhex("8b7c2408 b8e7000000 0f05 c3")))
@@ -73,7 +75,7 @@ def release_of(data: Data) -> str:
             return "go1.17 or earlier"
         if found:
             return re.sub(r"[^ -~]", "?", data[found.end() : found.end() + found[2][0]][:60].decode("latin-1")) or "?"
-    return ""
+    return "an unknown release" if _NOTE in data[:_NOTES_BYTES] else ""
 
 
 def _data_sections(data: Data) -> List[int]:
