@@ -49,6 +49,7 @@ nav:
       - serve/wrap.md
       - serve/containers.md
       - serve/java.md
+      - serve/go.md
       - serve/compose.md
       - serve/environment.md
       - serve/databases.md

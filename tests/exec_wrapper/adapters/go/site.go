@@ -104,6 +104,9 @@ func answer(w io.Writer, path, argument string) {
 		child.Env, child.SysProcAttr = []string{}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 		output, err := child.Output()
 		fmt.Fprintf(w, "%s%x %v %v", output[:11], output[len(output)-8:], err, time.Since(start))
+	case "/resolve":
+		_, err := net.LookupHost(argument)
+		fmt.Fprint(w, err)
 	case "/save":
 		pending <- argument
 	}

@@ -7,16 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.adapter_contract import make_context, state_parts
+from exec_wrapper.adapter_contract import make_context
 from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.adapters.go.patching import RELEASES
-from exec_wrapper.adapters.http.adapter import GenericAdapter
-from exec_wrapper.protocol.description import Command, Description, Process
+from exec_wrapper.adapters.go.patching import RELEASES, patch
+from exec_wrapper.protocol.description import Command, Description, OutsideRule, Process
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
-from tests.exec_wrapper.adapters.container.conftest import Box, box  # noqa: F401
-from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get, sites  # noqa: F401
+from exec_wrapper.protocol.wire import UNLISTED_CALL
+from tests.exec_wrapper.adapters.container.conftest import Box
+from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
+from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get
 from tests.go_releases import built
+from tests.scratch import scratch_directory
 from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("apt-get", "dpkg-deb")]
@@ -26,7 +28,7 @@ PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin
 NEWEST = RELEASES[-1]
 
 
-def describe(sites: Sites, content: bytes) -> Description:  # noqa: F811
+def describe(sites: Sites, content: bytes) -> Description:
     plain = sites.describe(periodic=[], read_prefixes=["GET /"])
     program = Path(plain.run_directory).with_name("server")
     program.write_bytes(content)
@@ -50,7 +52,7 @@ def body(reply: bytes) -> str:
         long(RELEASES[0], ("-gcflags=all=-N -l",), True),
     ],
 )
-def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo: bool) -> None:  # noqa: F811
+def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo: bool) -> None:
     original = built(SOURCE, minor, *options, cgo=cgo).read_bytes()
     description = offline.set_up(describe(sites, original))
     (program,) = description.go_programs
@@ -87,3 +89,64 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     assert b"late" in first["save"][2]
     tokens = [token for one in (first, second) for name in ("/tokens", "command") for token in one[name][1].split()]
     assert len(set(tokens)) == 24
+
+
+def test_a_generator_of_the_program_itself_differs(sites: Sites) -> None:
+    program = built(SOURCE, NEWEST).read_bytes()
+    first, second = (sites.start(offline.set_up(describe(sites, program))) for _ in range(2))
+    assert execute(first, get("/tokens")) == execute(second, get("/tokens"))
+    assert execute(first, get("/own-generator")) != execute(second, get("/own-generator"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [
+        (b"go1.%d." % NEWEST, b"go1.21.", "is built with go1.21.*knows only Go 1.22 to"),
+        (b"go1.%d." % NEWEST, b"go1.%d." % (NEWEST + 1), f"is built with go1.{NEWEST + 1}"),
+        (b"Go buildinf", b"Go withheld", "is built with an unknown release"),
+        (b"runtime.mrandinit\0", b"runtime.something\0", "has a runtime without runtime.mrandinit"),
+        (b"internal/runtime/maps.", b"internal/runtime/sets.", "has a runtime whose maps are not those of"),
+    ],
+)
+def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
+    sites: Sites,
+    old: bytes,
+    new: bytes,
+    cause: str,
+) -> None:
+    content = built(SOURCE, NEWEST).read_bytes().replace(old, new)
+    description = describe(sites, content)
+    with pytest.raises(StartFailed, match=cause):
+        offline.set_up(description)
+    assert Path(description.processes[0].command[0]).read_bytes() == content
+
+
+def test_a_static_server_in_a_container_shares_port_80_and_reports_unknown_hosts(box: Box) -> None:
+    program = built(SOURCE, NEWEST).read_bytes()
+    files = {"app/server": program, "app/helper": built(SOURCE, RELEASES[0]).read_bytes(), "data/tool": program}
+    plain = box.describe(
+        "exec /app/server", files, user="app", outside=[OutsideRule("http://a.test", ["GET"], "lookup")]
+    )
+    site = box.start(replace(plain, environment={"ADDRESS": "tcp::80", "NOTES": "/data"}, outside_address="127.0.0.9"))
+    adapter = site.adapter
+    assert [one.path for one in adapter._description.go_programs] == ["/app/helper", "/app/server", "/usr/sbin/gosu"]
+    assert (box.root / "data/tool").read_bytes() == program
+    context = make_context(adapter.cursor())
+    assert body(adapter.execute(get("/child"), context).reply).startswith(f"{context.timestamp_us // 1_000_000}\n")
+    assert "no such host" in body(execute(adapter, get("/resolve?hooks.example.org")).reply)
+    assert [one.text for one in adapter.take_notices() if one.kind == UNLISTED_CALL] == ["* https://hooks.example.org/"]
+
+
+def test_a_daemon_gives_equal_results(cell: DaemonCell) -> None:
+    with scratch_directory() as directory:
+        program = directory / "worker"
+        program.write_bytes(patch(built(SOURCE, NEWEST).read_bytes()))
+        program.chmod(0o755)
+        cell.begin(command=["sh", "-c", f"NOTES=$DATA exec {program} work"])
+        for number in range(3):
+            cell.ask(f"open(os.environ['DATA'] + '/job-{number}', 'w').close()")
+            cell.wait(6)
+            cell.replace_replica(is_planned=True)
+        done = cell.ask("open(os.environ['DATA'] + '/done').readlines()")
+    assert [line.split()[0] for line in done] == ["job-0", "job-1", "job-2"]
+    assert cell.void_count == 0

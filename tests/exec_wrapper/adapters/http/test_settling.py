@@ -1,6 +1,8 @@
 """With `settle_s`, what a timer writes belongs to the request that has caused it, in any language."""
 
+import signal
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -112,3 +114,16 @@ def test_a_child_may_sleep_beyond_the_horizon_but_not_beyond_the_timeout(spawner
     refused = execute(spawner, get("/?400"))
     assert refused.reply.startswith(b"HTTP/1.1 5")
     assert not refused.update
+
+
+def test_a_server_that_was_killed_for_a_call_is_started_again(sites: Sites) -> None:
+    adapter = start(sites, "python")
+    supervisor = adapter._service.settling.supervisor._process
+    adapter._service.pause_application()
+    supervisor.send_signal(signal.SIGSTOP)  # It is slow to see the exit.
+    late = threading.Timer(0.5, supervisor.send_signal, [signal.SIGCONT])
+    late.start()
+    adapter._service.kill_callers()
+    is_running = adapter._service.is_application_running()
+    late.join()
+    assert not is_running
