@@ -10,7 +10,8 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from exec_wrapper.adapters.go import preparation
+from exec_wrapper.adapters import shim
+from exec_wrapper.adapters.go.preparation import obstacle_in
 from images.containers.cache import ContainerImage
 from images.containers.configuration import DEFAULT_PATH, Configuration, command_line
 from images.containers.tree import Tree
@@ -34,6 +35,7 @@ _SCANNERS: Final = ("s6-svscan", "runsvdir")
 """They start each file `run` below a directory."""
 _COMPANIONS: Final = ("sshd", "cron", "crond", "syslogd")
 _SCRIPT_BYTES_MAX: Final = 1 << 16
+_PROGRAM_BYTES_MAX: Final = 256 << 20
 _COMMANDS_MAX: Final = 100
 """Ends the search in scripts that start each other."""
 _START: Final = r"(?:^|[;&|){]|\b(?:then|else|do) )[ \t]*"
@@ -61,8 +63,7 @@ def obstacle(
     programs = list(search.ends([*entrypoint, *command]))
     if not programs or _UNKNOWN in programs:
         return ""
-    cause = preparation.obstacle(Tree(image.tree).resolve(programs[-1]))
-    return f"The container's program {programs[-1][:200]!r} {cause}."
+    return f"The container's program {programs[-1][:200]!r} {search.obstacle(programs[-1])}."
 
 
 class _Search:
@@ -70,6 +71,7 @@ class _Search:
         self._tree, self._variables, self._directory = tree, variables, directory
         self._replaced = tuple(tree.resolve(path) + "/" for path in replaced)
         self._command_count = 0
+        self._obstacles: dict[str, str] = {}
         self.reached: dict[str, list[str]] = {}
 
     def ends(self, words: Sequence[str]) -> Iterator[str]:
@@ -92,11 +94,17 @@ class _Search:
         elif name in _LAUNCHERS or name.startswith("s6-"):
             launched = self._launched(arguments[name in _USER_SWITCHES :])
             yield from self.ends(launched) if launched else [_UNKNOWN]
-        elif head.startswith(b"\x7fELF") and preparation.obstacle(self._tree.resolve(path)):
+        elif shim.ignores_preloading(self._tree.resolve(path), head[: shim.ELF_HEAD_BYTES]) and self.obstacle(path):
             launched = self._launched(arguments)  # It may be a launcher that is not listed.
             yield from self.ends(launched) if launched else [_UNKNOWN if "$" in "".join(arguments[-1:])[:1] else path]
         else:
             yield _UNKNOWN
+
+    def obstacle(self, path: str) -> str:
+        """Return why a program cannot be wrapped. The build examines one that is too large."""
+        if path not in self._obstacles and self._tree.size(path) <= _PROGRAM_BYTES_MAX:
+            self._obstacles[path] = obstacle_in(path, self._tree.read(path, self._tree.size(path)))
+        return self._obstacles.get(path, "")
 
     def _shell(self, arguments: Sequence[str]) -> Iterator[str]:
         at = next((index for index, word in enumerate(arguments) if not word.startswith("-")), None)

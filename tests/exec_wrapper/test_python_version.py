@@ -15,8 +15,8 @@ from images.recipe import RECIPES
 OLDEST = (3, 9)
 FAULT_INJECTION = RECIPES / "fault_injection"
 FILES = sorted(file for root in (Path(exec_wrapper.__file__).parent, FAULT_INJECTION) for file in root.rglob("*.py"))
-DATABASE_DRIVERS = {"mariadb": "pymysql", "postgresql": "psycopg2"}
-"""An image installs a database's driver together with its server. Only modules named after the database may need it."""
+LIBRARIES = {"mariadb": "pymysql", "postgresql": "psycopg2", "certificates": "cryptography"}
+"""An image installs each with the feature that needs it. Only modules named after the feature may import it."""
 NEWER_NAMES = {
     "ExceptionGroup": "3.11",
     "TaskGroup": "3.11",
@@ -42,9 +42,9 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path), feature_version=OLDEST)
 
 
-def database_of(path: Path) -> str:
-    """Return the database after which a module or its package is named; empty if there is none."""
-    return next((name for name in DATABASE_DRIVERS if name in (path.parent.name, path.stem.partition("_")[0])), "")
+def feature_of(path: Path) -> str:
+    """Return the feature after which a module or its package is named; empty if there is none."""
+    return next((name for name in LIBRARIES if name in (path.parent.name, path.stem.partition("_")[0])), "")
 
 
 def annotations(tree: ast.Module) -> Iterator[ast.expr]:
@@ -87,18 +87,18 @@ def test_it_imports_the_standard_library_alone(path: Path) -> None:
             continue
         for module in modules:
             root = module.partition(".")[0]
-            driver = DATABASE_DRIVERS.get(database_of(path))
-            assert root in ("exec_wrapper", driver) or root in sys.stdlib_module_names, f"{path}: {module}"
+            library = LIBRARIES.get(feature_of(path))
+            assert root in ("exec_wrapper", library) or root in sys.stdlib_module_names, f"{path}: {module}"
 
 
-@pytest.mark.parametrize(("database", "driver"), DATABASE_DRIVERS.items())
+@pytest.mark.parametrize(("feature", "library"), LIBRARIES.items())
 @pytest.mark.slow
-def test_an_image_without_a_database_does_not_need_its_driver(database: str, driver: str) -> None:
-    """No other module may depend on the driver, not even indirectly."""
+def test_an_image_without_a_feature_does_not_need_its_library(feature: str, library: str) -> None:
+    """No other module may depend on the library, not even indirectly."""
     root = Path(exec_wrapper.__file__).parents[1]
-    paths = [path for path in FILES if FAULT_INJECTION not in path.parents and database_of(path) != database]
+    paths = [path for path in FILES if FAULT_INJECTION not in path.parents and feature_of(path) != feature]
     modules = [".".join(path.relative_to(root).with_suffix("").parts) for path in paths if path.stem[0] != "_"]
-    program = f"import sys; sys.modules[{driver!r}] = None; import {', '.join(modules)}"
+    program = f"import sys; sys.modules[{library!r}] = None; import {', '.join(modules)}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 

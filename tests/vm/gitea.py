@@ -1,6 +1,7 @@
-"""Takes Gitea from a compose file through a rehearsal, a lie, a recovery, a restart and a restore, and measures its cost.
+"""Takes Gitea from a compose file through a rehearsal, a lie, a recovery, a restart and a restore. Prints its cost.
 
-As root: `python -m tests.vm.gitea PROGRAM [lxc|libvirt]`. Debian has no Gitea, so PROGRAM names a build with SQLite.
+As root: `python -m tests.vm.gitea PROGRAM [lxc|libvirt] [rehearsed|given]`. The last word says where the settings come
+from. Debian has no Gitea, so PROGRAM names a build with SQLite.
 """
 
 import json
@@ -11,6 +12,7 @@ import tarfile
 import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import quantiles
 from tempfile import TemporaryDirectory
@@ -21,6 +23,7 @@ from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
 from replica_manager.lab.cell import config_text
 from replica_manager.lab.loopback_ports import free_port
+from replica_manager.services.rehearsal.remedies import GITEA
 from tests.outside.servers import Endpoint
 from tests.vm.compose_cell import compose_cell
 from tests.vm.disturbances import survive_disturbances
@@ -37,11 +40,11 @@ def new_client(port: int, work: Path, name: str) -> Client:
     return Client(port, work / name)
 
 
-def rehearse(site: Path, hook_port: int) -> None:
+def prepare(site: Path, hook_port: int, rehearses: bool) -> None:
     rule = {"url": HOOK_URL, "methods": ["POST"], "kind": "deferred", "address": f"127.0.0.1:{hook_port}"}
     with (site / "service.toml").open("a") as file:
-        file.write(config_text({"outside": [rule]}))
-    for options in ("--fix", "--require-ready"):
+        file.write(config_text({"outside": [rule]} | ({} if rehearses else {"replies": {"framing": ["git"]}})))
+    for options in ("--fix", "--require-ready") if rehearses else ():
         log, port = site / "rehearsal.log", free_port()
         words = ("service", "rehearse", str(site), "-c", f"{site}/spare.toml", "--listen", f"127.0.0.1:{port}", options)
         with start_spare(log, *words) as process:
@@ -127,15 +130,15 @@ def disturb(cell: ProbeCell, client: Client, hooks: Endpoint) -> None:
     assert cell.events("stray_change", "unsaved_work", "internal_error") == []
 
 
-def main(program: str, driver: str = "lxc") -> None:
+def main(program: str, driver: str = "lxc", settings: str = "rehearsed") -> None:
+    rehearses = settings == "rehearsed"
     with TemporaryDirectory(dir=PROJECT_ROOT / "var") as directory, Endpoint(Path(directory), tls=False) as hooks:
         work, catalog = Path(directory), Catalog(PROJECT_ROOT / "var" / "images")
         work.chmod(0o755)
         image, site = write_gitea(Path(program), work / "app.tar"), work / "forge"
-        services = {"web": {"ports": ["3000:3000"], "environment": ENVIRONMENT}}
-        with compose_cell(
-            site, catalog, image, services, driver, prepare=lambda _: rehearse(site, hooks.server_port)
-        ) as cell:
+        services = {"web": {"ports": ["3000:3000"], "environment": ENVIRONMENT | ({} if rehearses else GITEA)}}
+        edit = partial(prepare, hook_port=hooks.server_port, rehearses=rehearses)
+        with compose_cell(site, catalog, image, services, driver, prepare=edit) as cell:
             client = new_client(int(cell.config.gateway.address.rpartition(":")[2]), work, "client")
             if driver == "lxc":
                 with alone(image, site, work) as (port, used_s):

@@ -12,10 +12,10 @@ from typing import Collection, Iterable, Iterator, List, Set
 from exec_wrapper.adapters.container.server import listeners, unix_listeners
 from exec_wrapper.adapters.container.tree import Tree
 from exec_wrapper.adapters.errors import StartFailed
-from exec_wrapper.adapters.go.binary import Unrecognized, mapped, release_of
+from exec_wrapper.adapters.go.binary import Data, Unrecognized, mapped, release_of
 from exec_wrapper.adapters.go.patching import check_release, is_patched, patch
 from exec_wrapper.adapters.http import process_table
-from exec_wrapper.adapters.shim import UNSUPPORTED, is_unsupported
+from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, UNSUPPORTED, ignores_preloading
 from exec_wrapper.protocol.description import SETTLE_S, Description, GoProgram
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.stores.files.selection import selections
@@ -34,11 +34,17 @@ def is_go(path: str) -> bool:
 
 def obstacle(path: str) -> str:
     """Return why a program cannot serve requests, as the rest of a sentence about it. Empty if it can."""
-    if not is_go(path):
-        return UNSUPPORTED if is_unsupported(path) else ""
+    with suppress(OSError), mapped(path) as data:
+        return obstacle_in(os.path.realpath(path), data)
+    return ""
+
+
+def obstacle_in(path: str, data: Data) -> str:
+    """Like `obstacle`, given the program's content."""
+    if not release_of(data):
+        return UNSUPPORTED if ignores_preloading(path, bytes(data[:ELF_HEAD_BYTES])) else ""
     try:
-        with mapped(path) as data:
-            check_release(data)
+        check_release(data)
     except Unrecognized as error:
         return str(error)
     return ""

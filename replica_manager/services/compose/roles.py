@@ -34,6 +34,11 @@ _INSTEAD: Final = {
     "minio": "keep the files in a volume",
     "pgbouncer": "connect the application directly to the database",
 }
+_WRITTEN_IN_GO: Final = re.compile(
+    r"(?:^|/)(?:golang|gitea/gitea|forgejo/forgejo|gogs/gogs|miniflux/miniflux|listmonk/listmonk|grafana/grafana(-oss)?"
+    r"|prom/prometheus|mattermost/mattermost-\w+-edition|vikunja/vikunja|neosmemo/memos|deluan/navidrome|gotify/server"
+    r"|photoprism/photoprism|authelia/authelia|binwiederhier/ntfy|syncthing/syncthing|filebrowser/filebrowser)$"
+)
 _EXTENSION: Final = re.compile("postgis|vectorchord|pgvecto-?rs?|timescaledb")
 _SCHEDULER: Final = re.compile(r"\b(crond?|supercronic|(celery.*)beat|rq-?scheduler|schedule:(work|run)|clockwork)\b")
 _MIGRATION: Final = re.compile(r"\b(migrate|db:prepare|(db|alembic) upgrade|collectstatic)\b[^;&|\n]*\s*\Z")
@@ -85,6 +90,14 @@ def _image(reference: str) -> Image:
 def image_of(project: Project, service: Service) -> Image:
     stages = _stages(project, service)
     return _image(stages[-1][0] if stages else service.get("image", ""))
+
+
+def is_written_in_go(project: Project, service: Service) -> bool:
+    """Return whether the files alone show that. A name of release 0.4.0."""
+    if _WRITTEN_IN_GO.search(image_of(project, service).repository):
+        return True
+    has_compiler = any(_image(base).product == "golang" for base, _ in _stages(project, service))
+    return has_compiler and project.files.is_file(f"{service['build']['context']}/go.mod")
 
 
 def has_same_image(one: Service, other: Service) -> bool:
