@@ -5,6 +5,7 @@
 If the file stores differ, their present content becomes the initial state, as at the end of the setup.
 """
 
+import secrets
 import sys
 from contextlib import closing
 from dataclasses import replace
@@ -44,6 +45,10 @@ def main() -> None:
     try:
         old, new = read_description(), parse_description(sys.stdin.read())
         new = new if new.stores == old.stores else change_stores(old, new)
+        for path in (Path(new.secrets_directory, name) for name in new.secret_environment.values()):
+            if not path.exists():  # The next build would generate it.
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(secrets.token_hex(), encoding="ascii")
         DESCRIPTION_PATH.write_text(new.to_json(), encoding="utf-8")
     except (WrapperError, OSError) as error:
         sys.exit(str(error))

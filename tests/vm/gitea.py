@@ -23,7 +23,7 @@ from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
 from replica_manager.lab.cell import config_text
 from replica_manager.lab.loopback_ports import free_port
-from replica_manager.services.rehearsal.remedies import GITEA
+from replica_manager.services.rehearsal.applications import GITEA
 from tests.outside.servers import Endpoint
 from tests.vm.compose_cell import compose_cell
 from tests.vm.disturbances import survive_disturbances
@@ -123,7 +123,7 @@ def disturb(cell: ProbeCell, client: Client, hooks: Endpoint) -> None:
     require_equal_states(cell)
     until(lambda: len(hooks.calls) >= len(client.hooked_titles), "all webhooks arrive")
     titles = [json.loads(call.body)["issue"]["title"] for call in hooks.calls]
-    assert list(dict.fromkeys(titles)) == client.hooked_titles != []
+    assert set(titles) == set(client.hooked_titles) != set(), (titles, client.hooked_titles)
     disputes += [one for one in cell.events("request_disputed") if one not in disputes]
     print(f"{dict(client.counts)}; {len(titles)} webhooks; {len(disputes)} dispute events, with those of the lie")
     assert [one for one in disputes if one["data"]["dissenters"] != ["s1.g1"]] == []

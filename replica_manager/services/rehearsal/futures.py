@@ -18,6 +18,7 @@ from replica_manager.services.rehearsal.replica import Replica, Transcript, read
 SETTLE_MS: Final = 5000
 """The horizon for a service without `settle_s`. Its hooks wait as long for a request's own timers."""
 _COMPARISONS_MAX: Final = 3
+_LATER_US: Final = 32 * 86_400 * 1_000_000
 _LEAP, _STOP = (OperatorRequest(JOB, FUTURE_JOB, arguments).encode() for arguments in ((), ["stop"]))
 
 
@@ -59,6 +60,11 @@ def look_ahead(replica: Replica, timestamp_us: int, seed: bytes) -> Iterator[Fin
     scheduled = _places(replica.compare_updates(b"", fresh[0].update))
     if scheduled:
         yield _finding(Cause.SCHEDULER, f"within a day, {names[2]} changes {', '.join(scheduled)}", scheduled)
+    else:  # A leap does not move the agreed time, by which a scheduler may choose the records that are due.
+        wrapper.set_state(cursor, read_parts(path))
+        later = wrapper.execute(_LEAP, timestamp_us + _LATER_US, seed)
+        if due := _places(replica.compare_updates(b"", later.update)):
+            yield _finding(Cause.SCHEDULER, f"a month later, a timer changes {', '.join(due)}", due)
     for at, when in enumerate(("within a day", "when it is stopped")):
         differences = replica.compare_updates(used[at].update, fresh[at].update)
         if owed := [one for one in _places(differences) if one not in scheduled]:

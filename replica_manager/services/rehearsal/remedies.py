@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import IntEnum, auto
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -19,9 +19,8 @@ from replica_manager.services.rehearsal.settings import Setting
 
 
 class _Rank(IntEnum):
-    """The order of the trials. Missing state is early, because it loses data and can look like any other cause."""
+    """The order of the trials. Missing state is first, because it loses data and can look like any other cause."""
 
-    APPLICATION = auto()
     SESSIONS = auto()
     STATE = auto()
     REPLIES = auto()
@@ -57,16 +56,6 @@ _WORKER_OPTION: Final = re.compile(
     r"(?<![^\s\0])((?:--workers|--processes|--max-workers)[= \0]|-w[ \0]?)\d+(?![^\s\0])"
 )
 _WORKER_VARIABLE: Final = re.compile(r"WEB_CONCURRENCY|(?:\w+_)?(?:WORKERS|PROCESSES|WORKER_COUNT)")
-GITEA: Final = {
-    "GITEA__queue__TYPE": "channel",
-    "GITEA__indexer__ISSUE_INDEXER_TYPE": "db",
-    "GITEA__session__PROVIDER": "db",
-    "GITEA__session__GC_INTERVAL_TIME": "3000000000",
-    "GITEA__cron__ENABLED": "false",
-    "GITEA__ui_0X2E_notification__EVENT_SOURCE_UPDATE_TIME": "-1",
-}
-"""See docs/serve/go.md. They are tried together, because a short rehearsal shows the need for only some."""
-_GITEA_COST: Final = "Gitea runs no scheduled tasks, keeps expired sessions, and searches issues in its database."
 _HISTORY: Final = (Cause.MEMORY, Cause.FIRST_REQUEST, Cause.ORDER)
 _CHANCE: Final = (Cause.RANDOM, Cause.ORDER, Cause.PROCESS, Cause.UNLISTED_FILE)
 _HORIZONS_S: Final = (5, 15, 60, 300)
@@ -93,14 +82,6 @@ def _has(service: ServiceDescription, setting: Setting) -> bool:
     if isinstance(value, list) and isinstance(setting.value, tuple):
         return set(setting.value) <= set(value) if setting.extends else list(setting.value) == value
     return value == setting.value
-
-
-def propose_for_programs(go_programs: Iterable[str], service: ServiceDescription) -> list[Remedy]:
-    """Return the settings that a well-known application needs, given the paths of the image's Go programs."""
-    is_gitea = service.container and {"gitea", "forgejo"} & set(map(os.path.basename, go_programs))
-    wanted = [Setting(("environment", name), value) for name, value in GITEA.items() if name not in service.environment]
-    wanted += [one for one in [Setting(("replies", "framing"), ("git",), extends=True)] if not _has(service, one)]
-    return [Remedy(tuple(wanted), _Rank.APPLICATION, _GITEA_COST)] if is_gitea and wanted else []
 
 
 # ── files ──

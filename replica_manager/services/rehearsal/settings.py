@@ -14,16 +14,24 @@ from replica_manager.services.errors import ServiceError
 from replica_manager.system.durable_files import sync_directory
 
 
+class Table(NamedTuple):
+    """A further entry for an array of tables, such as [[command]]."""
+
+    items: tuple[tuple[str, int | str | tuple[str, ...]], ...]
+
+
 class Setting(NamedTuple):
     """A value for one key."""
 
     key: tuple[str | int, ...]
-    value: bool | int | str | tuple[str, ...]
+    value: bool | int | str | tuple[str, ...] | Table
     extends: bool = False
     """The value's items are added to those that the list already has."""
 
     def __str__(self) -> str:
         *tables, name = self.key
+        if isinstance(self.value, Table):
+            return f"a [[{name}]] with {', '.join(str(Setting((key,), value)) for key, value in self.value.items)}"
         value = tomlkit.item(list(self.value) if isinstance(self.value, tuple) else self.value).as_string()
         text = f"{value[1:-1]} in {name}" if self.extends else f"{name} = {value}"
         if len(tables) == 2:
@@ -38,6 +46,12 @@ def with_settings(text: str, settings: Iterable[Setting]) -> str:
         ServiceError: the edit would change the meaning of other lines.
     """
     for setting in settings:
+        if isinstance(setting.value, Table):
+            lines = "".join(f"{Setting((key,), value)}\n" for key, value in setting.value.items)
+            text = f"{text.rstrip()}\n\n[[{setting.key[0]}]]\n{lines}"
+            if _values(text) is None:
+                raise ServiceError("The description has a layout that cannot be edited.", f"Write {setting} yourself.")
+            continue
         wanted, document = tomllib.loads(text), tomlkit.parse(text)
         is_new_at_top = len(setting.key) == 1 and setting.key[0] not in wanted
         _assign(wanted, setting)

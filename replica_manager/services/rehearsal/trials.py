@@ -22,10 +22,11 @@ from replica_manager.services.description_check import load_description
 from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.instance import Instance
 from replica_manager.services.rehearsal import places
+from replica_manager.services.rehearsal.applications import propose_for_programs
 from replica_manager.services.rehearsal.cures import Remedy, Run, Search
 from replica_manager.services.rehearsal.findings import Cause, Finding, Result
 from replica_manager.services.rehearsal.outside import CannedGateway
-from replica_manager.services.rehearsal.remedies import propose, propose_for_programs
+from replica_manager.services.rehearsal.remedies import propose
 from replica_manager.services.rehearsal.runner import InitialState, Rehearsal, Retest
 from replica_manager.services.rehearsal.session import Session
 from replica_manager.services.rehearsal.settings import Setting, with_settings

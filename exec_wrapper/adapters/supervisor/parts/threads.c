@@ -17,7 +17,8 @@ struct thread {
     int status_file;
     bool is_traced;
     bool is_hot;          /* it may have run since the last scan */
-    long switch_count;
+    bool is_asleep;       /* at the last scan, and in a call that the supervisor can read */
+    long switch_count, run_count;
     bool is_in_call;      /* the end of its system call will be reported */
     bool is_waiting, is_expiring, is_restarting;
     bool is_held;         /* it waits for its turn */
@@ -28,7 +29,7 @@ struct thread {
     bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
     bool has_slept;
     uint64_t poll_mark;
-    int call_file;
+    int call_file, runs_file;
     int given_signal;     /* the last that the adapter has sent to its process */
     struct program program; /* in the first thread of a process */
     bool is_amended;        /* its call has a result that `end_direct_call` must see */
@@ -98,7 +99,7 @@ static struct thread *thread_of(pid_t id, bool is_traced) {
     **place = (struct thread){id, number_in(status, "\nTgid:"), number_in(status, "\nNSpid:"), file, is_traced, true};
     struct thread *parent = id == (*place)->process ? find_thread(number_in(status, "\nPPid:")) : NULL;
     if (parent) (*place)->program = parent->program;
-    (*place)->call_file = open_of(id, "syscall");
+    (*place)->call_file = open_of(id, "syscall"), (*place)->runs_file = open_of(id, "schedstat");
     return *place;
 }
 
@@ -106,7 +107,7 @@ static void forget_thread(struct thread *one) {
     struct thread **place = &threads;
     while (*place != one) place = &(*place)->next;
     *place = one->next;
-    close(one->status_file), close(one->call_file), free(one);
+    close(one->status_file), close(one->call_file), close(one->runs_file), free(one);
 }
 
 static bool read_memory(const struct thread *one, uint64_t address, void *data, size_t size) {
@@ -160,6 +161,13 @@ static bool is_wait_of_scheduler(const char *call);
 
 /* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
 static bool is_blocked(struct thread *one) {
+    /* Two small files tell whether it has slept on. They cost a third of its status. Not every kernel counts runs. */
+    bool is_running = !strncmp(text_of(one->call_file), "running", strlen("running"));
+    long run_count = is_running ? 0 : atol(strrchr(text_of(one->runs_file), ' ') ?: "0");
+    bool has_run = run_count != one->run_count;
+    if (is_running && one->is_traced) active_ns = real_ns();
+    if (is_running) return one->is_hot = true, false;
+    if (run_count && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
     const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
     if (!state) return forget_thread(one), false;
     long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");
@@ -169,8 +177,8 @@ static bool is_blocked(struct thread *one) {
     const char *call = blocked && state[strlen("\nState:\t")] == 'S' ? text_of(one->call_file) : NULL;
     if (call) blocked = strncmp(call, "running", strlen("running"));
     one->is_parked = call ? is_wait_of_scheduler(call) : !one->is_suspended;
-    one->is_hot = !blocked || switch_count != one->switch_count;
-    one->switch_count = switch_count;
+    one->is_hot = !blocked || has_run || switch_count != one->switch_count;
+    one->switch_count = switch_count, one->run_count = run_count, one->is_asleep = blocked && call && *call;
     if (one->is_hot && one->is_traced) active_ns = real_ns();
     return blocked;
 }
