@@ -15,6 +15,7 @@ from images.progress import open_progress
 SUITES = {22: "bookworm-backports", 23: "bookworm-backports", 24: "trixie"}
 SUITES |= dict.fromkeys((25, 26, 27), "trixie-backports")
 """By the minor number of the release."""
+SITE = Path(__file__).with_name("go_site.go")
 _CACHE = PROJECT_ROOT / "var" / "images" / ".test-bases"
 
 

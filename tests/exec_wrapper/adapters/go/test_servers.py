@@ -17,13 +17,12 @@ from exec_wrapper.protocol.wire import UNLISTED_CALL
 from tests.exec_wrapper.adapters.container.conftest import Box
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
 from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get
-from tests.go_releases import built
+from tests.go_releases import SITE, built
 from tests.scratch import scratch_directory
 from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("apt-get", "dpkg-deb")]
 
-SOURCE = Path(__file__).with_name("site.go")
 PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin")
 NEWEST = RELEASES[-1]
 
@@ -53,7 +52,7 @@ def body(reply: bytes) -> str:
     ],
 )
 def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str, ...], cgo: bool) -> None:
-    original = built(SOURCE, minor, *options, cgo=cgo).read_bytes()
+    original = built(SITE, minor, *options, cgo=cgo).read_bytes()
     description = offline.set_up(describe(sites, original))
     (program,) = description.go_programs
     assert program.release.startswith(f"go1.{minor}.")
@@ -92,7 +91,7 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
 
 
 def test_a_generator_of_the_program_itself_differs(sites: Sites) -> None:
-    program = built(SOURCE, NEWEST).read_bytes()
+    program = built(SITE, NEWEST).read_bytes()
     first, second = (sites.start(offline.set_up(describe(sites, program))) for _ in range(2))
     assert execute(first, get("/tokens")) == execute(second, get("/tokens"))
     assert execute(first, get("/own-generator")) != execute(second, get("/own-generator"))
@@ -114,7 +113,7 @@ def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
     new: bytes,
     cause: str,
 ) -> None:
-    content = built(SOURCE, NEWEST).read_bytes().replace(old, new)
+    content = built(SITE, NEWEST).read_bytes().replace(old, new)
     description = describe(sites, content)
     with pytest.raises(StartFailed, match=cause):
         offline.set_up(description)
@@ -122,8 +121,8 @@ def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
 
 
 def test_a_static_server_in_a_container_shares_port_80_and_reports_unknown_hosts(box: Box) -> None:
-    program = built(SOURCE, NEWEST).read_bytes()
-    files = {"app/server": program, "app/helper": built(SOURCE, RELEASES[0]).read_bytes(), "data/tool": program}
+    program = built(SITE, NEWEST).read_bytes()
+    files = {"app/server": program, "app/helper": built(SITE, RELEASES[0]).read_bytes(), "data/tool": program}
     plain = box.describe(
         "exec /app/server", files, user="app", outside=[OutsideRule("http://a.test", ["GET"], "lookup")]
     )
@@ -140,7 +139,7 @@ def test_a_static_server_in_a_container_shares_port_80_and_reports_unknown_hosts
 def test_a_daemon_gives_equal_results(cell: DaemonCell) -> None:
     with scratch_directory() as directory:
         program = directory / "worker"
-        program.write_bytes(patch(built(SOURCE, NEWEST).read_bytes()))
+        program.write_bytes(patch(built(SITE, NEWEST).read_bytes()))
         program.chmod(0o755)
         cell.begin(command=["sh", "-c", f"NOTES=$DATA exec {program} work"])
         for number in range(3):

@@ -107,6 +107,11 @@ func answer(w io.Writer, path, argument string) {
 	case "/resolve":
 		_, err := net.LookupHost(argument)
 		fmt.Fprint(w, err)
+	case "/saved":
+		text, _ := os.ReadFile(filepath.Join(notes, "saved"))
+		w.Write(text)
+	case "/remind":
+		add("reminder", "")
 	case "/save":
 		pending <- argument
 	}
@@ -153,6 +158,14 @@ func main() {
 		for range time.Tick(2 * time.Second) {
 			for len(pending) > 0 {
 				add("saved", <-pending)
+			}
+		}
+	}()
+	go func() {
+		for range time.Tick(time.Hour) {
+			path := filepath.Join(notes, "reminder")
+			if status, err := os.Stat(path); err == nil && time.Since(status.ModTime()) > 7*24*time.Hour {
+				os.Remove(path)
 			}
 		}
 	}()
