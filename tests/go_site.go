@@ -26,6 +26,21 @@ import (
 //go:linkname fastrand64 runtime.fastrand64
 func fastrand64() uint64
 
+//go:linkname runtimeRand runtime.rand
+func runtimeRand() uint64
+
+// These draws are stored next to each other, as the seed of the map and its group are.
+//
+//go:noinline
+func besideMap(key int) string {
+	table := map[int]int{}
+	table[key] = 1
+	first := runtimeRand()
+	second := runtimeRand()
+	third := runtimeRand()
+	return fmt.Sprintf("%x %x %x", first, second, third+uint64(table[0]))
+}
+
 var (
 	notes   = os.Getenv("NOTES")
 	pending = make(chan string, 999)
@@ -56,12 +71,39 @@ func answer(w io.Writer, path, argument string) {
 	case "/spin":
 		for start := time.Now(); time.Since(start) < time.Millisecond; {
 		}
+		for start := time.Now().Unix(); time.Now().Unix() == start; {
+		}
 		fmt.Fprintln(w, time.Now().UnixMicro())
+	case "/hashes": // Keys with equal halves collide if the words of the hash's key are equal.
+		seed, hashes := maphash.MakeSeed(), map[uint64]bool{}
+		for at := 0; at < 1000; at++ {
+			hashes[maphash.String(seed, fmt.Sprintf("%16d%16d", at, at))] = true
+		}
+		fmt.Fprint(w, len(hashes))
+	case "/prune": // Many listings are abandoned while one is being read.
+		top, _ := os.MkdirTemp("", "")
+		for at := 0; at < 1500; at++ {
+			os.Mkdir(fmt.Sprint(top, "/", at), 0o755)
+		}
+		directory, _ := os.Open(top)
+		for names, _ := directory.Readdirnames(1); len(names) > 0; names, _ = directory.Readdirnames(1) {
+			abandoned, _ := os.Open("/usr/lib/x86_64-linux-gnu")
+			abandoned.Readdirnames(1)
+			abandoned.Close()
+			os.Remove(top + "/" + names[0])
+		}
+		fmt.Fprint(w, directory.Close(), os.Remove(top))
+	case "/arguments":
+		child := exec.Command("/bin/sh", append([]string{"-c", "echo $#"}, make([]string, 50001)...)...)
+		child.Env = []string{}
+		output, _ := child.Output()
+		w.Write(output)
 	case "/tokens":
 		bytes := make([]byte, 16)
 		secure.Read(bytes)
 		seeded := maphash.String(maphash.MakeSeed(), "")
-		fmt.Fprintf(w, "%x %x %x %x %x %x", bytes, rand.Int63(), rand.Int63(), modern.Uint64(), fastrand64(), seeded)
+		fmt.Fprintf(w, "%x %x %x %x %x %x ", bytes, rand.Int63(), rand.Int63(), modern.Uint64(), fastrand64(), seeded)
+		fmt.Fprint(w, besideMap(len(argument)))
 	case "/own-generator":
 		fmt.Fprint(w, own.Int63())
 	case "/maps":

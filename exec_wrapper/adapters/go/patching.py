@@ -16,8 +16,8 @@ RELEASES = range(22, 28)
 _MARK_AT, _MARK = 48, struct.pack("<I", 0x53504F47)
 """In `e_flags`, which x86-64 does not use; see the supervisor's parts/programs.c."""
 _POSITION_INDEPENDENT = 3
-_PROLOGUE = re.compile(rb"\x55\x48\x89\xe5\x48\x83\xec.\x49\x8b\x46\x30", re.DOTALL)
-"""Of `runtime.rand`. It takes at least 16 bytes of the stack, and loads the current thread."""
+_PROLOGUE = re.compile(rb"\x55\x48\x89\xe5\x48\x83\xec.\x49\x8b\x46\x30.{0,12}\x48\x8d\x88(..\0\0)", re.DOTALL)
+"""Of `runtime.rand`. It takes some stack, and finds the state of the generator in the current thread."""
 _STREAM = bytes.fromhex(
     "488d7c24f8 be08000000 31d2"  # lea rdi, [rsp - 8]; mov esi, 8; xor edx, edx
     "4c8b1424 41b853525053"  # mov r10, [rsp]; mov r8d, GO_STREAM_MARK; see the supervisor's parts/answers.c
@@ -27,20 +27,23 @@ _STREAM = bytes.fromhex(
 )
 _CONSTANT = b"\x48\xb8" + struct.pack("<Q", 0x9E3779B97F4A7C15) + b"\xc3"
 """mov rax, VALUE; ret"""
+_SEQUENCE = (
+    "498b4630 4805{state} 48ff00 488b00"  # count in that state, which is 0 until the keys are made
+    "48ba157c4a7fb979379e 480fafc2"  # mov rdx, VALUE; imul rax, rdx
+    "4889c1 48c1e920 4831c8 480fafc2 4889c1 48c1e91d 4831c8 c3"  # mix the high bits into the low ones, twice
+)
+"""For the keys of the hash functions. With equal words, the lanes of the hash would cancel each other."""
 _OF_MAPS = re.compile(
     r"runtime\.(rand32$|makemap|map(assign|delete|iterinit|clear)|\(\*hmap\)\.|alginit$|initAlgAES$)"
     r"|internal/runtime/maps\.|maps\.(keys|values)$|internal/sync\.\(\*HashTrieMap\["
 )
 _PADDING = rb"(?:\x66?\x90|\x66?\x0f\x1f[\x00\x40\x44\x80\x84]\0{0,5})*"
-_STORE_BEFORE = re.compile(
-    rb"[\x48\x4c]\x89(?:[\x44\x4c\x54\x5c\x64\x6c\x74\x7c]\x24(.)|[\x84\x8c\x94\x9c\xa4\xac\xb4\xbc]\x24(.{4}))%s\Z"
-    % _PADDING,
-    re.DOTALL,
-)
-"""mov [rsp + OFFSET], REGISTER"""
-_STORE_AFTER = re.compile(rb"%s\x48\x89(?:\x44\x24(.)|\x84\x24(.{4}))" % _PADDING, re.DOTALL)
-"""mov [rsp + OFFSET], rax"""
-_EMPTY_GROUP = b"\x80" * 8
+_IN_FRAME = rb"(?:[\x44\x4c\x54\x5c\x64\x6c\x74\x7c]\x24.|[\x84\x8c\x94\x9c\xa4\xac\xb4\xbc]\x24.{4})"
+"""A register and [rsp + OFFSET], as operands."""
+_STORE, _ADDRESS = (rb"[\x48\x4c]%s(%s)%s" % (operation, _IN_FRAME, _PADDING) for operation in (b"\x89", b"\x8d"))
+_EMPTY_GROUP = rb"[\x48\x49][\xb8-\xbf]\x80{8}" + _PADDING
+_BEFORE_SEED = re.compile(rb"%s%s(?:%s)?%s\Z" % (_EMPTY_GROUP, _STORE, _ADDRESS, _STORE), re.DOTALL)
+_AFTER_SEED = re.compile(_PADDING + _STORE, re.DOTALL)
 _CALL_BYTES = 5
 
 
@@ -70,20 +73,22 @@ def patch(data: Data) -> bytearray:
     if missing := [name for name in names if name not in named]:
         raise Unrecognized("has a runtime without %s" % missing[0])
     generator, seeder, thread_start = (named[name] for name in names)
-    if not _PROLOGUE.match(data, generator.start) or generator.end - generator.start < len(_STREAM + _CONSTANT):
+    found = _PROLOGUE.match(data, generator.start)
+    code = _STREAM + _CONSTANT + bytes.fromhex(_SEQUENCE.format(state=found[1].hex())) if found else b""
+    if not 0 < len(code) <= generator.end - generator.start:
         raise Unrecognized("has a runtime whose generator is not that of %s" % release_of(data))
     targets: Dict[int, int] = {}
     kinds = set()
     for caller, place, callee in _calls(data, known, (generator.start, seeder.start)):
-        if _OF_MAPS.match(caller.name) or (callee == generator.start and _seeds_map(data, caller, place)):
-            targets[place] = generator.start + len(_STREAM)
+        if _OF_MAPS.match(caller.name) or (callee == generator.start and _seeds_map(data, place)):
+            targets[place] = generator.start + len(_STREAM if callee == generator.start else _STREAM + _CONSTANT)
             kinds.add(callee)
         elif caller == thread_start:  # It runs at any moment, and so must not draw from the stream.
             targets[place] = seeder.start
     if len(kinds) < 2:
         raise Unrecognized("has a runtime whose maps are not those of %s" % release_of(data))
     result = bytearray(data)
-    result[generator.start : generator.start + len(_STREAM + _CONSTANT)] = _STREAM + _CONSTANT
+    result[generator.start : generator.start + len(code)] = code
     for place, target in targets.items():
         struct.pack_into("<i", result, place + 1, target - place - _CALL_BYTES)
     result[_MARK_AT : _MARK_AT + len(_MARK)] = _MARK
@@ -99,13 +104,12 @@ def _calls(data: Data, known: List[Function], callees: Tuple[int, ...]) -> Itera
             yield known[bisect.bisect(starts, found.start()) - 1], found.start(), callee
 
 
-def _seeds_map(data: Data, caller: Function, place: int) -> bool:
+def _seeds_map(data: Data, place: int) -> bool:
     """From Go 1.24 on, the compiler sets up a small map on the stack of any function. It marks a group as empty, stores
     the address of that group, and then stores the result of this call in the word before that address.
     """
-    before = _STORE_BEFORE.search(data[place - 32 : place])
-    after = _STORE_AFTER.match(data[place + _CALL_BYTES : place + 32])
-    if not (before and after and _EMPTY_GROUP in data[caller.start : place]):
+    before = _BEFORE_SEED.search(data[place - 64 : place])
+    after = _AFTER_SEED.match(data[place + _CALL_BYTES : place + 32])
+    if not (before and after):
         return False
-    group, seed = (int.from_bytes(one[1] or one[2], "little") for one in (before, after))
-    return group == seed + 8
+    return int.from_bytes(before[3][2:], "little") == int.from_bytes(after[1][2:], "little") + 8

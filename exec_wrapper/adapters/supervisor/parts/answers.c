@@ -3,8 +3,9 @@
 #define LIBRARIES_START 0x6a0000000000 /* Linux maps a program below this address, and its libraries above. */
 #define GO_STREAM_MARK 0x53505253      /* see go/patching.py */
 #define DRAW_BYTES_MAX (32 << 20)      /* as in the kernel */
-#define LISTINGS_MAX 256
-#define POSITION_BITS 22
+#define LISTINGS_MAX 512
+#define POSITION_BITS 22 /* Some file systems have offsets of 31 bits. */
+#define END_OF_LISTING ((1 << POSITION_BITS) - 1)
 #define CREATES (O_CREAT | O_TRUNC | (O_TMPFILE & ~O_DIRECTORY))
 
 static const int direct_calls[] = {
@@ -91,12 +92,16 @@ static void amend_statx(struct statx *given, int directory, const char *path, in
 }
 
 /* A directory is read at once. Its file offset then says which listing it has, and how far the caller is in that. */
-static struct listing { dev_t device; ino_t inode; struct dirent *entries; size_t size; bool is_unfinished; } listings[LISTINGS_MAX];
+static struct listing {
+    dev_t device; ino_t inode;
+    struct dirent *entries; size_t size;
+    pid_t reader; int descriptor; /* no reader once all entries are read */
+} listings[LISTINGS_MAX];
 
 static long read_listing(struct listing *listing, int file, const struct stat *status, int descriptor) {
     static _Alignas(struct dirent) char data[1 << 15];
     size_t capacity = 0;
-    long size = lseek(file, 0, SEEK_SET);
+    long size = 0;
     free(listing->entries), *listing = (struct listing){0};
     while (size >= 0 && (size = syscall(SYS_getdents64, file, data, sizeof data)) > 0)
         for (struct dirent *entry = (void *)data; (char *)entry < data + size; entry = (void *)entry + entry->d_reclen) {
@@ -105,34 +110,39 @@ static long read_listing(struct listing *listing, int file, const struct stat *s
             memcpy(&listing->entries[listing->size++], entry, entry->d_reclen);
         }
     if (size < 0) return -errno;
-    if (listing->size >> POSITION_BITS) return -EOVERFLOW;
+    if (listing->size >= END_OF_LISTING) return -EOVERFLOW;
     sort_entries(listing->entries, listing->size, descriptor);
     return listing->device = status->st_dev, listing->inode = status->st_ino, 0;
 }
 
-static size_t free_listing(void) {
-    static size_t last;
-    for (int tries = 0; listings[last = (last + 1) % LISTINGS_MAX].is_unfinished && tries < LISTINGS_MAX; tries++) continue;
-    return last;
+static bool is_being_read(size_t slot) {
+    struct stat status;
+    int file = listings[slot].reader ? borrow(listings[slot].reader, listings[slot].descriptor) : -1;
+    bool is_open = file >= 0 && !fstat(file, &status) && status.st_ino == listings[slot].inode && lseek(file, 0, SEEK_CUR) >> POSITION_BITS == slot;
+    return close(file), is_open;
 }
 
 static long list_directory(int file, int descriptor, uint64_t address, size_t capacity) {
+    static size_t last_slot;
     struct stat status;
     off_t offset = lseek(file, 0, SEEK_CUR);
-    if (offset < 0 || fstat(file, &status) || !S_ISDIR(status.st_mode)) return offset < 0 ? -errno : -ENOTDIR;
-    size_t slot = offset ? (offset >> POSITION_BITS) % LISTINGS_MAX : free_listing(), position = offset % (1 << POSITION_BITS);
+    if (offset < 0 || fstat(file, &status) || !S_ISDIR(status.st_mode)) return offset < 0 && errno == EBADF ? -EBADF : -ENOTDIR;
+    if (offset == END_OF_LISTING) return 0;
+    for (int tries = 0; !offset && is_being_read(last_slot = (last_slot + 1) % LISTINGS_MAX);)
+        if (++tries == LISTINGS_MAX) return -ENFILE;
+    size_t slot = offset ? (offset >> POSITION_BITS) % LISTINGS_MAX : last_slot, position = offset & END_OF_LISTING;
     struct listing *listing = listings + slot;
-    bool is_known = offset && listing->device == status.st_dev && listing->inode == status.st_ino;
-    long size = is_known ? 0 : read_listing(listing, file, &status, descriptor);
+    bool is_known = listing->device == status.st_dev && listing->inode == status.st_ino;
+    long size = !offset ? read_listing(listing, file, &status, descriptor) : is_known ? 0 : -ESTALE;
     char *data = size ? NULL : malloc(capacity = capacity < 1 << 20 ? capacity : 1 << 20);
-    if (!data) return size ?: -ENOMEM;
-    for (struct dirent *entry; position < listing->size && size + (entry = listing->entries + position)->d_reclen <= capacity;) {
+    for (struct dirent *entry; data && position < listing->size && size + (entry = listing->entries + position)->d_reclen <= capacity;) {
         entry->d_off = slot << POSITION_BITS | ++position;
         memcpy(data + size, entry, entry->d_reclen), size += entry->d_reclen;
     }
-    listing->is_unfinished = size > 0;
-    long result = !size && position < listing->size ? -EINVAL : write_memory(caller, address, data, size);
-    if (!result && position && lseek(file, slot << POSITION_BITS | position, SEEK_SET) < 0) result = -errno;
+    bool has_ended = position >= listing->size;
+    long result = !data ? size ?: -ENOMEM : !size && !has_ended ? -EINVAL : write_memory(caller, address, data, size);
+    if (lseek(file, result ? offset : has_ended ? END_OF_LISTING : slot << POSITION_BITS | position, SEEK_SET) < 0) result = -errno;
+    if (!result) listing->reader = has_ended ? 0 : caller->process, listing->descriptor = descriptor;
     return free(data), result ?: size;
 }
 

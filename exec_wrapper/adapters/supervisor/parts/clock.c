@@ -22,7 +22,7 @@ static void move_clocks(int64_t to_ns) {
 /* The clock stands still while a thread runs. A loop that waits for it to move would never end. */
 static void end_busy_wait(void) {
     if (page->clock_reads < SPIN_READS) return;
-    int64_t step_ns = takes_turns ? SECOND_NS / 1000 : SECOND_NS;
+    int64_t step_ns = SECOND_NS / (takes_turns ? 1000 : 20); /* at most the real time of that many reads */
     page->clock_reads = 0;
     move_clocks(now_ns - now_ns % step_ns + step_ns);
 }

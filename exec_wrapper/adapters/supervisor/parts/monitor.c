@@ -5,6 +5,7 @@
  */
 
 #define FIRST_SLEEP_NS 20000 /* Go starts the monitor before any code of the program. */
+#define POLLED_EVENTS 128    /* by the runtime, at once */
 #define WAKES_MAX 4          /* in a row; it takes a processor away at its second look */
 
 /* `call` is the text of /proc/PID/syscall. A thread without a processor waits for a note, or for the network. */
@@ -12,7 +13,7 @@ static bool is_wait_of_scheduler(const char *call) {
     long number = 0;
     unsigned long operation = 0, value = 0;
     sscanf(call, "%ld %*x %lx %lx", &number, &operation, &value);
-    return number == SYS_epoll_pwait || (number == SYS_futex && operation == FUTEX_WAIT_PRIVATE && !value);
+    return (number == SYS_epoll_pwait && value == POLLED_EVENTS) || (number == SYS_futex && operation == FUTEX_WAIT_PRIVATE && !value);
 }
 
 static struct thread *monitor_of(pid_t process) {

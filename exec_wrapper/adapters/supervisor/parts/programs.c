@@ -133,7 +133,10 @@ static uint64_t replace_vdso(uint64_t address, uint64_t entry) {
 
 static struct { uint64_t address, *words; size_t size; } stack;
 
-static char *in_stack(uint64_t address) { return (char *)stack.words + (address - stack.address); }
+/* These convert between an address in the program and a place in our copy. */
+static char *in_copy(uint64_t address) { return (char *)stack.words + (address - stack.address); }
+static uint64_t on_stack(const void *place) { return stack.address + ((uintptr_t)place - (uintptr_t)stack.words); }
+static bool is_on_stack(const void *place) { return on_stack(place) - stack.address < stack.size; }
 
 /* Reads up to the first page that is not mapped, or that belongs to the kernel. */
 static bool read_stack(uint64_t address) {
@@ -172,20 +175,19 @@ static const struct kept *kept_in(char *const environment[]) {
     return free(own), &one->list;
 }
 
-/* Writes the lists again below the stack, with another environment. Returns their address. */
+/* Writes the lists again with another environment, so that they end where they did. Returns their address. */
 static uint64_t write_lists(size_t head_count, char *const environment[], const uint64_t *auxiliary, size_t auxiliary_count) {
     size_t count = 0, bytes = 0;
-    for (; environment[count]; count++) bytes += strlen(environment[count]) + 1;
+    for (; environment[count]; count++) bytes += is_on_stack(environment[count]) ? 0 : strlen(environment[count]) + 1;
     size_t word_count = head_count + count + 1 + auxiliary_count, size = word_count * sizeof(uint64_t) + bytes;
-    uint64_t address = (stack.address - size) & -16, *words = calloc(1, size);
+    uint64_t address = (on_stack(auxiliary + auxiliary_count) - size) & -16, *words = calloc(1, size);
     if (!words) fail("malloc");
     char *text = (char *)(words + word_count);
     memcpy(words, stack.words, head_count * sizeof *words);
     memcpy(words + head_count + count + 1, auxiliary, auxiliary_count * sizeof *words);
     for (size_t at = 0; at < count; at++) {
-        uint64_t offset = environment[at] - (char *)stack.words;
-        words[head_count + at] = offset < stack.size ? stack.address + offset : address + (text - (char *)words);
-        if (offset >= stack.size) text = stpcpy(text, environment[at]) + 1;
+        words[head_count + at] = is_on_stack(environment[at]) ? on_stack(environment[at]) : address + (text - (char *)words);
+        if (!is_on_stack(environment[at])) text = stpcpy(text, environment[at]) + 1;
     }
     long result = write_memory(caller, address, words, text - (char *)words);
     if (result) kill(caller->process, SIGKILL); /* It would run without the shim. */
@@ -211,7 +213,7 @@ static void begin_program(struct thread *one) {
     while (stack.words[head_count + count]) count++;
     char **given = calloc(count + 1, sizeof *given), **environment = given;
     if (!given) fail("malloc");
-    for (size_t at = 0; at < count; at++) given[at] = in_stack(stack.words[head_count + at]);
+    for (size_t at = 0; at < count; at++) given[at] = in_copy(stack.words[head_count + at]);
     if (kept && !(environment = calloc(count + kept_space(kept, given), sizeof *given))) fail("malloc");
     bool is_container = kept && variable_in(kept->variables, "SPARE_SHIM_LAUNCH=");
     if (kept) with_kept(kept, given, environment);
@@ -222,14 +224,14 @@ static void begin_program(struct thread *one) {
     read_memory(one, entry_in(auxiliary, AT_PHDR)[1] - sizeof head, &head, sizeof head);
     one->program.is_go = !memcmp(head.e_ident, ELFMAG, SELFMAG) && head.e_flags == GO_MARK;
     if (variable_in(environment, "SPARE_SHIM_PAGE=") && (one->program.is_go || !entry_in(auxiliary, AT_BASE)[1])) {
-        const char *name = *stack.words ? in_stack(stack.words[1]) : "";
+        const char *name = *stack.words ? in_copy(stack.words[1]) : "";
         one->program.hash = hash_of_program(strrchr(name, '/') ? strrchr(name, '/') + 1 : name);
         one->program.kept = kept_in(environment);
         number_process(one);
         entry = *vdso ? replace_vdso(vdso[1], start.rip) : 0;
     }
     /* Without the address of a vDSO, a program reads its clocks with system calls. */
-    if (*vdso && !entry) *vdso = AT_IGNORE, write_memory(one, stack.address + (vdso - stack.words) * sizeof *vdso, vdso, sizeof *vdso);
+    if (*vdso && !entry) *vdso = AT_IGNORE, write_memory(one, on_stack(vdso), vdso, sizeof *vdso);
     if (kept) start.rsp = write_lists(head_count, environment, auxiliary, entry_in(auxiliary, AT_NULL) + 2 - auxiliary);
     if (entry) start.rip = entry;
     if (entry || kept) ptrace(PTRACE_SETREGS, one->id, 0, &start);

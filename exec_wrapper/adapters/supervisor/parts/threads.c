@@ -29,7 +29,7 @@ struct thread {
     bool is_cut;          /* it is held before a point, and comes after all others; see turns.c */
     bool has_slept;
     uint64_t poll_mark;
-    int call_file, runs_file;
+    int call_file, runs_file, stat_file;
     int given_signal;     /* the last that the adapter has sent to its process */
     struct program program; /* in the first thread of a process */
     bool is_amended;        /* its call has a result that `end_direct_call` must see */
@@ -100,6 +100,7 @@ static struct thread *thread_of(pid_t id, bool is_traced) {
     struct thread *parent = id == (*place)->process ? find_thread(number_in(status, "\nPPid:")) : NULL;
     if (parent) (*place)->program = parent->program;
     (*place)->call_file = open_of(id, "syscall"), (*place)->runs_file = open_of(id, "schedstat");
+    (*place)->stat_file = open_of(id, "stat");
     return *place;
 }
 
@@ -107,7 +108,7 @@ static void forget_thread(struct thread *one) {
     struct thread **place = &threads;
     while (*place != one) place = &(*place)->next;
     *place = one->next;
-    close(one->status_file), close(one->call_file), close(one->runs_file), free(one);
+    close(one->status_file), close(one->call_file), close(one->runs_file), close(one->stat_file), free(one);
 }
 
 static bool read_memory(const struct thread *one, uint64_t address, void *data, size_t size) {
@@ -161,13 +162,14 @@ static bool is_wait_of_scheduler(const char *call);
 
 /* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
 static bool is_blocked(struct thread *one) {
-    /* Two small files tell whether it has slept on. They cost a third of its status. Not every kernel counts runs. */
-    bool is_running = !strncmp(text_of(one->call_file), "running", strlen("running"));
-    long run_count = is_running ? 0 : atol(strrchr(text_of(one->runs_file), ' ') ?: "0");
+    /* Two small files tell whether it has slept on. They cost half of its status. Not every kernel counts runs. */
+    const char *brief = strrchr(text_of(one->stat_file), ')');
+    char first_state = brief ? brief[2] : 0;
+    if (first_state == 'R' && one->is_traced) active_ns = real_ns();
+    if (first_state == 'R') return one->is_hot = true, false;
+    long run_count = atol(strrchr(text_of(one->runs_file), ' ') ?: "0");
     bool has_run = run_count != one->run_count;
-    if (is_running && one->is_traced) active_ns = real_ns();
-    if (is_running) return one->is_hot = true, false;
-    if (run_count && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
+    if (first_state == 'S' && run_count && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
     const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
     if (!state) return forget_thread(one), false;
     long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");

@@ -23,16 +23,18 @@ from tests.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("apt-get", "dpkg-deb")]
 
-PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin")
+PATHS = ("/clock", "/tokens", "/maps", "/goroutines", "/files", "/child", "/spin", "/hashes")
 NEWEST = RELEASES[-1]
 
 
-def describe(sites: Sites, content: bytes) -> Description:
+def describe(sites: Sites, content: bytes, **variables: str) -> Description:
     plain = sites.describe(periodic=[], read_prefixes=["GET /"])
     program = Path(plain.run_directory).with_name("server")
     program.write_bytes(content)
     program.chmod(0o755)
-    server = Process("app", [str(program)], USER, {"ADDRESS": plain.http_address}, ready_address=plain.http_address)
+    server = Process(
+        "app", [str(program)], USER, {"ADDRESS": plain.http_address, **variables}, ready_address=plain.http_address
+    )
     return replace(plain, processes=[server], commands=[Command("show", [str(program)], USER)])
 
 
@@ -85,15 +87,25 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     assert first["/child"][1].startswith(f"{first['/child'][0] // 1_000_000}\n")
     assert first["/child"][1].endswith("<nil> 0s")
     assert first["/maps"][1] == second["/maps"][1]
+    assert first["/hashes"][1] == "1000"
     assert b"late" in first["save"][2]
     tokens = [token for one in (first, second) for name in ("/tokens", "command") for token in one[name][1].split()]
-    assert len(set(tokens)) == 24
+    assert len(set(tokens)) == 36
 
 
-def test_a_generator_of_the_program_itself_differs(sites: Sites) -> None:
+def test_long_listings_and_long_commands_are_complete(sites: Sites) -> None:
+    adapter = sites.start(
+        replace(offline.set_up(describe(sites, built(SITE, NEWEST).read_bytes())), request_timeout_ms=300_000)
+    )
+    assert body(execute(adapter, get("/prune")).reply) == "<nil> <nil>"
+    assert body(execute(adapter, get("/arguments")).reply) == "50000\n"
+
+
+def test_without_aes_only_a_generator_of_the_program_itself_differs(sites: Sites) -> None:
     program = built(SITE, NEWEST).read_bytes()
-    first, second = (sites.start(offline.set_up(describe(sites, program))) for _ in range(2))
-    assert execute(first, get("/tokens")) == execute(second, get("/tokens"))
+    first, second = (sites.start(offline.set_up(describe(sites, program, GODEBUG="cpu.aes=off"))) for _ in range(2))
+    assert execute(first, get("/maps")) == execute(second, get("/maps"))
+    assert [body(execute(one, get("/hashes")).reply) for one in (first, second)] == ["1000"] * 2
     assert execute(first, get("/own-generator")) != execute(second, get("/own-generator"))
 
 
