@@ -50,6 +50,7 @@ class ChangedProgram(msgspec.Struct, frozen=True):
     release: str
     original_digest: Sha256
     digest: Sha256
+    is_server: bool
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

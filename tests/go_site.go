@@ -42,6 +42,7 @@ func besideMap(key int) string {
 }
 
 var (
+	counted *os.File
 	notes   = os.Getenv("NOTES")
 	pending = make(chan string, 999)
 	old     = fill(map[string]int{})
@@ -62,12 +63,21 @@ func add(name, text string) {
 	file.Close()
 }
 
+// Like an embedded database, this keeps its file open, and remembers how much it has written.
+func count() {
+	if counted == nil {
+		counted, _ = os.OpenFile(filepath.Join(notes, "count"), os.O_RDWR|os.O_CREATE, 0o644)
+		counted.Seek(0, io.SeekEnd)
+	}
+	counted.WriteString("+")
+}
+
 func answer(w io.Writer, path, argument string) {
 	switch path {
 	case "/clock":
 		start := time.Now()
 		time.Sleep(30 * time.Millisecond)
-		fmt.Fprintln(w, start.UnixMicro(), time.Since(start))
+		fmt.Fprintln(w, start.UnixMicro(), time.Since(start), start)
 	case "/spin":
 		for start := time.Now(); time.Since(start) < time.Millisecond; {
 		}
@@ -152,6 +162,8 @@ func answer(w io.Writer, path, argument string) {
 	case "/saved":
 		text, _ := os.ReadFile(filepath.Join(notes, "saved"))
 		w.Write(text)
+	case "/count":
+		count()
 	case "/remind":
 		add("reminder", "")
 	case "/save":
@@ -211,6 +223,9 @@ func main() {
 			}
 		}
 	}()
+	if os.Getenv("COUNTS_STARTS") != "" {
+		count()
+	}
 	kind, address, _ := strings.Cut(os.Getenv("ADDRESS"), ":")
 	listener, err := net.Listen(kind, address)
 	if err != nil {

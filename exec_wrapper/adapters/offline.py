@@ -11,13 +11,12 @@ import sys
 import time
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, List, Mapping, Sequence, Tuple, cast
+from typing import Iterator, Mapping, Sequence, Tuple, cast
 
 from exec_wrapper.adapters.container.preparation import find_leftovers, finish_tree
 from exec_wrapper.adapters.daemons.parking import find_lasting, make_entry_file, remove_entry_file
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.preparation import prepare_programs
-from exec_wrapper.adapters.http.launcher import Spec
 from exec_wrapper.adapters.http.service import Service
 from exec_wrapper.adapters.outside.keeper import abandon_parked
 from exec_wrapper.adapters.outside.mail import speak_sendmail
@@ -80,8 +79,7 @@ def set_up(description: Description) -> Description:
             lasting = find_lasting(description, service.container, service.tag, service.stop_application)
             description = finish_tree(service.container, description, leftovers, lasting)
             remove_entry_file(description, "all")
-        named: List[Spec] = [*description.daemons, *description.commands, *(one.command for one in description.workers)]
-        description = prepare_programs(description, go_servers, map(service.launcher.program, named))
+        description = prepare_programs(description, go_servers, service.launcher.program)
         _refuse_linked_files(description)
         state.open()
         has_database = any(isinstance(store, ResumableStore) for store in state.stores.values())

@@ -248,6 +248,7 @@ class GoProgram:
     release: str
     original_digest: str
     digest: str
+    is_server: bool = False
 
 
 @dataclass(frozen=True)

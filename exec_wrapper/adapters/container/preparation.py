@@ -323,9 +323,9 @@ def trust_authority(container: RunningContainer, certificate: bytes) -> None:
     tree, skipped = container.tree, {*container.view.points, *container.view.volumes}
     lists = {tree.resolve(inner) for inner, entry in tree.files(skipped=skipped) if entry.name in AUTHORITY_LISTS}
     lists.update(filter(os.path.isfile, map(tree.resolve, ("/etc/ssl/cert.pem", "/usr/lib/ssl/cert.pem"))))
-    # Before Debian 12, OpenSSL has no list, only a directory with a file for each authority.
-    if not os.path.lexists(tree.resolve("/usr/lib/ssl/cert.pem")):
-        lists.add(tree.resolve("/usr/lib/ssl/cert.pem"))
+    # Before Debian 12, OpenSSL has no list, only a directory with a file for each authority. Go reads the second.
+    for path in map(tree.resolve, ("/usr/lib/ssl/cert.pem", "/etc/ssl/certs/ca-certificates.crt")):
+        lists.update([] if os.path.lexists(path) else [path])
     for inner in (tree.inner(path) for path in lists if not any(is_below(path, other) for other in skipped)):
         tree.write(inner, tree.read(inner) + b"\n" + certificate)
     tree.write(AUTHORITY_PATH, certificate)

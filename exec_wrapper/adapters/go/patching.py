@@ -45,6 +45,10 @@ _EMPTY_GROUP = rb"[\x48\x49][\xb8-\xbf]\x80{8}" + _PADDING
 _BEFORE_SEED = re.compile(rb"%s%s(?:%s)?%s\Z" % (_EMPTY_GROUP, _STORE, _ADDRESS, _STORE), re.DOTALL)
 _AFTER_SEED = re.compile(_PADDING + _STORE, re.DOTALL)
 _CALL_BYTES = 5
+_SKIPS_MONOTONIC = re.compile(
+    rb"\xbe\x27\0\0\0%s\xe8.{4}\x48\x8b.{3,6}\x48\x0f\xba.\x3f%s(\x0f\x83)" % (_PADDING, _PADDING), re.DOTALL
+)
+"""In `Time.String`: the call that formats the time, and the jump if it has no monotonic reading."""
 
 
 def is_patched(data: Data) -> bool:
@@ -91,6 +95,9 @@ def patch(data: Data) -> bytearray:
     result[generator.start : generator.start + len(code)] = code
     for place, target in targets.items():
         struct.pack_into("<i", result, place + 1, target - place - _CALL_BYTES)
+    # That reading is the age of the process. Some drivers for SQLite store a time in this form.
+    if (text := named.get("time.Time.String")) and (jump := _SKIPS_MONOTONIC.search(data, text.start, text.end)):
+        result[jump.start(1) : jump.end(1)] = b"\x90\xe9"  # nop; jmp
     result[_MARK_AT : _MARK_AT + len(_MARK)] = _MARK
     return result
 

@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from contextlib import suppress
 from dataclasses import replace
-from typing import Collection, Iterable, Iterator, List, Set
+from typing import Callable, Collection, Iterator, List, Set, Union
 
 from exec_wrapper.adapters.container.server import listeners, unix_listeners
 from exec_wrapper.adapters.container.tree import Tree
@@ -16,7 +16,7 @@ from exec_wrapper.adapters.go.binary import Data, Unrecognized, mapped, release_
 from exec_wrapper.adapters.go.patching import check_release, is_patched, patch
 from exec_wrapper.adapters.http import process_table
 from exec_wrapper.adapters.shim import ELF_HEAD_BYTES, UNSUPPORTED, ignores_preloading
-from exec_wrapper.protocol.description import SETTLE_S, Description, GoProgram
+from exec_wrapper.protocol.description import SETTLE_S, Command, Description, GoProgram, Process
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.stores.files.selection import selections
 
@@ -58,15 +58,23 @@ def running_servers(process_ids: Collection[int], declared: Collection[int]) -> 
     return {path for path in paths if is_go(path) and not obstacle(path)}
 
 
-def prepare_programs(description: Description, servers: Collection[str], others: Iterable[str]) -> Description:
+def prepare_programs(
+    description: Description, servers: Collection[str], program_of: Callable[[Union[Process, Command]], str]
+) -> Description:
     """Patch the Go programs that a supervisor will run, while none is running. Return the description that lists them.
 
-    These are the `servers`, the `others` that the description names, and all in a container.
+    These are the `servers`, the programs that the description names, and all in a container.
 
     Raises:
         StartFailed: a server cannot be patched.
     """
-    container, wanted = description.container, {*servers, *map(os.path.realpath, others)}
+    commands = [*description.commands, *(one.command for one in description.workers)]
+    wanted = {*servers, *(os.path.realpath(program_of(one)) for one in commands)}
+    container = description.container
+    for one in commands if not servers and description.settle_ms is None else ():
+        if is_go(program_of(one)):
+            _notes.warning("warning: %s is a Go program, whose results differ between replicas; set settle_s", one.name)
+    wanted.update(os.path.realpath(program_of(one)) for one in description.daemons)
     has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
     if not (servers or has_daemons or description.settle_ms is not None):
         return description
@@ -77,7 +85,7 @@ def prepare_programs(description: Description, servers: Collection[str], others:
         try:
             if any(store.holds(path) for store in selections(description)):
                 raise Unrecognized("is a part of the state, which the build must not change; move it out of there")
-            programs.append(_patch_file(path, shown))
+            programs.append(replace(_patch_file(path, shown), is_server=path in servers))
         except Unrecognized as error:
             if path in servers:
                 raise StartFailed("the Go program %s %s" % (shown, error)) from error

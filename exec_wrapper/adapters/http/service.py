@@ -299,6 +299,11 @@ class Service:
         """Return the files and directories that the application has open."""
         return [path for process in self._application for path in process.open_paths().values()]
 
+    def open_state_files(self) -> Dict[str, str]:
+        """Return the files and directories of the stores that the application has open, by their links in /proc."""
+        found = (item for process in self._application for item in process.open_paths().items())
+        return {link: path for link, path in found if any(store.holds(path) for store in self._stores)}
+
     def deleted_files(self) -> Dict[str, str]:
         """Return the files of the stores that are gone but that the application has open, by their links in /proc."""
         found = (item for process in self._application for item in process.open_paths().items())

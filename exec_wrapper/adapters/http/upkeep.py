@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections import deque
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Protocol, Sequence, Tuple, TypeVar
 
@@ -34,6 +34,8 @@ from exec_wrapper.protocol.description import (
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, UNSAVED_WORK, WARM_UP_FAILED, Notice
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
+from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
+from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.service_state import RestartNeeded, ServiceState
@@ -89,6 +91,8 @@ class Upkeep:
         self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
         """The `_version` of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
+        self._rewritten_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
+        """Likewise by their paths, the files that a Go program has changed in place while it started, and has open."""
         self.captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
@@ -234,7 +238,7 @@ class Upkeep:
         self._is_cold, places = True, ""
         self.unreplicated.note_start()
         self.service.shim.take_stray_writer()
-        temporary = self.service.deleted_files()
+        temporary, kept = self.service.deleted_files(), self._open_embedded_stores()
         try:
             self.state.check_unchanged()
         except StrayChange as error:
@@ -247,7 +251,13 @@ class Upkeep:
         self._undone_files = {
             link: None if link in temporary else _version(link) for link in self.service.deleted_files()
         }
+        self._rewritten_files = {path: _version(path) for path, known in kept.items() if _version(path) != known}
         return places
+
+    def _open_embedded_stores(self) -> Dict[str, Optional[Tuple[int, int, int]]]:
+        """A library such as bbolt remembers the layout of its file, and would damage one that was changed back."""
+        links = self.service.open_state_files() if self.description.go_programs else {}
+        return {path: _version(path) for link, path in links.items() if not (_appends(link) or _is_of_sqlite(path))}
 
     def require_no_lost_write(self) -> None:
         """Raise `RequestFailed` if a request has written to a file that is no longer in a store."""
@@ -257,6 +267,11 @@ class Upkeep:
                 raise RequestFailed(
                     "it has written to %s, which the service created while it started; create it in a step" % path
                 )
+        for path in (path for path, known in self._rewritten_files.items() if _version(path) != known):
+            raise RequestFailed(
+                "it has written to %s, which the service changes whenever it starts, as bbolt does; a cell undoes that "
+                "change, so use SQLite or a database server instead" % path
+            )
 
     def undo_strays(self, skips_databases: bool = False) -> None:
         """Undo the changes that no request has caused."""
@@ -493,3 +508,17 @@ def _version(path: str) -> Optional[Tuple[int, int, int]]:
     except OSError:
         return None
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _appends(link: str) -> bool:
+    """Whether a descriptor, given by its link in /proc, is that of a log."""
+    with suppress(OSError):
+        flags = Path(link.replace("/fd/", "/fdinfo/")).read_text(encoding="ascii").split()[3]
+        return bool(int(flags, 8) & os.O_APPEND)
+    return True
+
+
+def _is_of_sqlite(path: str) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return path.endswith(SQLITE_SUFFIXES) or file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
+    return True

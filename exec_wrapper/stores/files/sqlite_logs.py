@@ -16,7 +16,7 @@ from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, c
 
 _logger = logging.getLogger(__name__)
 
-_MAGIC = b"SQLite format 3\0"
+SQLITE_MAGIC = b"SQLite format 3\0"
 HEADER_BYTES, PAGE_BYTES_MIN = 100, 512
 _READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 28), slice(40, 44)
 """The version is 2 in WAL mode. The counters are big-endian."""
@@ -28,7 +28,7 @@ _WORD = 0xFFFFFFFF
 
 def is_database(tree: FileTree, path: bytes) -> bool:
     """Return whether a path is an SQLite database."""
-    return tree.entry(path).kind == FILE and tree.head(path, len(_MAGIC)) == _MAGIC
+    return tree.entry(path).kind == FILE and tree.head(path, len(SQLITE_MAGIC)) == SQLITE_MAGIC
 
 
 def is_set_back(before: bytes, after: bytes) -> bool:
@@ -38,7 +38,7 @@ def is_set_back(before: bytes, after: bytes) -> bool:
     After an undo, another write can bring them to the same values again.
     """
     counters = (_SCHEMA_COOKIE,) if before[_READ_VERSION] == b"\2" else (_SCHEMA_COOKIE, _FILE_CHANGE_COUNTER)
-    return before.startswith(_MAGIC) and any(after[counter] < before[counter] for counter in counters)
+    return before.startswith(SQLITE_MAGIC) and any(after[counter] < before[counter] for counter in counters)
 
 
 def merge_log(tree: FileTree, path: bytes) -> bool:

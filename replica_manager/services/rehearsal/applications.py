@@ -23,7 +23,7 @@ _FIRST_RANK: Final = 0
 
 
 def propose_for_programs(paths: Iterable[str], service: ServiceDescription) -> list[Remedy]:
-    """Return the remedies for the image's Go programs. A variable that the description has is left as it is."""
+    """Return the remedies for the image's Go servers. A variable that the description has is left as it is."""
     found = [remedy for path in paths if service.container for remedy in _remedies(path, service)]
     return [one for one in dict.fromkeys(found) if one.settings]
 
@@ -52,6 +52,10 @@ def _remedies(path: str, service: ServiceDescription) -> Iterator[Remedy]:
             ]
             cost = "Miniflux fetches one feed at a time. Periodic jobs replace its scheduler."
             yield remedy({"WORKER_POOL_SIZE": "1", "DISABLE_SCHEDULER_SERVICE": "1"}, jobs, cost)
-        case "registry" | "docker-registry" if "REGISTRY_HTTP_SECRET" not in known:
-            secret = Setting(("secrets",), ("http_secret",), extends=True)
-            yield remedy({}, [secret, Setting(("secret_environment", "REGISTRY_HTTP_SECRET"), "http_secret")], "")
+        case "registry" | "docker-registry":
+            secret = [
+                Setting(("secrets",), ("http_secret",), extends=True),
+                Setting(("secret_environment", "REGISTRY_HTTP_SECRET"), "http_secret"),
+            ] * ("REGISTRY_HTTP_SECRET" not in known)
+            variables = {"REGISTRY_STORAGE_MAINTENANCE": "uploadpurging: {enabled: false}"}
+            yield remedy(variables, secret, "The registry keeps the uploads that clients have not finished.")

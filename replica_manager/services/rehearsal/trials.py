@@ -58,7 +58,9 @@ class Trials:
 
     def _propose(self, finding: Finding, run: Run) -> list[Remedy]:
         service = self._described(run.settings)
-        known = propose_for_programs([one.path for one in self.image.manifest.go_programs or ()], service)
+        known = propose_for_programs(
+            [one.path for one in self.image.manifest.go_programs or () if one.is_server], service
+        )
         root = self._in_image(CONTAINER_ROOT if service.container else "/")
         return known + propose(finding, run.result, service, root)
 

@@ -180,7 +180,7 @@ static long checked(long result) {
 #define CHECKED_NAME(result) note_changed_name(checked(result))
 #define NAMING(name) OVERRIDE(name, CHECKED_NAME)
 NAMING(mkdir) NAMING(mkdirat) NAMING(rmdir) NAMING(unlink) NAMING(unlinkat) NAMING(remove)
-NAMING(rename) NAMING(renameat) NAMING(renameat2) NAMING(link) NAMING(linkat) NAMING(symlink) NAMING(symlinkat)
+NAMING(rename) NAMING(renameat) NAMING(renameat2) NAMING(linkat) NAMING(symlink) NAMING(symlinkat)
 CHECKED(chmod) CHECKED(lchmod) CHECKED(fchmod) CHECKED(fchmodat)
 CHECKED(chown) CHECKED(lchown) CHECKED(fchown) CHECKED(fchownat)
 CHECKED(mknod) CHECKED(mknodat) CHECKED(mkfifo) CHECKED(mkfifoat) CHECKED(__xmknod) CHECKED(__xmknodat)
@@ -209,4 +209,11 @@ static int open_sqlite_for_reading(int directory, const char *path, int flags) {
     if (fd >= 0 && pread(fd, magic, sizeof magic, 0) == sizeof magic && !memcmp(magic, "SQLite format 3", 16)) return fd;
     if (fd >= 0) close(fd);
     return errno = EROFS, -1;
+}
+
+/* A store holds no hard links, and a file's inode number changes when it gets one. Git checks that number when it clones
+ * a local repository. After this error, it copies or renames instead. */
+int link(const char *from, const char *to) {
+    if (in_application() && !strcmp(program_name, "git")) return errno = EXDEV, -1;
+    return note_changed_name(checked(REAL(link)(from, to)));
 }

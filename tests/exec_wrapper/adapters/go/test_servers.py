@@ -81,7 +81,7 @@ def test_replicas_of_any_age_agree(sites: Sites, minor: int, options: tuple[str,
     results = run(restarts=False)
     assert run(restarts=True) == results
     first, second = (dict(zip((*PATHS, "save", "command"), results[at:], strict=False)) for at in (0, len(requests)))
-    assert first["/clock"][1] == f"{first['/clock'][0]} 30ms\n"
+    assert first["/clock"][1].startswith(f"{first['/clock'][0]} 30ms ")
     assert first["/spin"][1] == f"{first['/spin'][0] + 1_000_000}\n"
     assert first["/files"][1].startswith(f"{first['/files'][0] // 1_000_000} localhost 1 ")
     assert first["/child"][1].startswith(f"{first['/child'][0] // 1_000_000}\n")
@@ -99,6 +99,24 @@ def test_long_listings_and_long_commands_are_complete(sites: Sites) -> None:
     )
     assert body(execute(adapter, get("/prune")).reply) == "<nil> <nil>"
     assert body(execute(adapter, get("/arguments")).reply) == "50000\n"
+
+
+def test_a_file_whose_change_at_the_start_was_undone_is_not_damaged(sites: Sites) -> None:
+    description = offline.set_up(describe(sites, built(SITE, NEWEST).read_bytes(), COUNTS_STARTS="1"))
+    adapter = sites.start(description)
+    assert execute(adapter, get("/save?other")).update
+    assert execute(adapter, get("/count")).reply.startswith(b"HTTP/1.1 502 ")
+    assert Path(description.environment["NOTES"], "count").read_text() == "+"
+
+
+def test_a_command_beside_another_server_needs_settle_s(sites: Sites, caplog) -> None:
+    commands = describe(sites, built(SITE, NEWEST).read_bytes()).commands
+    assert not offline.set_up(sites.describe(commands=commands)).go_programs
+    assert "show is a Go program" in caplog.text
+    adapter = sites.start(offline.set_up(sites.describe(commands=commands, settle_ms=1000)))
+    context = make_context(adapter.cursor())
+    reply = adapter.execute(OperatorRequest(COMMAND, "show", ["/clock"]).encode(), context).reply
+    assert body(reply).startswith(f"{context.timestamp_us} 30ms ")
 
 
 def test_without_aes_only_a_generator_of_the_program_itself_differs(sites: Sites) -> None:

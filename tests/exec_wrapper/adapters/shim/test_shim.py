@@ -190,3 +190,10 @@ def test_a_stray_writer_is_named_although_it_has_overwritten_its_arguments(shim:
     code += "ctypes.memset(name, 0, len(name.value)); os.mkdir('new')"
     subprocess.run([sys.executable, "-Sc", PRELUDE + code], env=shim.preloaded({}), cwd=tmp_path, check=True)
     assert str(shim.take_stray_writer()).startswith(f"{Path(sys.executable).name} (pid ")
+
+
+@pytest.mark.needs("git")
+def test_git_clones_a_local_repository_without_hard_links(run: Run, tmp_path: Path) -> None:
+    script = "git init -q a; git -C a -c user.name=a -c user.email=a@a commit -q --allow-empty -m a; git clone -q a b"
+    assert run(f"result = subprocess.call(['sh', '-ec', {script!r}])") == 0
+    assert {path.stat().st_nlink for path in tmp_path.glob("b/.git/objects/??/*")} == {1}
