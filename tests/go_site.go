@@ -156,6 +156,19 @@ func answer(w io.Writer, path, argument string) {
 		child.Env, child.SysProcAttr = []string{}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 		output, err := child.Output()
 		fmt.Fprintf(w, "%s%x %v %v", output[:11], output[len(output)-8:], err, time.Since(start))
+	case "/calls":
+		var group sync.WaitGroup
+		for at := range 6 {
+			group.Add(1)
+			go func() {
+				defer group.Done()
+				link, _ := net.Dial("tcp", argument)
+				os.ReadDir("/etc")
+				fmt.Fprintf(link, "GET /%d HTTP/1.1\r\nHost: a.test\r\n\r\n", at)
+				io.Copy(w, link)
+			}()
+		}
+		group.Wait()
 	case "/resolve":
 		_, err := net.LookupHost(argument)
 		fmt.Fprint(w, err)

@@ -44,6 +44,12 @@ def prepare(site: Path, hook_port: int, rehearses: bool) -> None:
     rule = {"url": HOOK_URL, "methods": ["POST"], "kind": "deferred", "address": f"127.0.0.1:{hook_port}"}
     with (site / "service.toml").open("a") as file:
         file.write(config_text({"outside": [rule]} | ({} if rehearses else {"replies": {"framing": ["git"]}})))
+    # Under emulation, a push starts Gitea three times, as its hooks.
+    for name, old, new in (
+        ("service.toml", "settle_s =", "request_timeout_s = 280\nsettle_s ="),
+        ("spare.toml", "stall_max_ms = 120000", "stall_max_ms = 600000"),
+    )[: 0 if rehearses else None]:
+        (site / name).write_text((site / name).read_text().replace(old, new))
     for options in ("--fix", "--require-ready") if rehearses else ():
         log, port = site / "rehearsal.log", free_port()
         words = ("service", "rehearse", str(site), "-c", f"{site}/spare.toml", "--listen", f"127.0.0.1:{port}", options)

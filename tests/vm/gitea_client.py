@@ -60,6 +60,7 @@ class Client:
         self.issues: dict[str, list[tuple[str, list[str]]]] = {}
         self.hooked_titles: list[str] = []
         self._hooked = ""
+        self._forks: set[tuple[str, str]] = set()
         self._cookies: dict[str, str] = {}
         self._number = 0
 
@@ -152,6 +153,13 @@ class Client:
             == self.heads[repository]
         )
 
+    def fork(self) -> None:
+        repository, owner = self._any()
+        if others := [user for user in self.users if user != owner and (user, repository) not in self._forks]:
+            self._forks.add((others[0], repository))
+            name = self.api(others[0], "POST", f"/repos/{repository}/forks", {"name": self._name("fork")})["full_name"]
+            assert self.git(self._work, "ls-remote", self._url(name), "main").split()[0] == self.heads[repository]
+
     def open_issue(self, repository: str = "") -> None:
         repository, title = repository or self._any()[0], self._name("issue")
         made = self.api(repository.split("/")[0], "POST", f"/repos/{repository}/issues", {"title": title})
@@ -194,7 +202,7 @@ class Client:
         """Make about this many requests."""
         end = self.counts["requests"] + request_count
         weights = {self.register: 1, self.create_repository: 1, self.push: 3, self.clone: 2, self.open_issue: 3}
-        weights |= {self.call_hook: 2, self.comment: 3, self.read_issues: 3, self.view_page: 12}
+        weights |= {self.fork: 1, self.call_hook: 2, self.comment: 3, self.read_issues: 3, self.view_page: 12}
         while self.counts["requests"] < end:
             first = self.register if not self.users else None if self.heads else self.create_repository
             operation = first or self._random.choices(list(weights), list(weights.values()))[0]

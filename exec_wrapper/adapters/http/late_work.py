@@ -140,14 +140,14 @@ class LateWork:
         return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
 
 
-def await_idle_start(process_ids: Callable[[], List[int]]) -> None:
+def await_idle_start(process_ids: Callable[[], List[int]], poll_s: float = _POLL_S_MAX) -> None:
     """Wait until none of the processes runs. Many servers listen first, and then load their data and routes."""
     deadline_s = time.monotonic() + START_WORK_S
     earlier: Dict[int, table.ThreadInfo] = {}
     while time.monotonic() < deadline_s:
         threads = _threads(process_ids())
-        if any(one.is_running for one in threads.values()):
-            time.sleep(_POLL_S_MAX)
+        if any(one.is_running or one.state == b"t" for one in threads.values()):  # The latter waits for its supervisor.
+            time.sleep(poll_s)
         elif threads == earlier:
             return
         earlier = threads

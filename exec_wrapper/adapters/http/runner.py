@@ -36,6 +36,7 @@ from exec_wrapper.protocol.description import (
 )
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import (
+    EXIT_STATUS_HEADER,
     FUTURE_JOB,
     JOB,
     PREFIX,
@@ -44,6 +45,7 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
+from exec_wrapper.protocol.outside_messages import CALLS_MAX
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_LOST,
@@ -273,6 +275,7 @@ class Runner:
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
             self._daemons.forget_from(context.sequence)
+            self._report_failed_job(execution, str(error))
             return self._carry_out(self._ledger.fail(execution, self._upkeep.undo(error)), context)
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
             _logger.warning(
@@ -290,14 +293,28 @@ class Runner:
             with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
                 reply = work(execution.request.context)
         except Parked:
+            if len(execution.request.recorded) >= CALLS_MAX:
+                self._report_failed_job(execution, "it makes more than %d calls; run it as a [[daemon]]" % CALLS_MAX)
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
         self._upkeep.require_no_lost_write()
+        if reply.status >= 400:
+            self._report_failed_job(execution, "status %d" % reply.status)
+        elif (status := http.header_value(reply.header_lines, EXIT_STATUS_HEADER.lower()) or b"0") != b"0":
+            self._report_failed_job(execution, "exit status %s" % status.decode("latin-1")[:10])
         verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
         if not verdict.keeps_changes:
             self._upkeep.are_caches_stale = True
             with self._upkeep.paused():
                 self._upkeep.discard()
         return verdict
+
+    def _report_failed_job(self, execution: Execution, cause: str) -> None:
+        """Once a periodic job has waited for an outside call, no server sees its result."""
+        payload = execution.request.payload
+        job = decode_operator_request(payload) if execution.resume and payload.startswith(PREFIX) else None
+        if job and job.kind == JOB:
+            text = "the periodic job %s has failed after an outside call: %s" % (job.name, cause)
+            self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def _interrupt(self, needs_changes: bool) -> bytes:
         """Kill whatever waits for an answer, and undo the request. Return the changes that such a crash has left.

@@ -61,7 +61,7 @@ _logger = logging.getLogger(SERVICE_LOGGER)
 _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _UPSTREAM_RETRY_S = 300.0
-_POLL_S = 0.02
+_POLL_S, _QUIET_POLL_S = 0.02, 0.001
 
 
 class Exits(Protocol):
@@ -195,6 +195,10 @@ class Service:
                 if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
                     raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
             time.sleep(_POLL_S)
+
+    def await_quiet(self) -> None:
+        """Return when the application and its databases wait for something, or after some seconds."""
+        await_idle_start(self._starting_ids, _QUIET_POLL_S)
 
     def _starting_ids(self) -> List[int]:
         """An additional lane starts without the databases, which the other lanes keep busy."""

@@ -107,6 +107,8 @@ class Upkeep:
         self.lanes = Lanes(description, self.service, self.state.stores.values(), self.lane_count)
         self.exits = ServiceExits(description, self.service.shim, self.lanes.refuse)
         self.service.exits = self.exits
+        if any(one.is_server for one in description.go_programs):  # Goroutines often make several calls at once.
+            self.exits.serve_when(self.service.await_quiet)
         self.service.shim.set_file_times = self._set_file_times
         self._send_notice: Callable[[Notice], bool] = lambda _notice: False
         self.unreplicated = UnreplicatedFiles(description, self.service.container, self._notify_now)
@@ -211,6 +213,7 @@ class Upkeep:
         return [path for store in stores for path in store.take_undone_databases()]
 
     def _start_application(self) -> None:
+        self.exits.forget_callers()
         if self.service.start_application():
             self._undo_start()
 
@@ -251,13 +254,19 @@ class Upkeep:
         self._undone_files = {
             link: None if link in temporary else _version(link) for link in self.service.deleted_files()
         }
-        self._rewritten_files = {path: _version(path) for path, known in kept.items() if _version(path) != known}
+        # A log that has only lost its last lines does no harm.
+        logs = {path for link, path in self.service.open_state_files().items() if _appends(link)} if kept else set()
+        self._rewritten_files = {
+            path: now
+            for path, known in kept.items()
+            if (now := _version(path)) != known and not (path in logs and now and known and now[0] < known[0])
+        }
         return places
 
     def _open_embedded_stores(self) -> Dict[str, Optional[Tuple[int, int, int]]]:
         """A library such as bbolt remembers the layout of its file, and would damage one that was changed back."""
         links = self.service.open_state_files() if self.description.go_programs else {}
-        return {path: _version(path) for link, path in links.items() if not (_appends(link) or _is_of_sqlite(path))}
+        return {path: _version(path) for path in links.values() if not _is_of_sqlite(path)}
 
     def require_no_lost_write(self) -> None:
         """Raise `RequestFailed` if a request has written to a file that is no longer in a store."""

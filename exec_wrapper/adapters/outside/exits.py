@@ -59,6 +59,8 @@ class ServiceExits:
         self._execution: Optional[executions.Execution] = None
         self._open_calls: Optional[List[OpenCall]] = None
         self._silent_until_s = 0.0
+        self._has_parked = False
+        """The processes of a parked request may have sent further calls before they were killed."""
         tcp = addresses.tcp_addresses(description)
         if tcp:
             require_own_network()
@@ -93,16 +95,28 @@ class ServiceExits:
         Raises:
             Parked: the execution has stopped at a call.
         """
+        self.forget_callers()
         self._execution, self._open_calls = execution, calls
         try:
             yield
         finally:
             with self._terminator.lock:
                 self._execution = self._open_calls = None
+                self._has_parked = execution.stopped_at is not None
             if execution.stopped_at is not None:
                 self._alarm.recv(1)
         if execution.stopped_at is not None:
             raise Parked
+
+    def forget_callers(self) -> None:
+        """Call this once the processes of a parked request are killed."""
+        if self._has_parked:
+            self._terminator.serve()
+            self._has_parked = False
+
+    def serve_when(self, await_quiet: Callable[[], None]) -> None:
+        """See `Terminator.await_quiet`."""
+        self._terminator.await_quiet = await_quiet
 
     def check(self) -> None:
         """See `Exits`."""
@@ -191,7 +205,7 @@ class ServiceExits:
         return answered.answer
 
     def _refuse(self, attempt: str) -> None:
-        if self._refuse_reads():
+        if self._has_parked or self._refuse_reads():
             return
         if self._shim.is_open and self._shim.names_writers:
             self._notices.append(Notice(BACKGROUND_SKIPPED, "before a restart, a timer still had to " + attempt))

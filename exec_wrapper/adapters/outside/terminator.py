@@ -59,6 +59,8 @@ class Terminator:
             StartFailed: an address or the certificate is unusable.
         """
         self.lock = threading.Lock()
+        self.await_quiet: Optional[Callable[[], None]] = None
+        """If set, each step follows a call of this, so that connections which race are served in a fixed order."""
         self._step_count = 0
         self._listeners: Dict[int, Tuple[socket.socket, Speak, bool]] = {}
         self._connections: Dict[int, _Connection] = {}
@@ -98,6 +100,8 @@ class Terminator:
         """Return when no socket has anything to do, unless the service keeps sending. Return all steps so far."""
         with self.lock:
             for _ in range(_STEPS_MAX):
+                if self.await_quiet and not self._is_closed and self._events.poll(0):
+                    self.await_quiet()
                 ready = dict(self._events.poll(0))
                 if not ready or self._is_closed:
                     break

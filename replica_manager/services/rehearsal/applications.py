@@ -41,17 +41,11 @@ def _remedies(path: str, service: ServiceDescription) -> Iterator[Remedy]:
             cost = "Gitea runs no scheduled tasks, keeps expired sessions, and searches issues in its database."
             yield remedy(GITEA, framing, cost)
         case "miniflux":
-            jobs = [
-                Setting((kind,), Table(values), extends=True)
-                for name, every_s in (("refresh-feeds", 3600), ("run-cleanup-tasks", 86400))
-                for kind, values in (
-                    ("command", (("name", name), ("command", (path, f"-{name}")))),
-                    ("periodic", (("every_s", every_s), ("command", (name,)))),
-                )
-                if "DISABLE_SCHEDULER_SERVICE" not in known
-            ]
-            cost = "Miniflux fetches one feed at a time. Periodic jobs replace its scheduler."
-            yield remedy({"WORKER_POOL_SIZE": "1", "DISABLE_SCHEDULER_SERVICE": "1"}, jobs, cost)
+            own = (("environment.DISABLE_HTTP_SERVICE", "1"), ("environment.DISABLE_SCHEDULER_SERVICE", "0"))
+            daemon = Setting(("daemon",), Table((("name", "scheduler"), ("command", (path,)), *own)), extends=True)
+            variables = {"WORKER_POOL_SIZE": "1", "DISABLE_SCHEDULER_SERVICE": "1"}
+            cost = "Miniflux fetches one feed at a time, and its scheduler runs as a daemon."
+            yield remedy(variables, [daemon] * ("DISABLE_SCHEDULER_SERVICE" not in known), cost)
         case "registry" | "docker-registry":
             secret = [
                 Setting(("secrets",), ("http_secret",), extends=True),

@@ -13,7 +13,7 @@ from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.go.patching import RELEASES, patch
 from exec_wrapper.protocol.description import Command, Description, OutsideRule, Process
 from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
-from exec_wrapper.protocol.wire import UNLISTED_CALL
+from exec_wrapper.protocol.wire import STRAY_CHANGE, UNLISTED_CALL
 from tests.exec_wrapper.adapters.container.conftest import Box
 from tests.exec_wrapper.adapters.daemons.conftest import DaemonCell
 from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute, get
@@ -150,7 +150,7 @@ def test_a_server_that_is_not_recognized_is_refused_and_unchanged(
     assert Path(description.processes[0].command[0]).read_bytes() == content
 
 
-def test_a_static_server_in_a_container_shares_port_80_and_reports_unknown_hosts(box: Box) -> None:
+def test_a_static_server_in_a_container_shares_port_80_and_makes_its_calls_in_order(box: Box) -> None:
     program = built(SITE, NEWEST).read_bytes()
     files = {"app/server": program, "app/helper": built(SITE, RELEASES[0]).read_bytes(), "data/tool": program}
     plain = box.describe(
@@ -164,6 +164,12 @@ def test_a_static_server_in_a_container_shares_port_80_and_reports_unknown_hosts
     assert body(adapter.execute(get("/child"), context).reply).startswith(f"{context.timestamp_us // 1_000_000}\n")
     assert "no such host" in body(execute(adapter, get("/resolve?hooks.example.org")).reply)
     assert [one.text for one in adapter.take_notices() if one.kind == UNLISTED_CALL] == ["* https://hooks.example.org/"]
+    context, outcomes = make_context(adapter.cursor()), set()
+    for _ in range(20):
+        outcomes.add(adapter.execute(get("/calls?127.0.0.9:80"), context))
+        adapter.rewind(context.sequence)
+    assert [b"http://a.test/" in one.update for one in outcomes] == [True]
+    assert [one for one in adapter.take_notices() if one.kind == STRAY_CHANGE] == []
 
 
 def test_a_daemon_gives_equal_results(cell: DaemonCell) -> None:

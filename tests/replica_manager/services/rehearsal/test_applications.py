@@ -16,7 +16,7 @@ TEXT += '[environment]\nWORKER_POOL_SIZE = "2"\n'
     ("program", "line"),
     [
         ("/app/gitea/gitea", 'framing = ["git"]'),
-        ("/usr/bin/miniflux", 'command = ["/usr/bin/miniflux", "-refresh-feeds"]'),
+        ("/usr/bin/miniflux", 'command = ["/usr/bin/miniflux"]'),
         ("/bin/registry", 'REGISTRY_HTTP_SECRET = "http_secret"'),
     ],
 )
