@@ -92,7 +92,7 @@ class Upkeep:
         """The `_version` of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
         self._rewritten_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
-        """Likewise by their paths, the files that a Go program has changed in place while it started, and has open."""
+        """Likewise by their paths, the files that it has changed in place while it started, and has open."""
         self.captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
@@ -265,22 +265,25 @@ class Upkeep:
 
     def _open_embedded_stores(self) -> Dict[str, Optional[Tuple[int, int, int]]]:
         """A library such as bbolt remembers the layout of its file, and would damage one that was changed back."""
-        links = self.service.open_state_files() if self.description.go_programs else {}
-        return {path: _version(path) for path in links.values() if not _is_of_sqlite(path)}
+        return {path: _version(path) for path in self.service.open_state_files().values() if not _is_of_sqlite(path)}
 
     def require_no_lost_write(self) -> None:
-        """Raise `RequestFailed` if a request has written to a file that is no longer in a store."""
+        """Raise `RequestFailed` if a request has written to a file that is no longer as the application has left it."""
         for link, known in self._undone_files.items():
             path = self.service.deleted_files().get(link) if known and _version(link) != known else None
             if path:
                 raise RequestFailed(
                     "it has written to %s, which the service created while it started; create it in a step" % path
                 )
-        for path in (path for path, known in self._rewritten_files.items() if _version(path) != known):
-            raise RequestFailed(
-                "it has written to %s, which the service changes whenever it starts, as bbolt does; a cell undoes that "
-                "change, so use SQLite or a database server instead" % path
+        for path in [path for path, known in self._rewritten_files.items() if _version(path) != known]:
+            text = (
+                "a request has written to %s, which the service keeps open and had changed while it started; a cell "
+                "undoes that change, so the write may damage the file. Use SQLite or a database server instead" % path
             )
+            if any(one.is_server for one in self.description.go_programs):
+                raise RequestFailed(text)
+            del self._rewritten_files[path]  # Earlier releases have served such services, for which it may be a log.
+            self.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def undo_strays(self, skips_databases: bool = False) -> None:
         """Undo the changes that no request has caused."""

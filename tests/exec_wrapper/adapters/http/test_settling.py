@@ -14,7 +14,7 @@ from exec_wrapper.adapter_contract import make_context, state_parts
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol.image_interface import OUTSIDE_DOMAIN_VARIABLE
 from exec_wrapper.protocol.operator_requests import FUTURE_JOB, JOB, RESTART_JOB, OperatorRequest
-from exec_wrapper.protocol.wire import STRAY_CHANGE, UNSAVED_WORK
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, STRAY_CHANGE, UNSAVED_WORK
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, get, post
 from tests.late_savers import SAVERS, write_saver
 from tests.needs import need
@@ -127,3 +127,19 @@ def test_a_server_that_was_killed_for_a_call_is_started_again(sites: Sites) -> N
     is_running = adapter._service.is_application_running()
     late.join()
     assert not is_running
+
+
+@pytest.mark.parametrize(("mode", "alarm_count"), [("w", 1), ("a", 0)])
+def test_a_write_to_a_file_that_was_rewritten_at_the_start_is_reported(
+    sites: Sites, mode: str, alarm_count: int
+) -> None:
+    page = f"import os\nfile = open(os.environ['NOTES'] + '/kept', '{mode}b', 0)\nfile.write(b'start')\n"
+    page += "def app(request, start):\n    file.write(b'more')\n    start('200 OK', [])\n    return []\n"
+    (sites.root / "page.py").write_text(page)
+    description = sites.describe(settle_ms=1000)
+    Path(description.environment["NOTES"], "kept").write_text("earlier records")
+    process = description.processes[0]
+    process = replace(process, command=[*process.command[:-1], "page:app"], working_directory=str(sites.root))
+    adapter = sites.start(replace(description, processes=[process]))
+    assert all(execute(adapter, post("/")).update for _ in range(2))
+    assert len(notices(adapter, BACKGROUND_SKIPPED)) == alarm_count

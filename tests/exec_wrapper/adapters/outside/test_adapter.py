@@ -20,9 +20,9 @@ from exec_wrapper.adapters import offline
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.protocol import outside_messages as m
-from exec_wrapper.protocol.description import OUTSIDE_STORE, Command, Process, Request, Step
-from exec_wrapper.protocol.operator_requests import COMMAND, OperatorRequest
-from exec_wrapper.protocol.wire import EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, UNLISTED_CALL
+from exec_wrapper.protocol.description import OUTSIDE_STORE, Command, Periodic, Process, Request, Step
+from exec_wrapper.protocol.operator_requests import COMMAND, JOB, OperatorRequest
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, EFFECT_ABANDONED, OUTBOX, STRAY_CHANGE, UNLISTED_CALL
 from exec_wrapper.service_adapter import LANES_VARIABLE
 from exec_wrapper.stores.fields import read_fields
 from exec_wrapper.stores.labels import describe_update
@@ -358,3 +358,14 @@ def test_the_prefix_has_committed_rows_and_no_open_transaction(new_cell: Cell, k
     assert body(cell.order(script("SELECT id, n FROM t ORDER BY id;")).reply).replace("|", " ").split() == list(
         "113142"
     )
+
+
+@pytest.mark.parametrize(("call_count", "cause"), [(1, ""), (m.CALLS_MAX + 1, "more than 16 calls")])
+def test_a_periodic_job_that_fails_after_a_call_is_reported(new_cell: Cell, call_count: int, cause: str) -> None:
+    page = Request("/?" + quote(f"[call('{LOOKUP}') for _ in range({call_count})]"))
+    new_cell.active = [new_cell.start(new_cell.describe(periodic=[Periodic("refresh", 60, page)]))]
+    status = new_cell.submit(OperatorRequest(JOB, "refresh").encode())
+    while status.state == m.PARKED:
+        new_cell.claim(status.id, status.step)
+        status = new_cell.resume(status, PAID)
+    assert [cause in text for text in new_cell.notices(BACKGROUND_SKIPPED)] == [True] * bool(cause)
