@@ -82,7 +82,7 @@ class Client:
         headers = {"Authorization": account} if user else {}
         body = None if document is None else json.dumps(document)
         status, text = self.ask(method, f"/api/v1{path}", body, Content_Type="application/json", **headers)
-        assert status in (200, 201), (method, path, status, text)
+        assert status in (200, 201, 202), (method, path, status, text)
         return json.loads(text)
 
     def browse(self, path: str, **form: str) -> tuple[int, str]:

@@ -212,7 +212,7 @@ static int open_sqlite_for_reading(int directory, const char *path, int flags) {
 }
 
 /* A store holds no hard links, and a file's inode number changes when it gets one. Git checks that number when it clones
- * a local repository. After this error, it copies or renames instead. */
+ * a local repository. After this error, it copies or renames instead, except with --local. */
 int link(const char *from, const char *to) {
     if (in_application() && !strcmp(program_name, "git")) return errno = EXDEV, -1;
     return note_changed_name(checked(REAL(link)(from, to)));

@@ -4,6 +4,7 @@
 #define GO_STREAM_MARK 0x53505253      /* see go/patching.py */
 #define DRAW_BYTES_MAX (32 << 20)      /* as in the kernel */
 #define LISTINGS_MAX 512
+#define KEPT_LISTINGS 2  /* after their end, for seekdir() */
 #define POSITION_BITS 22 /* Some file systems have offsets of 31 bits. */
 #define END_OF_LISTING ((1 << POSITION_BITS) - 1)
 #define CREATES (O_CREAT | O_TRUNC | (O_TMPFILE & ~O_DIRECTORY))
@@ -128,6 +129,10 @@ static long list_directory(int file, int descriptor, uint64_t address, size_t ca
     off_t offset = lseek(file, 0, SEEK_CUR);
     if (offset < 0 || fstat(file, &status) || !S_ISDIR(status.st_mode)) return offset < 0 && errno == EBADF ? -EBADF : -ENOTDIR;
     if (offset == END_OF_LISTING) return 0;
+    for (size_t age = KEPT_LISTINGS; !offset && age < LISTINGS_MAX; age++) {
+        size_t old = (last_slot + LISTINGS_MAX - age) % LISTINGS_MAX;
+        if (listings[old].entries && !is_being_read(old)) free(listings[old].entries), listings[old] = (struct listing){0};
+    }
     for (int tries = 0; !offset && is_being_read(last_slot = (last_slot + 1) % LISTINGS_MAX);)
         if (++tries == LISTINGS_MAX) return -ENFILE;
     size_t slot = offset ? (offset >> POSITION_BITS) % LISTINGS_MAX : last_slot, position = offset & END_OF_LISTING;

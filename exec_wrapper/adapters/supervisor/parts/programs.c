@@ -53,9 +53,11 @@ static bool read_inner_link(const char *link, char path[PATH_MAX]) {
 static int open_path(int directory, const char *path, int flags) {
     char whole[2 * PATH_MAX] = "";
     if (!*path) return open(link_to(directory), O_PATH | O_CLOEXEC);
+    int own_flags = O_PATH | O_CLOEXEC | (flags & AT_SYMLINK_NOFOLLOW ? O_NOFOLLOW : 0);
+    if (is_below(path, "/proc/self")) return sprintf(whole, "/proc/%d%s", caller->id, path + strlen("/proc/self")), open(whole, own_flags);
     if (*path != '/' && !read_inner_link(link_to(directory), whole)) return -1;
     strcat(strcat(whole, "/"), path);
-    uint64_t how[] = {O_PATH | O_CLOEXEC | (flags & AT_SYMLINK_NOFOLLOW ? O_NOFOLLOW : 0), 0, RESOLVE_IN_ROOT};
+    uint64_t how[] = {own_flags, 0, RESOLVE_IN_ROOT};
     int root = open(link_to_root(), O_PATH | O_CLOEXEC), file = -1;
     while (root >= 0 && (file = syscall(OPENAT2, root, whole, how, sizeof how)) < 0 && errno == EAGAIN) continue;
     if (file < 0 && errno == ENOSYS) fail("a static program needs Linux 5.6");
@@ -189,6 +191,7 @@ static uint64_t write_lists(size_t head_count, char *const environment[], const 
         words[head_count + at] = is_on_stack(environment[at]) ? on_stack(environment[at]) : address + (text - (char *)words);
         if (!is_on_stack(environment[at])) text = stpcpy(text, environment[at]) + 1;
     }
+    ptrace(PTRACE_POKEDATA, caller->id, address, 0); /* Unlike the next call, this makes the stack grow. */
     long result = write_memory(caller, address, words, text - (char *)words);
     if (result) kill(caller->process, SIGKILL); /* It would run without the shim. */
     return free(words), address;

@@ -62,6 +62,8 @@ static void show_files(void) {
     lstat("link", &status), show_status("lstat", &status);
     fstat(open("write", O_RDONLY), &status), show_status("fstat", &status);
     fstatat(open("many", O_RDONLY), "../write", &status, 0), show_status("fstatat", &status);
+    char link[32];
+    sprintf(link, "/proc/self/fd/%d", open("write", O_RDONLY)), stat(link, &status), show_status("through /proc", &status);
     stat("many", &status), show_status("directory", &status);
     statx(AT_FDCWD, "write", 0, STATX_ALL, &extended), show_bytes("statx", (void *)&extended, 144);
     statfs(".", &disk), printf("statfs:%ld %lu %lu\n", disk.f_bsize, disk.f_blocks, disk.f_bavail);

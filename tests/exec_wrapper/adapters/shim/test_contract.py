@@ -53,7 +53,7 @@ def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> Non
     assert shown["child"] == str(NOW_S)
     assert shown["times"] == dict.fromkeys((*WRITTEN, "created"), NOW_S) | {"explicit": 7, "unchanged": 5}
     assert shown["listing"].split() == [".", "..", *NAMES]
-    assert shown["stat"] == shown["fstat"] == shown["fstatat"] != shown["lstat"]
+    assert shown["stat"] == shown["fstat"] == shown["fstatat"] == shown["through /proc"] != shown["lstat"]
     assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
     other = facts(shim_library, tmp_path, "-static", bytes(32))
     assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "pid"}
