@@ -361,6 +361,10 @@ class ServiceState:
         self._read_changes(self._names)
         return join_updates({name: change.update for name, change in self._rejected.items()})
 
+    def stray_updates(self) -> Dict[str, bytes]:
+        """Return the changes for which `check_unchanged` has raised, by store. Call this before `discard`."""
+        return {name: change.update for name, change in self._rejected.items()}
+
     def read_early(self) -> bool:
         """Return whether the stores have changed. `discard` must follow, or a `capture` of stores that have not.
 

@@ -71,9 +71,9 @@ def prepare_programs(
     commands = [*description.commands, *(one.command for one in description.workers)]
     wanted = {*servers, *(os.path.realpath(program_of(one)) for one in commands)}
     container = description.container
-    for one in commands if not servers and description.settle_ms is None else ():
-        if is_go(program_of(one)):
-            _notes.warning("warning: %s is a Go program, whose results differ between replicas; set settle_s", one.name)
+    for name in [one.name for one in commands if is_go(program_of(one))]:
+        if not servers and description.settle_ms is None:
+            _notes.warning("warning: %s is a Go program, whose results differ between replicas; set settle_s", name)
     wanted.update(os.path.realpath(program_of(one)) for one in description.daemons)
     has_daemons = bool(description.daemons or (container and container.runs_daemons and container.lasting))
     if not (servers or has_daemons or description.settle_ms is not None):

@@ -5,7 +5,7 @@ running, and no thread has announced through the shim that it will continue afte
 """
 
 import time
-from typing import Callable, Dict, Iterable, List
+from typing import Callable, Dict, Iterable, List, Optional
 
 from exec_wrapper.adapters.errors import WorkNotFinished
 from exec_wrapper.adapters.http import process_table as table
@@ -140,9 +140,11 @@ class LateWork:
         return process_id not in self._shim.members() and table.has_tag(process_id, self._tag)
 
 
-def await_idle_start(process_ids: Callable[[], List[int]], poll_s: float = _POLL_S_MAX) -> None:
+def await_idle_start(
+    process_ids: Callable[[], List[int]], poll_s: float = _POLL_S_MAX, timeout_s: Optional[float] = None
+) -> None:
     """Wait until none of the processes runs. Many servers listen first, and then load their data and routes."""
-    deadline_s = time.monotonic() + START_WORK_S
+    deadline_s = time.monotonic() + (START_WORK_S if timeout_s is None else timeout_s)
     earlier: Dict[int, table.ThreadInfo] = {}
     while time.monotonic() < deadline_s:
         threads = _threads(process_ids())

@@ -9,6 +9,7 @@ import hashlib
 import json
 import logging
 import os
+import re
 import time
 from functools import partial
 from typing import Callable, Dict, Iterator, List, Optional, Tuple, Union, cast
@@ -45,7 +46,6 @@ from exec_wrapper.protocol.operator_requests import (
     OperatorRequest,
     decode_operator_request,
 )
-from exec_wrapper.protocol.outside_messages import CALLS_MAX
 from exec_wrapper.protocol.wire import (
     BACKGROUND_SKIPPED,
     DAEMON_LOST,
@@ -72,6 +72,7 @@ _LATE_REFUSAL = (
     "a timer was refused a write after the reply to a read, and its process was replaced; if it was saving an earlier"
     " request, that write is lost, and settle_s is too short"
 )
+_FAILURE = re.compile(rb"HTTP/1.1 (?:([45]\d\d [ -~]{0,40})|(?:.+\r\n)+(%s: [1-9]\d*))" % EXIT_STATUS_HEADER)
 _GROUP_REPLY_BYTES = 256 * 1024
 """A group ends early once its replies have this size."""
 
@@ -235,6 +236,8 @@ class Runner:
                 execution = cast(Execution, self._ledger.begin(payload, context))
         self._service.resume_application()
         self.failures.count(reply)
+        if execution.resume:
+            self._report_failed_job(execution.request.payload, reply)
         if self._service.take_late_refusal() and not update:
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, _LATE_REFUSAL))
         if disturbed and disturbed != update:
@@ -275,7 +278,6 @@ class Runner:
         except (RequestFailed, UnsupportedChange) as error:
             _logger.warning("undoing request %d: %s: %s", context.sequence, type(error).__name__, error)
             self._daemons.forget_from(context.sequence)
-            self._report_failed_job(execution, str(error))
             return self._carry_out(self._ledger.fail(execution, self._upkeep.undo(error)), context)
         if len(update) + http.ERROR_REPLY_BYTES_MAX > self.result_bytes_max:
             _logger.warning(
@@ -293,14 +295,8 @@ class Runner:
             with self._upkeep.exits.open_for(execution), self._upkeep.unreplicated.during_request():
                 reply = work(execution.request.context)
         except Parked:
-            if len(execution.request.recorded) >= CALLS_MAX:
-                self._report_failed_job(execution, "it makes more than %d calls; run it as a [[daemon]]" % CALLS_MAX)
             return self._keeper.park(execution, self._interrupt(self._ledger.needs_prefix(execution)))
         self._upkeep.require_no_lost_write()
-        if reply.status >= 400:
-            self._report_failed_job(execution, "status %d" % reply.status)
-        elif (status := http.header_value(reply.header_lines, EXIT_STATUS_HEADER.lower()) or b"0") != b"0":
-            self._report_failed_job(execution, "exit status %s" % status.decode("latin-1")[:10])
         verdict = self._ledger.finish(execution, reply, execution.is_tentative and bool(self._state.peek()))
         if not verdict.keeps_changes:
             self._upkeep.are_caches_stale = True
@@ -308,12 +304,17 @@ class Runner:
                 self._upkeep.discard()
         return verdict
 
-    def _report_failed_job(self, execution: Execution, cause: str) -> None:
-        """Once a periodic job has waited for an outside call, no server sees its result."""
-        payload = execution.request.payload
-        job = decode_operator_request(payload) if execution.resume and payload.startswith(PREFIX) else None
-        if job and job.kind == JOB:
-            text = "the periodic job %s has failed after an outside call: %s" % (job.name, cause)
+    def _report_failed_job(self, payload: bytes, continued: http.HttpReply) -> None:
+        """Once a periodic job has waited for an outside call, its result is only in a message for the gateway."""
+        job = decode_operator_request(payload) if payload.startswith(PREFIX) else None
+        failure = (
+            _FAILURE.match(b"".join(continued.body or ())[: http.HEAD_BYTES_MAX]) if job and job.kind == JOB else None
+        )
+        if job and failure:
+            text = "the periodic job %s has failed after an outside call: %s" % (
+                job.name,
+                (failure[1] or failure[2]).decode(),
+            )
             self._upkeep.notices.append(Notice(BACKGROUND_SKIPPED, text))
 
     def _interrupt(self, needs_changes: bool) -> bytes:

@@ -62,6 +62,7 @@ _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _UPSTREAM_RETRY_S = 300.0
 _POLL_S, _QUIET_POLL_S = 0.02, 0.001
+_QUIET_SHARE = 0.1
 
 
 class Exits(Protocol):
@@ -124,7 +125,7 @@ class Service:
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
-        self._has_late_refusal = False
+        self._has_late_refusal, self._quiet_left_s = False, 0.0
         self.tag = process_table.new_tag()
         self._paused: List[int] = []
         self.container: Optional[RunningContainer] = None
@@ -197,8 +198,10 @@ class Service:
             time.sleep(_POLL_S)
 
     def await_quiet(self) -> None:
-        """Return when the application and its databases wait for something, or after some seconds."""
-        await_idle_start(self._starting_ids, _QUIET_POLL_S)
+        """Return when the application and its databases are idle. A request has a limit for all such waits."""
+        began_s = time.monotonic()
+        await_idle_start(self._starting_ids, _QUIET_POLL_S, self._quiet_left_s)
+        self._quiet_left_s -= time.monotonic() - began_s
 
     def _starting_ids(self) -> List[int]:
         """An additional lane starts without the databases, which the other lanes keep busy."""
@@ -302,6 +305,10 @@ class Service:
     def open_paths(self) -> List[str]:
         """Return the files and directories that the application has open."""
         return [path for process in self._application for path in process.open_paths().values()]
+
+    def first_process_ids(self) -> List[int]:
+        """Return the ids of the processes that the adapter has started for the application."""
+        return [process.process_id for process in self._application]
 
     def open_state_files(self) -> Dict[str, str]:
         """Return the files and directories of the stores that the application has open, by their links in /proc."""
@@ -441,6 +448,7 @@ class Service:
     def _working(self, context: RequestContext, deadline_s: float) -> Iterator[OnWait]:
         """Run the block as a request, and then wait until the service is idle. Yields the check for all waits."""
         disk, exits = DiskGuard(self._description), self.exits
+        self._quiet_left_s = self._description.request_timeout_ms / 1000 * _QUIET_SHARE
         late_work = LateWork(self.shim, self.tag, self._database_ids, exits.serve, self.container is None)
 
         def check() -> None:

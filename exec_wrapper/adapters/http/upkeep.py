@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections import deque
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Callable, Deque, Dict, Iterator, List, Optional, Protocol, Sequence, Tuple, TypeVar
 
@@ -20,6 +20,7 @@ from exec_wrapper.adapters.errors import (
     WorkNotFinished,
 )
 from exec_wrapper.adapters.http.lanes import Lanes
+from exec_wrapper.adapters.http.rewritten_files import RewrittenFiles, Version, version_of
 from exec_wrapper.adapters.http.service import Service, own_request
 from exec_wrapper.adapters.outside.exits import ServiceExits
 from exec_wrapper.adapters.shim import LANES_MAX
@@ -34,8 +35,6 @@ from exec_wrapper.protocol.description import (
 from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, UNSAVED_WORK, WARM_UP_FAILED, Notice
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
-from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
-from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
 from exec_wrapper.stores.files.store import FileStore
 from exec_wrapper.stores.migration_mark import MigrationMark
 from exec_wrapper.stores.service_state import RestartNeeded, ServiceState
@@ -88,11 +87,10 @@ class Upkeep:
         self.are_caches_stale = self.is_restart_due = self.is_discard_planned = False
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
-        self._undone_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
-        """The `_version` of each open file that the application created while it started, by its link in /proc;
+        self._undone_files: Dict[str, Version] = {}
+        """The `version_of` of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
-        self._rewritten_files: Dict[str, Optional[Tuple[int, int, int]]] = {}
-        """Likewise by their paths, the files that it has changed in place while it started, and has open."""
+        self._rewritten_files = RewrittenFiles()
         self.captured_messages = 0
         """`Shim.database_messages` just before the last capture; 0 if unknown."""
         directory, live = Path(description.state_directory), live_directories(description)
@@ -241,49 +239,47 @@ class Upkeep:
         self._is_cold, places = True, ""
         self.unreplicated.note_start()
         self.service.shim.take_stray_writer()
-        temporary, kept = self.service.deleted_files(), self._open_embedded_stores()
+        temporary, undone = self.service.deleted_files(), {}
         try:
             self.state.check_unchanged()
         except StrayChange as error:
             places = error.places
             _logger.warning("undoing what the service wrote while it started: %s", places)
             with self.paused():
+                undone = self._uncaptured_files()
                 self.discard()
                 self.service.shim.take_stray_writer()
             self.service.start_application()  # A rebuild of a database stops it.
         self._undone_files = {
-            link: None if link in temporary else _version(link) for link in self.service.deleted_files()
+            link: None if link in temporary else version_of(link) for link in self.service.deleted_files()
         }
-        # A log that has only lost its last lines does no harm.
-        logs = {path for link, path in self.service.open_state_files().items() if _appends(link)} if kept else set()
-        self._rewritten_files = {
-            path: now
-            for path, known in kept.items()
-            if (now := _version(path)) != known and not (path in logs and now and known and now[0] < known[0])
-        }
+        open_files = self.service.open_state_files() if undone else {}
+        self._rewritten_files.note_start(undone, self.service.first_process_ids(), open_files)
         return places
 
-    def _open_embedded_stores(self) -> Dict[str, Optional[Tuple[int, int, int]]]:
-        """A library such as bbolt remembers the layout of its file, and would damage one that was changed back."""
-        return {path: _version(path) for path in self.service.open_state_files().values() if not _is_of_sqlite(path)}
+    def _uncaptured_files(self) -> Dict[Path, bytes]:
+        """Return the update for the directory of each file store. `discard` must follow."""
+        directories = live_directories(self.description)
+        names = [one.name for one in self.description.stores if one.kind == "files"]
+        return {directories[name]: update for name, update in self.state.stray_updates().items() if name in names}
 
     def require_no_lost_write(self) -> None:
         """Raise `RequestFailed` if a request has written to a file that is no longer as the application has left it."""
         for link, known in self._undone_files.items():
-            path = self.service.deleted_files().get(link) if known and _version(link) != known else None
+            path = self.service.deleted_files().get(link) if known and version_of(link) != known else None
             if path:
                 raise RequestFailed(
                     "it has written to %s, which the service created while it started; create it in a step" % path
                 )
-        for path in [path for path, known in self._rewritten_files.items() if _version(path) != known]:
+        for path, is_held in self._rewritten_files.take_written():
             text = (
-                "a request has written to %s, which the service keeps open and had changed while it started; a cell "
-                "undoes that change, so the write may damage the file. Use SQLite or a database server instead" % path
+                "a request has written to %s, which the service had changed while it started; a cell undoes that "
+                "change, so the write may damage the file. Use SQLite or a database server instead" % path
             )
-            if any(one.is_server for one in self.description.go_programs):
-                raise RequestFailed(text)
-            del self._rewritten_files[path]  # Earlier releases have served such services, for which it may be a log.
             self.notices.append(Notice(BACKGROUND_SKIPPED, text))
+            # Earlier releases have served other services with such a file, which may be a log.
+            if is_held and any(one.is_server for one in self.description.go_programs):
+                raise RequestFailed(text)
 
     def undo_strays(self, skips_databases: bool = False) -> None:
         """Undo the changes that no request has caused."""
@@ -512,25 +508,3 @@ class Upkeep:
                 "the cell's state has format %d, and this image of %s has format %d; see `spare service upgrade`"
                 % (state_format, self.description.name, self.description.state_format)
             )
-
-
-def _version(path: str) -> Optional[Tuple[int, int, int]]:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
-
-
-def _appends(link: str) -> bool:
-    """Whether a descriptor, given by its link in /proc, is that of a log."""
-    with suppress(OSError):
-        flags = Path(link.replace("/fd/", "/fdinfo/")).read_text(encoding="ascii").split()[3]
-        return bool(int(flags, 8) & os.O_APPEND)
-    return True
-
-
-def _is_of_sqlite(path: str) -> bool:
-    with suppress(OSError), open(path, "rb") as file:
-        return path.endswith(SQLITE_SUFFIXES) or file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
-    return True

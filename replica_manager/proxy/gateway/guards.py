@@ -37,9 +37,12 @@ class Limited(Exception):
 
 _GLOBAL_UNICAST, _NAT64 = ipaddress.ip_network("2000::/3"), ipaddress.ip_network("64:ff9b::/96")
 _NOT_PUBLIC = tuple(
-    map(ipaddress.ip_network, ("192.0.0.0/24", "192.88.99.0/24", "168.63.129.16/32", "2001::/23", "2002::/16"))
+    map(
+        ipaddress.ip_network,
+        ("192.0.0.0/24", "192.88.99.0/24", "168.63.129.16/32", "2001::/23", "2002::/16", "3fff::/20"),
+    )
 )
-"""Protocol assignments, tunnels, and Azure's platform address, which some releases of Python take for global."""
+"""Protocol assignments, tunnels, examples, and Azure's platform address, which Python may take for global."""
 
 
 def destination(text: str) -> IpAddress:

@@ -129,12 +129,21 @@ def test_a_server_that_was_killed_for_a_call_is_started_again(sites: Sites) -> N
     assert not is_running
 
 
-@pytest.mark.parametrize(("mode", "alarm_count"), [("w", 1), ("a", 0)])
+@pytest.mark.parametrize(
+    ("at_start", "alarm_count"),
+    [
+        ("file = open(path, 'wb', 0); file.write(b'start')", 1),
+        ("open(path, 'wb', 0).write(b'earlier RECORDS')", 1),
+        ("file = open(path, 'ab+', 0); file.write(b'start')", 1),
+        ("file = open(path, 'ab', 0); file.write(b'start')", 0),
+        ("file = open(path, 'wb', 0); file.write(b'earlier records')", 0),
+    ],
+)
 def test_a_write_to_a_file_that_was_rewritten_at_the_start_is_reported(
-    sites: Sites, mode: str, alarm_count: int
+    sites: Sites, at_start: str, alarm_count: int
 ) -> None:
-    page = f"import os\nfile = open(os.environ['NOTES'] + '/kept', '{mode}b', 0)\nfile.write(b'start')\n"
-    page += "def app(request, start):\n    file.write(b'more')\n    start('200 OK', [])\n    return []\n"
+    page = f"import os\npath = os.environ['NOTES'] + '/kept'\n{at_start}\n"
+    page += "def app(request, start):\n    open(path, 'ab', 0).write(b'more')\n    start('200 OK', [])\n    return []\n"
     (sites.root / "page.py").write_text(page)
     description = sites.describe(settle_ms=1000)
     Path(description.environment["NOTES"], "kept").write_text("earlier records")

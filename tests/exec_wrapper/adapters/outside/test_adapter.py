@@ -360,7 +360,7 @@ def test_the_prefix_has_committed_rows_and_no_open_transaction(new_cell: Cell, k
     )
 
 
-@pytest.mark.parametrize(("call_count", "cause"), [(1, ""), (m.CALLS_MAX + 1, "more than 16 calls")])
+@pytest.mark.parametrize(("call_count", "cause"), [(1, ""), (m.CALLS_MAX + 1, "508")])
 def test_a_periodic_job_that_fails_after_a_call_is_reported(new_cell: Cell, call_count: int, cause: str) -> None:
     page = Request("/?" + quote(f"[call('{LOOKUP}') for _ in range({call_count})]"))
     new_cell.active = [new_cell.start(new_cell.describe(periodic=[Periodic("refresh", 60, page)]))]

@@ -96,7 +96,7 @@ def test_an_address_that_is_not_public_is_refused(internet: Internet, gateway: G
     addresses = (
         *("10.1.2.3", "172.16.0.1", "192.168.1.1", "127.0.0.1", "127.8.8.8", "169.254.7.7", "100.64.0.1", "0.0.0.0"),
         *("224.0.0.1", "::1", "::", "fe80::7", "fd00::7", "::ffff:10.1.2.3", "::ffff:127.0.0.1", "::10.1.2.3"),
-        *("64:ff9b::10.1.2.3", "64:ff9b:1::7", "2002:a01:203::1", "2001::7"),
+        *("64:ff9b::10.1.2.3", "64:ff9b:1::7", "2002:a01:203::1", "2001::7", "3fff::7"),
     )
     for number, address in enumerate(addresses):
         internet.names[f"host{number}.test"] = [[address]]

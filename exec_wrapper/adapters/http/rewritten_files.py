@@ -1,0 +1,82 @@
+"""The files whose content an application has changed while it started.
+
+The adapter undoes such a change, but the application may remember the file as it has left it. A later write can then
+overwrite a record, on all replicas alike. SQLite notices the undo by itself, and a log is never read.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Collection, Dict, Iterator, List, Mapping, NamedTuple, Optional, Tuple
+
+from exec_wrapper.stores.files.edits import FILE, Edit, decode_update
+from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
+from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
+
+Version = Optional[Tuple[int, int, int]]
+_LOG_FLAGS = os.O_WRONLY | os.O_APPEND
+
+
+class Written(NamedTuple):
+    """A request has written to such a file."""
+
+    path: str
+    is_held: bool
+    """The application has it open, and chooses where it writes."""
+
+
+class RewrittenFiles:
+    """Remembers these files for as long as a process that has started with them lives."""
+
+    def __init__(self) -> None:
+        self._files: Dict[str, Tuple[bool, Version]] = {}
+        self._process_ids: Collection[int] = ()
+
+    def note_start(
+        self, undone: Mapping[Path, bytes], process_ids: Collection[int], open_files: Mapping[str, str]
+    ) -> None:
+        """Call this after the undo. `undone` has an update for each directory, and `open_files` paths by link."""
+        has_survivor, self._process_ids = not set(process_ids).isdisjoint(self._process_ids), process_ids
+        files = {path: is_held for path, (is_held, _) in self._files.items() if has_survivor}
+        for directory, update in undone.items():
+            for edit in decode_update(update):
+                path = os.path.realpath(directory / os.fsdecode(edit.path))
+                modes = set(_modes(path, open_files))
+                if _misleads(edit, path, is_log=modes <= {_LOG_FLAGS}):
+                    files[path] = bool(modes & {os.O_WRONLY, os.O_RDWR})
+        self._files = {path: (is_held, version_of(path)) for path, is_held in files.items()}
+
+    def take_written(self) -> List[Written]:
+        """Return the files that have changed since that start, once."""
+        found = [Written(path, is_held) for path, (is_held, known) in self._files.items() if version_of(path) != known]
+        for one in found:
+            del self._files[one.path]
+        return found
+
+
+def version_of(path: str) -> Version:
+    """Return what changes with each write to a file."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _modes(path: str, open_files: Mapping[str, str]) -> Iterator[int]:
+    for link in (link for link, target in open_files.items() if target == path):
+        with suppress(OSError):
+            flags = Path(link.replace("/fd/", "/fdinfo/")).read_text(encoding="ascii").split()[3]
+            yield int(flags, 8) & (os.O_ACCMODE | os.O_APPEND)
+
+
+def _misleads(edit: Edit, path: str, is_log: bool) -> bool:
+    """Whether undoing an edit has changed the content of a file, except by cutting off the end of a log."""
+    if edit.entry.kind != FILE or path.endswith(SQLITE_SUFFIXES) or not os.path.isfile(path):
+        return False
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC:
+            return False
+        is_kept = all(data.startswith(os.pread(file.fileno(), len(data), at)) for at, data in edit.extents)
+    return bool(edit.source) or not is_kept or edit.entry.size < size or (edit.entry.size > size and not is_log)
