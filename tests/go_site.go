@@ -195,6 +195,9 @@ func serve(link net.Conn) {
 		var body strings.Builder
 		path, argument, _ := strings.Cut(words[1], "?")
 		answer(&body, path, argument)
+		if path == "/client" {
+			fmt.Fprint(&body, link.RemoteAddr())
+		}
 		fmt.Fprintf(link, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", body.Len(), body.String())
 	}
 }

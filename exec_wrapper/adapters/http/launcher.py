@@ -17,7 +17,7 @@ from exec_wrapper.adapters.container.tree import Account, Tree
 from exec_wrapper.adapters.container.view import show_own_processes
 from exec_wrapper.adapters.errors import StartFailed
 from exec_wrapper.adapters.http.process_table import set_tag
-from exec_wrapper.adapters.shim import FIXED_ADDRESSES_VARIABLE, Shim, library_for
+from exec_wrapper.adapters.shim import FIXED_ADDRESSES_VARIABLE, Shim, is_unsupported, library_for
 from exec_wrapper.adapters.supervisor import Supervisor
 from exec_wrapper.protocol.description import Command, Description, Directory, Process, Step
 
@@ -56,7 +56,8 @@ class Launcher:
         if container is None:
             return self._shim.preloaded(plain, is_database)
         shell = container.tree.resolve("/bin/sh")
-        library = library_for(shell if os.path.exists(shell) else self.program(spec), description.shim_path)
+        has_loader = os.path.exists(shell) and not is_unsupported(shell)
+        library = library_for(shell if has_loader else self.program(spec), description.shim_path)
         loaded, needed = self._shim.preloaded(plain), self._shim.preloaded({})
         for variables in (loaded, needed):
             variables["LD_PRELOAD"] = variables["LD_PRELOAD"].replace(description.shim_path, library, 1)

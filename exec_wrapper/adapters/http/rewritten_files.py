@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Collection, Dict, Iterator, List, Mapping, NamedTuple, Optional, Tuple
 
-from exec_wrapper.stores.files.edits import FILE, Edit, decode_update
+from exec_wrapper.stores.files.edits import ABSENT, FILE, Edit, decode_update
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
 from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
 
@@ -39,15 +39,24 @@ class RewrittenFiles:
         has_survivor, self._process_ids = not set(process_ids).isdisjoint(self._process_ids), process_ids
         files = {path: is_held for path, (is_held, _) in self._files.items() if has_survivor}
         for directory, update in undone.items():
-            for edit in decode_update(update):
-                path = os.path.realpath(directory / os.fsdecode(edit.path))
+            edits = {os.path.realpath(directory / os.fsdecode(edit.path)): edit for edit in decode_update(update)}
+            edits = {path: edit for path, edit in edits.items() if not path.endswith(SQLITE_SUFFIXES)}
+            removed = {path for path, edit in edits.items() if edit.entry.kind == ABSENT and os.path.isfile(path)}
+            for path, edit in edits.items():
                 modes = set(_modes(path, open_files))
-                if _misleads(edit, path, is_log=modes <= {_LOG_FLAGS}):
+                is_log = modes == {_LOG_FLAGS} if modes else "log" in path
+                # A start that removes one file and creates another may have moved the records.
+                is_moved = path in removed or (bool(removed) and edit.entry.size > 0 and not os.path.lexists(path))
+                if is_moved or _misleads(edit, path, is_log):
                     files[path] = bool(modes & {os.O_WRONLY, os.O_RDWR})
-        self._files = {path: (is_held, version_of(path)) for path, is_held in files.items()}
+        self._files = {path: (is_held, None) for path, is_held in files.items()}
+
+    def begin_request(self) -> None:
+        """Earlier changes, such as those of an update or an undo, are not the next request's."""
+        self._files = {path: (is_held, version_of(path)) for path, (is_held, _) in self._files.items()}
 
     def take_written(self) -> List[Written]:
-        """Return the files that have changed since that start, once."""
+        """Return the files that have changed since `begin_request`, once."""
         found = [Written(path, is_held) for path, (is_held, known) in self._files.items() if version_of(path) != known]
         for one in found:
             del self._files[one.path]
@@ -72,7 +81,7 @@ def _modes(path: str, open_files: Mapping[str, str]) -> Iterator[int]:
 
 def _misleads(edit: Edit, path: str, is_log: bool) -> bool:
     """Whether undoing an edit has changed the content of a file, except by cutting off the end of a log."""
-    if edit.entry.kind != FILE or path.endswith(SQLITE_SUFFIXES) or not os.path.isfile(path):
+    if edit.entry.kind != FILE or not os.path.isfile(path):
         return False
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size

@@ -62,7 +62,7 @@ _BARRIER_RETRY_S = 60.0
 """How long the barrier probe is retried after a start. Shorter than the ready timeout, to report mistakes early."""
 _UPSTREAM_RETRY_S = 300.0
 _POLL_S, _QUIET_POLL_S = 0.02, 0.001
-_QUIET_SHARE = 0.1
+_QUIET_SHARE, _QUIET_S_MIN = 0.1, 0.05
 
 
 class Exits(Protocol):
@@ -200,7 +200,7 @@ class Service:
     def await_quiet(self) -> None:
         """Return when the application and its databases are idle. A request has a limit for all such waits."""
         began_s = time.monotonic()
-        await_idle_start(self._starting_ids, _QUIET_POLL_S, self._quiet_left_s)
+        await_idle_start(self._starting_ids, _QUIET_POLL_S, max(self._quiet_left_s, _QUIET_S_MIN))
         self._quiet_left_s -= time.monotonic() - began_s
 
     def _starting_ids(self) -> List[int]:

@@ -146,6 +146,7 @@ class Upkeep:
         """Let each database store restore the canonical order of its rows."""
         if self._clients is not None:
             self._clients.before_request()
+        self._rewritten_files.begin_request()
         for store in self.state.stores.values():
             begin_request = getattr(store, "begin_request", None)
             if begin_request is not None:
@@ -268,9 +269,9 @@ class Upkeep:
         for link, known in self._undone_files.items():
             path = self.service.deleted_files().get(link) if known and version_of(link) != known else None
             if path:
-                raise RequestFailed(
-                    "it has written to %s, which the service created while it started; create it in a step" % path
-                )
+                text = "has written to %s, which the service created while it started; create it in a step" % path
+                self.notices.append(Notice(BACKGROUND_SKIPPED, "a request was refused, because it " + text))
+                raise RequestFailed("it " + text)
         for path, is_held in self._rewritten_files.take_written():
             text = (
                 "a request has written to %s, which the service had changed while it started; a cell undoes that "

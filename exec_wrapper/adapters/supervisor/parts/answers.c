@@ -155,14 +155,23 @@ static long list_directory(int file, int descriptor, uint64_t address, size_t ca
 
 static bool shows_agreed_pid(const struct program *program) { return in_request() && !takes_turns && program->kept; }
 
-/* Replaces an agreed id in the first argument by the real one. The caller's own number is preferred. */
+/* Replaces an agreed id of a process or a group in the first argument by the real one. The caller's own is preferred. */
 static bool find_real_pid(struct user_regs_struct *call) {
-    pid_t wanted = call->rdi;
+    long wanted = labs((pid_t)call->rdi);
     struct thread *one = find_thread(caller->process);
     if (wanted < PID_BASE) return false;
-    if (call->orig_rax != SYS_tgkill && one && agreed_pid(one->program.number) != wanted)
-        for (one = threads; one && (one->id != one->process || !one->program.kept || agreed_pid(one->program.number) != wanted);) one = one->next;
-    return one && (call->rdi = one->process);
+    if (call->orig_rax != SYS_tgkill && one && (one->program.numbered != one->id || agreed_pid(one->program.number) != wanted))
+        for (one = threads; one && (one->program.numbered != one->id || agreed_pid(one->program.number) != wanted);) one = one->next;
+    return one && (call->rdi = (pid_t)call->rdi < 0 ? -one->process : one->process);
+}
+
+/* Go has no other name for a client than its address with the port. */
+static void hide_client_port(uint64_t address) {
+    enum { FIRST_PORT = 49152, PORT_COUNT = 16384 };
+    struct { sa_family_t family; uint16_t port; } start;
+    if (!address || !read_memory(caller, address, &start, sizeof start) || (start.family != AF_INET && start.family != AF_INET6)) return;
+    start.port = htons(FIRST_PORT + page->acceptor_count % PORT_COUNT);
+    write_memory(caller, address, &start, sizeof start);
 }
 
 static void join(void) {
@@ -205,7 +214,7 @@ static enum verdict begin_direct_call(struct user_regs_struct *call) {
         if ((file = borrow(caller->process, call->rdi)) < 0) return answer(call, -errno);
         answer(call, list_directory(file, call->rdi, call->rsi, (uint32_t)call->rdx));
         return close(file), CHANGED;
-    case SYS_getpid: return shows_agreed_pid(program) && answer(call, agreed_pid(program->number));
+    case SYS_getpid: return shows_agreed_pid(program) && answer(call, agreed_pid(number_of(caller)));
     case SYS_getppid:; /* Before its exec, a child of Go compares this with the id that its parent has seen. */
         struct thread *parent = program->loader == caller->process ? NULL : find_thread(number_in(text_of(caller->status_file), "\nPPid:"));
         return parent && shows_agreed_pid(&parent->program) && answer(call, agreed_pid(parent->program.number));
@@ -255,7 +264,9 @@ static long end_direct_call(const struct user_regs_struct *call, long result) {
         break;
     case SYS_accept: case SYS_accept4:
         join();
-        if (in_request() && !takes_turns) LIST_PROCESS(acceptors, acceptor_count, caller->process);
+        if (!in_request() || takes_turns) break;
+        if (program_of(caller)->is_go) hide_client_port(call->rsi);
+        LIST_PROCESS(acceptors, acceptor_count, caller->process);
     }
     return result;
 }

@@ -62,7 +62,7 @@ static void on_exec(struct thread *one) {
 }
 
 static void on_child(struct thread *child, int event) {
-    if (child && event == PTRACE_EVENT_FORK && child->program.kept && child->program.loader != child->id) number_process(child);
+    if (child && event == PTRACE_EVENT_FORK && child->program.kept) number_of(child);
 }
 
 static void on_stop(struct thread *one, int event, int signal) {

@@ -9,6 +9,7 @@ struct program {
     const struct kept *kept; /* NULL unless it is direct */
     bool is_go;
     uint32_t hash, number;
+    pid_t numbered;          /* the process that has that number, and keeps it at an exec */
     uint64_t joined_generation;
 };
 

@@ -135,6 +135,8 @@ def test_a_server_that_was_killed_for_a_call_is_started_again(sites: Sites) -> N
         ("file = open(path, 'wb', 0); file.write(b'start')", 1),
         ("open(path, 'wb', 0).write(b'earlier RECORDS')", 1),
         ("file = open(path, 'ab+', 0); file.write(b'start')", 1),
+        ("os.rename(path, path + '2'); path += '2'", 1),
+        ("open(path, 'ab', 0).write(b'start')", 1),
         ("file = open(path, 'ab', 0); file.write(b'start')", 0),
         ("file = open(path, 'wb', 0); file.write(b'earlier records')", 0),
     ],

@@ -13,12 +13,24 @@ from exec_wrapper.adapters.shim import Shim
 from exec_wrapper.adapters.supervisor import START_NS, Supervisor, path_beside
 from tests.exec_wrapper.adapters.http.conftest import USER
 from tests.exec_wrapper.adapters.shim.conftest import NOW_S, SEED
-from tests.needs import need
+from tests.needs import need, static_busybox
 
 WRITTEN = ("write", "writev", "pwrite", "pwritev", "sendfile", "copy_file_range", "ftruncate", "truncate", "fallocate")
 WRITTEN += ("O_TRUNC", "futimens", "utimensat", "utimes")
 NAMES = sorted(f"{number * 7919 % 3001}" for number in range(3000))
 """They need several calls of getdents()."""
+
+
+def supervised(command: list[str], shim_library: str, place: Path, seed: bytes = SEED) -> str:
+    with closing(Shim(shim_library, place.with_name("run"))) as shim, shim.request(NOW_S * 1_000_000 + 250, seed):
+        shim.set_settled_clock(START_NS)
+        shim.reset_settled_time()
+        with closing(Supervisor(path_beside(shim_library), shim.settled_clocks, takes_turns=False)) as supervisor:
+            options = {"supervisor": supervisor, "stdout": subprocess.PIPE}
+            child = spawn(command, USER, shim.preloaded({}), str(place), **options)
+            output = child.communicate(timeout=120)[0].decode()
+    assert child.returncode == 0
+    return output
 
 
 def facts(shim_library: str, tmp_path: Path, linking: str, seed: bytes = SEED) -> dict[str, object]:
@@ -33,14 +45,7 @@ def facts(shim_library: str, tmp_path: Path, linking: str, seed: bytes = SEED) -
     for name in sorted(NAMES, key=hash):
         (place / "many" / name).touch()
     (place / "link").symlink_to(place / "write")
-    with closing(Shim(shim_library, tmp_path / "run")) as shim, shim.request(NOW_S * 1_000_000 + 250, seed):
-        shim.set_settled_clock(START_NS)
-        shim.reset_settled_time()
-        with closing(Supervisor(path_beside(shim_library), shim.settled_clocks, takes_turns=False)) as supervisor:
-            options = {"supervisor": supervisor, "stdout": subprocess.PIPE}
-            child = spawn([str(program)], USER, shim.preloaded({}), str(place), **options)
-            output = child.communicate(timeout=120)[0].decode()
-    assert child.returncode == 0
+    output = supervised([str(program)], shim_library, place, seed)
     times = {path.name: path.stat().st_mtime_ns / 1e9 for path in place.iterdir() if path.name not in ("many", "link")}
     return dict(line.split(":", 1) for line in output.splitlines()) | {"times": times}
 
@@ -57,3 +62,10 @@ def test_both_ways_give_the_same_facts(shim_library: str, tmp_path: Path) -> Non
     assert (shown["uname"], shown["processors"], shown["kill"]) == ("localhost 5.10.0", "1", "0")
     other = facts(shim_library, tmp_path, "-static", bytes(32))
     assert {name for name in shown if shown[name] != other[name]} == {"getrandom", "urandom", "pid"}
+
+
+def test_a_static_program_can_be_signalled_by_its_agreed_id_after_an_exec(shim_library: str, tmp_path: Path) -> None:
+    busybox, place = str(static_busybox()), tmp_path / "files"
+    place.mkdir()
+    script = f"{busybox} sh -c 'echo $$; exec {busybox} sleep 1000' | {{ read id; kill $id; echo $?; }}"
+    assert supervised([busybox, "sh", "-c", script], shim_library, place) == "0\n"
