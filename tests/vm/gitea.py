@@ -141,7 +141,7 @@ def main(program: str, driver: str = "lxc", settings: str = "rehearsed") -> None
     with TemporaryDirectory(dir=PROJECT_ROOT / "var") as directory, Endpoint(Path(directory), tls=False) as hooks:
         work, catalog = Path(directory), Catalog(PROJECT_ROOT / "var" / "images")
         work.chmod(0o755)
-        image, site = write_gitea(Path(program), work / "app.tar"), work / f"forge-{driver}"
+        image, site = write_gitea(Path(program), work / "app.tar"), work / f"gitea-{driver}"
         services = {"web": {"ports": ["3000:3000"], "environment": ENVIRONMENT | ({} if rehearses else GITEA)}}
         edit = partial(prepare, hook_port=hooks.server_port, rehearses=rehearses)
         with compose_cell(site, catalog, image, services, driver, prepare=edit) as cell:
