@@ -28,9 +28,8 @@ _STREAM = bytes.fromhex(
 _CONSTANT = b"\x48\xb8" + struct.pack("<Q", 0x9E3779B97F4A7C15) + b"\xc3"
 """mov rax, VALUE; ret"""
 _SEQUENCE = (
-    "498b4630 4805{state} 48ff00 488b00"  # count in that state, which is 0 until the keys are made
-    "48ba157c4a7fb979379e 480fafc2"  # mov rdx, VALUE; imul rax, rdx
-    "4889c1 48c1e920 4831c8 480fafc2 4889c1 48c1e91d 4831c8 c3"  # mix the high bits into the low ones, twice
+    "498b4e30 4881c1{state} 48ff01"  # count in that state, which is 0 until the keys are made
+    "48b8157c4a7fb979379e 480faf01 480fc8 c3"  # mov rax, VALUE; imul rax, [rcx]; bswap rax; ret
 )
 """For the keys of the hash functions. With equal words, the lanes of the hash would cancel each other."""
 _OF_MAPS = re.compile(
@@ -45,10 +44,8 @@ _EMPTY_GROUP = rb"[\x48\x49][\xb8-\xbf]\x80{8}" + _PADDING
 _BEFORE_SEED = re.compile(rb"%s%s(?:%s)?%s\Z" % (_EMPTY_GROUP, _STORE, _ADDRESS, _STORE), re.DOTALL)
 _AFTER_SEED = re.compile(_PADDING + _STORE, re.DOTALL)
 _CALL_BYTES = 5
-_SKIPS_MONOTONIC = re.compile(
-    rb"\xbe\x27\0\0\0%s\xe8.{4}\x48\x8b.{3,6}\x48\x0f\xba.\x3f%s(\x0f\x83)" % (_PADDING, _PADDING), re.DOTALL
-)
-"""In `Time.String`: the call that formats the time, and the jump if it has no monotonic reading."""
+_HAS_MONOTONIC = re.compile(rb"\xbe\x27\0\0\0%s\xe8.{9,28}?(\x48\x0f\xba[\xe0-\xe7]\x3f)" % _PADDING, re.DOTALL)
+"""In `Time.String`: the call that formats the time, and the test of the bit for a monotonic reading."""
 
 
 def is_patched(data: Data) -> bool:
@@ -96,8 +93,8 @@ def patch(data: Data) -> bytearray:
     for place, target in targets.items():
         struct.pack_into("<i", result, place + 1, target - place - _CALL_BYTES)
     # That reading is the age of the process. Some drivers for SQLite store a time in this form.
-    if (text := named.get("time.Time.String")) and (jump := _SKIPS_MONOTONIC.search(data, text.start, text.end)):
-        result[jump.start(1) : jump.end(1)] = b"\x90\xe9"  # nop; jmp
+    if (text := named.get("time.Time.String")) and (test := _HAS_MONOTONIC.search(data, text.start, text.end)):
+        result[test.start(1) : test.end(1)] = b"\xf8\x0f\x1f\x40\x00"  # clc; nop
     result[_MARK_AT : _MARK_AT + len(_MARK)] = _MARK
     return result
 

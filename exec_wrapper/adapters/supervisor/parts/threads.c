@@ -19,7 +19,7 @@ struct thread {
     bool is_traced;
     bool is_hot;          /* it may have run since the last scan */
     bool is_asleep;       /* at the last scan, and in a call that the supervisor can read */
-    long switch_count, run_count;
+    long switch_count, run_ns;
     bool is_in_call;      /* the end of its system call will be reported */
     bool is_waiting, is_expiring, is_restarting;
     bool is_held;         /* it waits for its turn */
@@ -163,14 +163,14 @@ static bool is_wait_of_scheduler(const char *call);
 
 /* Returns whether a thread is blocked. It is hot afterwards if it has run since the last call. It may be forgotten. */
 static bool is_blocked(struct thread *one) {
-    /* Two small files tell whether it has slept on. They cost half of its status. Not every kernel counts runs. */
+    /* Two small files tell whether it has slept on. They cost half of its status. Not every kernel keeps the second. */
     const char *brief = strrchr(text_of(one->stat_file), ')');
     char first_state = brief ? brief[2] : 0;
     if (first_state == 'R' && one->is_traced) active_ns = real_ns();
     if (first_state == 'R') return one->is_hot = true, false;
-    long run_count = atol(strrchr(text_of(one->runs_file), ' ') ?: "0");
-    bool has_run = run_count != one->run_count;
-    if (first_state == 'S' && run_count && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
+    long run_ns = takes_turns ? 0 : atol(text_of(one->runs_file)); /* The order of a daemon's threads needs the full check. */
+    bool has_run = run_ns != one->run_ns;
+    if (first_state == 'S' && run_ns && !has_run && one->is_asleep && !one->is_hot && !one->is_expiring) return true;
     const char *status = text_of(one->status_file), *state = strstr(status, "\nState:\t");
     if (!state) return forget_thread(one), false;
     long switch_count = number_in(status, "\nvoluntary_ctxt_switches:");
@@ -181,7 +181,7 @@ static bool is_blocked(struct thread *one) {
     if (call) blocked = strncmp(call, "running", strlen("running"));
     one->is_parked = call ? is_wait_of_scheduler(call) : !one->is_suspended;
     one->is_hot = !blocked || has_run || switch_count != one->switch_count;
-    one->switch_count = switch_count, one->run_count = run_count, one->is_asleep = blocked && call && *call;
+    one->switch_count = switch_count, one->run_ns = run_ns, one->is_asleep = blocked && call && *call;
     if (one->is_hot && one->is_traced) active_ns = real_ns();
     return blocked;
 }
