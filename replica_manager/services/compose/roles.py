@@ -15,6 +15,11 @@ Role = Literal[
     "postgresql", "mariadb", "redis", "proxy", "tool", "store", "worker", "once", "schedule", "program", "daemon"
 ]
 
+AS_DATABASE: Final = (
+    "keep it in Docker, and give it a cell as its PostgreSQL: `spare init DIRECTORY --service postgresql`; "
+    "see docs/serve/postgresql.md"
+)
+"""A name of release 0.4.0."""
 _PRODUCTS: Final[dict[Role, str]] = {
     "postgresql": "postgres|postgresql|pgautoupgrade|postgis|pgvector|pgvecto-rs|timescaledb(-ha)?",
     "mariadb": "mariadb|mysql|mysql-server|percona|percona-server",
