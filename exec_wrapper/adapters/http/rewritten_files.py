@@ -5,6 +5,7 @@ overwrite a record, on all replicas alike. SQLite notices the undo by itself, an
 """
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Collection, Dict, Iterator, List, Mapping, NamedTuple, Optional, Tuple
@@ -15,6 +16,7 @@ from exec_wrapper.stores.files.sqlite_logs import SQLITE_MAGIC
 
 Version = Optional[Tuple[int, int, int]]
 _LOG_FLAGS = os.O_WRONLY | os.O_APPEND
+_LOG_NAME = re.compile(r"(\.log|/logs?/[^/]+)\Z")
 
 
 class Written(NamedTuple):
@@ -44,7 +46,7 @@ class RewrittenFiles:
             removed = {path for path, edit in edits.items() if edit.entry.kind == ABSENT and os.path.isfile(path)}
             for path, edit in edits.items():
                 modes = set(_modes(path, open_files))
-                is_log = modes == {_LOG_FLAGS} if modes else "log" in path
+                is_log = modes == {_LOG_FLAGS} if modes else bool(_LOG_NAME.search(path))
                 # A start that removes one file and creates another may have moved the records.
                 is_moved = path in removed or (bool(removed) and edit.entry.size > 0 and not os.path.lexists(path))
                 if is_moved or _misleads(edit, path, is_log):

@@ -88,7 +88,7 @@ class Upkeep:
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
         self._undone_files: Dict[str, Version] = {}
-        """The `version_of` of each open file that the application created while it started, by its link in /proc;
+        """The version of each open file that the application created while it started, by its link in /proc;
         None if the application has deleted the file itself."""
         self._rewritten_files = RewrittenFiles()
         self.captured_messages = 0

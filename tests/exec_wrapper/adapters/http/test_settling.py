@@ -144,11 +144,11 @@ def test_a_server_that_was_killed_for_a_call_is_started_again(sites: Sites) -> N
 def test_a_write_to_a_file_that_was_rewritten_at_the_start_is_reported(
     sites: Sites, at_start: str, alarm_count: int
 ) -> None:
-    page = f"import os\npath = os.environ['NOTES'] + '/kept'\n{at_start}\n"
+    page = f"import os\npath = os.environ['NOTES'] + '/catalog'\n{at_start}\n"
     page += "def app(request, start):\n    open(path, 'ab', 0).write(b'more')\n    start('200 OK', [])\n    return []\n"
     (sites.root / "page.py").write_text(page)
     description = sites.describe(settle_ms=1000)
-    Path(description.environment["NOTES"], "kept").write_text("earlier records")
+    Path(description.environment["NOTES"], "catalog").write_text("earlier records")
     process = description.processes[0]
     process = replace(process, command=[*process.command[:-1], "page:app"], working_directory=str(sites.root))
     adapter = sites.start(replace(description, processes=[process]))
