@@ -2,6 +2,7 @@
 
 `runtime.rand` asks the kernel instead, and so gets the request's stream from the supervisor. Only the calls that decide
 the order of maps get a constant. Any other call gets the stream, so at worst replicas differ.
+`Time.String` also loses its monotonic reading.
 """
 
 import bisect
@@ -92,7 +93,7 @@ def patch(data: Data) -> bytearray:
     result[generator.start : generator.start + len(code)] = code
     for place, target in targets.items():
         struct.pack_into("<i", result, place + 1, target - place - _CALL_BYTES)
-    # That reading is the age of the process. Some drivers for SQLite store a time in this form.
+    # The monotonic reading is the age of the process. Some drivers for SQLite store this text.
     if (text := named.get("time.Time.String")) and (test := _HAS_MONOTONIC.search(data, text.start, text.end)):
         result[test.start(1) : test.end(1)] = b"\xf8\x0f\x1f\x40\x00"  # clc; nop
     result[_MARK_AT : _MARK_AT + len(_MARK)] = _MARK
