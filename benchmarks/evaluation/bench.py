@@ -64,7 +64,7 @@ class StageBench:
                 return msgspec.to_builtins(measure_growth(self._cell_system(work.system), work))
             case StateWork() as work:
                 system = self._cell_system(work.system)
-                if work.system not in self._filled:
+                if work.system.state_bytes and work.system not in self._filled:
                     fill_state(system, self._report)
                     self._filled.add(work.system)
                 return msgspec.to_builtins(measure_recovery(system, work.round, self._report))

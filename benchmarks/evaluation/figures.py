@@ -8,7 +8,7 @@ from benchmarks.evaluation.growth_figures import growth_figures, growth_samples
 from benchmarks.evaluation.load_figures import load_figures, scaling_figures, scaling_samples
 from benchmarks.evaluation.matrix import reference_key
 from benchmarks.evaluation.profile import Part, Profile
-from benchmarks.evaluation.samples import FAILURE, RUN, LoadSample, load_sample
+from benchmarks.evaluation.samples import FAILURE, IDLE_RECOVERY, RUN, LoadSample, load_sample
 from benchmarks.harness.figure import Figure, Goal, at_least, at_most, figure_of
 
 
@@ -31,7 +31,7 @@ def figures(profile: Profile, samples: Mapping[str, Any]) -> list[Figure]:
 
 def load_samples(samples: Mapping[str, Any]) -> list[LoadSample]:
     """Return the samples of the main load."""
-    others = ("scaling/", "growth/", "updates/", "faults/", "recovery/", RUN, FAILURE)
+    others = ("scaling/", "growth/", "updates/", "faults/", "recovery/", IDLE_RECOVERY, RUN, FAILURE)
     return [load_sample(sample) for key, sample in samples.items() if not key.startswith(others)]
 
 
@@ -148,3 +148,7 @@ def recovery_figures(samples: Mapping[str, Any]) -> Iterator[Figure]:
     yield from figure_of("proactive recovery of all servers, s", [row["duration_s"] for row in rows])
     slowest = [row["slowest_reply_ms"] for row in rows]
     yield from figure_of("slowest reply during a proactive recovery, ms", slowest)
+    for key, sample in samples.items():
+        if key.startswith(IDLE_RECOVERY):
+            name = f"proactive recovery of the idle cell {key.removeprefix(IDLE_RECOVERY)}, s"
+            yield from figure_of(name, [sample["duration_s"]])

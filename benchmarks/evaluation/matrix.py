@@ -7,7 +7,8 @@ to back. Their order changes between comparisons, so that drift of the machine a
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from benchmarks.evaluation.profile import LatencySeries, Load, Mode, Profile, ServiceName
+from benchmarks.evaluation.profile import IMAGES_DATA_SET, LatencySeries, Load, Mode, Profile, ServiceName
+from benchmarks.evaluation.samples import IDLE_RECOVERY
 from benchmarks.harness.statistics import interleaved
 from replica_manager.protocol.modes import ModeName
 
@@ -225,7 +226,10 @@ def _main_stage(profile: Profile, data_set: str, f: int) -> Stage:
     if profile.timeline_s and spare is not None:
         load = loads_of(profile)[-1]
         works.append(LoadWork(spare, load, profile.timeline_s, 0, is_timeline=True, update_bytes=update_bytes))
-    return Stage(name, systems, tuple(_load_point(work, profile.up_ramp_s, name) for work in works))
+    points = [_load_point(work, profile.up_ramp_s, name) for work in works]
+    if data_set not in ("", IMAGES_DATA_SET) and spare is not None:  # The part `recovery` has only that data set.
+        points.append(Point(f"{IDLE_RECOVERY}{spare.key}", StateWork(spare, 0), RECOVERY_S))
+    return Stage(name, systems, tuple(points))
 
 
 def _scaling_stage(profile: Profile) -> Stage:

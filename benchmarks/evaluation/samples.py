@@ -13,6 +13,8 @@ from benchmarks.harness.meter import ComponentUse
 
 RUN: Final = "run/"
 """The key prefix of the records that describe the machine at each start of the command."""
+IDLE_RECOVERY: Final = "idle-recovery/"
+"""The key prefix of the `StateSample` of the cell that has served the main load."""
 FAILURE: Final = "failure/"
 """The key prefix of `Failure` records."""
 

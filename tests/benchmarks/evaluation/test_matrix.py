@@ -148,3 +148,9 @@ def test_an_operator_changes_what_they_name_and_nothing_else() -> None:
     assert profile == replace(QUICK, loads=profile.loads, rounds=2, modes=("spare",))
     assert adjusted(QUICK, saturating_clients=3).loads[-1] == Load(3, 0.0)
     assert adjusted(QUICK) == QUICK
+
+
+def test_a_cell_with_a_larger_data_set_is_recovered_after_its_load() -> None:
+    last = plan(replace(QUICK, data_sets=("large",)))[0].points[-1]
+    assert last.key == "idle-recovery/spare-rubis-large-f1-u100"
+    assert not any(point.key.startswith("idle-recovery/") for point in every_point(QUICK))
