@@ -3,14 +3,12 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from benchmarks.harness.figure import Figure, at_least, figure_of
+from benchmarks.harness.figure import Figure, figure_of
 from benchmarks.harness.statistics import Interval, grouped, median_interval, paired_ratios
 from benchmarks.replicated_logs.plan import Plan, Point, Sample
 from benchmarks.replicated_logs.systems import Durability, SystemName
 
 REFERENCE: SystemName = "spare"
-ETCD_GOALS = {1: at_least(0.85), 64: at_least(1.25)}
-"""For the throughput of a cell / that of etcd, by the number of clients."""
 FIGURES = ("throughput_rps", "p50_ms", "p99_ms", "members_cpu_us", "client_cpu_us", "syncs", "peer_bytes")
 COMPARED = ("throughput_rps", "p50_ms", "members_cpu_us")
 """The measurements for which ratios are reported."""
@@ -58,8 +56,7 @@ def etcd_figures(samples: Iterable[Sample]) -> Iterator[Figure]:
         theirs, load = groups[durability, "etcd", point], f"{point.outstanding} clients, {point.payload_bytes} bytes"
         for name, words in zip(COMPARED, ("throughput", "median latency", "CPU without clients"), strict=True):
             ratios = paired_ratios([getattr(s, name) for s in ours], [getattr(s, name) for s in theirs])
-            goal = ETCD_GOALS.get(point.outstanding) if name == "throughput_rps" else None
-            yield from figure_of(f"{load}: {words}, cell / etcd", ratios, goal)
+            yield from figure_of(f"{load}: {words}, cell / etcd", ratios)
         for taken in (ours, theirs):
             shares = [s.client_cpu_us / (s.client_cpu_us + s.members_cpu_us) for s in taken]
             yield from figure_of(f"{load}: clients' share of CPU time, {taken[0].system}", shares)

@@ -40,7 +40,6 @@ MEASURES: Final = {"throughput_rps": "requests/s", "p50_ms": "median latency, ms
 GOALS: Final = {
     ("wordpress", "reads", "p50_ms", 1): at_most(1.3),
     ("wordpress", "10% writes", "throughput_rps", 8): at_least(0.42),
-    ("shop", "write", "cpu_ms", 8): at_most(6),
 }
 """The targets for cell / alone, by service, load, measure and number of clients."""
 

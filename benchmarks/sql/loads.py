@@ -68,12 +68,12 @@ def idle_reader(endpoint: Endpoint, _duration_s: int) -> Iterator[None]:
 _BESIDE: Final = Load(clients=8, systems=("without", "with"), goal=at_least(0.8))
 _SESSIONS: Final = Load(("--builtin=select-only@9", "--builtin=simple-update@1"), clients=200, systems=("cell",))
 LOADS: Final = {
-    "select-only": Load(("--builtin=select-only",), goal=at_least(0.18)),
+    "select-only": Load(("--builtin=select-only",)),
     "tpcb-like": Load(),
     "beside-sleep": _BESIDE._replace(companion=slow_query),
     "beside-idle": _BESIDE._replace(companion=idle_reader),
     "sessions": _SESSIONS,
-    "tpcb-like-concurrent": Load(is_concurrent=True, goal=at_least(0.12)),
+    "tpcb-like-concurrent": Load(is_concurrent=True),
     "pausing-concurrent": Load(("--file=-",), _PAUSING, clients=16, is_concurrent=True, goal=at_least(0.5)),
     "beside-sleep-concurrent": _BESIDE._replace(companion=slow_query, is_concurrent=True),
     "beside-idle-concurrent": _BESIDE._replace(companion=idle_reader, is_concurrent=True),

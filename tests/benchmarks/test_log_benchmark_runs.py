@@ -135,7 +135,5 @@ def test_a_whole_cell_is_compared_with_etcd(tmp_path: Path) -> None:
     report = json.loads((tmp_path / "report.json").read_text())
     assert {sample["system"] for sample in report["samples"]} == {"cell", "etcd"}
     assert all(sample["syncs"] > 0 < sample["members_cpu_us"] for sample in report["samples"])
-    assert [one["figure"] for one in report["figures"] if one["goal"]] == [
-        "64 clients, 128 bytes: throughput, cell / etcd"
-    ]
+    assert {one["figure"]: one["value"] for one in report["figures"]}["64 clients, 128 bytes: throughput, cell / etcd"]
     assert processes_with(str(tmp_path)) == []

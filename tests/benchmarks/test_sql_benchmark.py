@@ -31,15 +31,20 @@ def test_a_run_with_a_failed_transaction_is_not_measured():
 
 
 @pytest.mark.parametrize(
-    ("mode", "load", "reached"),
-    [("spare", "tpcb-like-concurrent", True), ("spare", "select-only", False), ("pbft", "select-only", None)],
+    ("mode", "load", "ratio", "reached"),
+    [
+        ("spare", "pausing-concurrent", 0.55, True),
+        ("spare", "pausing-concurrent", 0.45, False),
+        ("pbft", "pausing-concurrent", 0.45, None),
+        ("spare", "select-only", 0.45, None),
+    ],
 )
-def test_the_median_of_the_ratios_of_the_rounds_is_judged(mode, load, reached):
-    rates = {"baseline": [100, 200, 1000] * 3, "cell": [15, 100, 100] * 3}
-    rest = {"load": load, "clients": 8, "latency_ms": 1, "cpu_ms": 1}
+def test_the_median_of_the_ratios_of_the_rounds_is_judged(mode, load, ratio, reached):
+    rates = {"baseline": [100, 200, 1000] * 3, "cell": [round(100 * ratio), 190, 100] * 3}
+    rest = {"load": load, "clients": 16, "latency_ms": 1, "cpu_ms": 1}
     samples = [{"system": system, "tps": tps, **rest} for system in rates for tps in rates[system]]
     figures = {one.figure: (one.value, one.reached) for one in sql_figures(samples, mode)}
-    assert figures[f"{load}, 8 clients: transactions/s, cell / baseline"] == (0.15, reached)
+    assert figures[f"{load}, 16 clients: transactions/s, cell / baseline"] == (ratio, reached)
 
 
 def test_every_load_can_be_chosen():
@@ -60,6 +65,6 @@ def test_a_short_run_measures_every_process_of_both_systems():
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     document = json.loads(done.stdout)
-    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True] * 12
+    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True] * 10
     busy = {role for sample in document["samples"] for role, ms in sample["cpu_ms_by_role"].items() if ms}
     assert busy >= {"primary", "standby", "front", "server", "active"}
