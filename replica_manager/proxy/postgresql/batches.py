@@ -3,9 +3,13 @@
 A batch is one step, so its queries share their time and their connection, and cannot be canceled in the replicas. A
 query therefore joins one only if the last query of the same form was quick. If any query of a batch fails, or uses what
 belongs to its own session, each is sent again by itself.
+
+A distant or overloaded cell delays every query, and needs batches most. A *ping*, a request without a query, tells that
+delay from the query's own time. See docs/internals/rules/postgresql-concurrency.md, C13.
 """
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -18,6 +22,8 @@ from replica_manager.proxy.postgresql.transcript import new_step
 
 GATHER_SHARE = 0.5
 """A request waits for the clients that the last one has answered, but only for this share of the usual latency."""
+JITTER_SHARE = 0.5
+"""The cell may delay a query by this share more than it has delayed the last ping."""
 
 
 class _Member(NamedTuple):
@@ -42,6 +48,8 @@ class Batches:
         """The clients that have just been answered, and will probably send their next queries at once."""
         self._paused_until_s = self._usual_s = 0.0  # `_usual_s` is a moving average of a quick query's latency
         self._timer: asyncio.TimerHandle | None = None
+        self._latency_s, self._pinged_s, self._is_pinging = 0.0, -math.inf, False
+        """How much of a query's time the last ping explains, and when that ping was answered."""
 
     def is_quick(self, form: int) -> bool:
         """Return whether the last query of a form was quick."""
@@ -84,11 +92,30 @@ class Batches:
             and not reply.facts
             and len(reply.output) <= self._limits.batch_output_bytes_max
         )
-        if is_plain and self._loop.time() - started_s < self._limits.quick_s:
+        if is_plain and self._was_quick(started_s):
             if len(self._quick) >= self._limits.quick_forms_max:
                 self._quick.clear()
             self._quick.add(form)
         return reply, spool
+
+    def _was_quick(self, started_s: float) -> bool:
+        """Judge a request that has just been answered. If that depends on the cell's latency, keep measuring it."""
+        limits, now_s = self._limits, self._loop.time()
+        excess_s = now_s - started_s - limits.quick_s
+        if started_s - self._pinged_s > 2 * limits.ping_s:  # The cell may have become faster since then.
+            self._latency_s = 0
+        if 0 <= excess_s < limits.latency_s_max and now_s - self._pinged_s > limits.ping_s and not self._is_pinging:
+            self._is_pinging = True
+            self._cell.in_background(self._ping())
+        return excess_s < self._latency_s
+
+    async def _ping(self) -> None:
+        started_s, latency_s = self._loop.time(), 0.0
+        try:
+            await self._cell.ask(Request(requests.VERIFIER))
+            latency_s = min((1 + JITTER_SHARE) * (self._loop.time() - started_s), self._limits.latency_s_max)
+        finally:
+            self._latency_s, self._pinged_s, self._is_pinging = latency_s, self._loop.time(), False
 
     def _finish(self, count: int, started_s: float) -> None:
         """Note that `count` quick queries have been answered. If none is running, send the next batch soon."""
@@ -96,7 +123,8 @@ class Batches:
             return
         self._running_count -= count
         self._expected_count += count
-        self._usual_s += (min(self._loop.time() - started_s, self._limits.quick_s / 2) - self._usual_s) / 8
+        taken_s = min(self._loop.time() - started_s, self._limits.quick_s / 2 + self._latency_s)
+        self._usual_s += (taken_s - self._usual_s) / 8
         if self._timer is not None and not self._running_count:
             self._timer.cancel()
             self._timer = self._loop.call_later(self._usual_s * GATHER_SHARE, self._send_all)
@@ -127,7 +155,7 @@ class Batches:
             self._paused_until_s = now_s + self._limits.batch_pause_s
             for member in members:
                 _answer(member, None)
-        if now_s - started_s >= self._limits.quick_s:
+        if not self._was_quick(started_s):
             self._quick.difference_update(member.form for member in members)
         self._finish(len(members), started_s)
 

@@ -66,7 +66,11 @@ class Limits:
     # ── batches ──
     quick_s: float = 0.05
     batch_output_bytes_max: int = PAGE_BYTES // 100
-    """A query joins a batch only if it last stayed below both of these limits."""
+    """A query joins a batch only if it last stayed below both of these limits, apart from the cell's latency."""
+    latency_s_max: float = 1.0
+    """At most this much of a query's time counts as the cell's latency."""
+    ping_s: float = 1.0
+    """While queries are slow, the cell's latency is measured this often."""
     batch_gather_s: float = 0.002
     """A query waits for the request before it, until that has taken this much longer than usual."""
     batch_pause_s: float = 1.0

@@ -29,6 +29,8 @@ PROXY = {
     "starving_count": [1, 2],
     "quick_forms_max": [1, 3],
     "quick_s": [0.005, 0.02],
+    "latency_s_max": [0.01, 0.1],
+    "ping_s": [0.01, 0.3],
     "batch_gather_s": [0.0001, 0.001],
     "batch_pause_s": [0.01, 0.1],
     "batch_output_bytes_max": [20, 60],

@@ -28,6 +28,8 @@ class Replicas(NamedTuple):
     outages: tuple[Outcome, ...] = ()
     outage_rate: float = 0
     rebuild_rate: float = 0
+    latency_s: float = 0
+    """Is added to every request."""
     page_bytes: int = requests.PAGE_BYTES
     shared_rows_max: int = 1000
     part_rows: int = 1000
@@ -85,7 +87,7 @@ class ModelCell:
                     reply = refusal.reply
             if self._log:
                 self._log("       cell:", _describe(request, reply), outcome.name)
-            self._later(self._busy_s, sink.replied, client, number, outcome, reply.encode())
+            self._later(self._busy_s + self.replicas.latency_s, sink.replied, client, number, outcome, reply.encode())
 
         self._later(0, answer)
 
@@ -171,7 +173,8 @@ class ModelCell:
         self.events.add("batch")
         output, ends = b"", []
         for query in list(wire.read_messages([request.tail]))[1:]:
-            _, reply = Transaction().after([query], self._place(request, self.state, self._counter))
+            _, reply = Transaction().after([query], place := self._place(request, self.state, self._counter))
+            self._busy_s += place.busy_s
             if reply.facts:
                 return Reply(requests.NEEDS_TURN)
             ends.append(len(output := output + reply.output))

@@ -51,6 +51,7 @@ def draw_options(seed: int, topics: list[str] | None = None) -> Options:
         outages=tuple(chance.sample(_OUTAGES, 2)),
         outage_rate=chance.choice([0] * 6 + [0.02, 0.1]),
         rebuild_rate=chance.choice([0, 0.1, 0.5]),
+        latency_s=random.Random(f"latency {seed}").choice([0] * 7 + [8 * TICK_S]),
         **draw_limits(chance, MODEL),
     )
     return Options(chance.random() < 0.65, chance.random() < 0.5, idle_s, plan, replicas, draw_limits(chance, PROXY))
