@@ -540,9 +540,9 @@ def _measure_cells(
 # -- PostgreSQL ------------------------------------------------------------------------------------------------
 
 
-_SERIAL_LOADS = ("tpcb-like", "beside-sleep", "beside-idle", "sessions")
+_SERIAL_LOADS = ("tpcb-like", "one-query", "beside-sleep", "beside-idle", "sessions")
 _CONCURRENT_LOADS = tuple(f"{name}-concurrent" for name in (*_SERIAL_LOADS, "pausing"))
-SQL_LOADS = ("select-only", *_SERIAL_LOADS, *_CONCURRENT_LOADS, "add-column")
+SQL_LOADS = ("select-only", "select-distant", *_SERIAL_LOADS, *_CONCURRENT_LOADS, "add-column")
 
 
 @bench.command("sql")
@@ -555,7 +555,7 @@ SQL_LOADS = ("select-only", *_SERIAL_LOADS, *_CONCURRENT_LOADS, "add-column")
 @choices_option(
     "--load", "loads", SQL_LOADS, f"One of {', '.join(SQL_LOADS)}; repeatable.  [default: all]", metavar="NAME"
 )
-@counts_option("--clients", "clients", 64, "For select-only and tpcb-like; repeatable.  [default: 1, 8]")
+@counts_option("--clients", "clients", 64, "For select-only, tpcb-like and one-query; repeatable.  [default: 1, 8]")
 @choice_option("--protocol", ["simple", "extended", "prepared"], default="simple")
 @judged_rounds_option
 @number_option("--duration-s", click.IntRange(1, 600), default=5, help="Length of one measurement.")

@@ -24,6 +24,20 @@ UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :aid;
 END;
 """
 """Each of 16 clients has its own accounts."""
+_ONE_QUERY: Final = r"""
+\set aid random(1, 100000 * :scale)
+\set bid random(1, :scale)
+\set tid random(1, 10 * :scale)
+\set delta random(-5000, 5000)
+BEGIN \;
+UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid \;
+SELECT abalance FROM pgbench_accounts WHERE aid = :aid \;
+UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid \;
+UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = :bid \;
+INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, :bid, :aid, :delta, CURRENT_TIMESTAMP) \;
+END;
+"""
+"""The transaction of `tpcb-like`. pgbench joins statements that end with a backslash and a semicolon."""
 
 
 class Load(NamedTuple):
@@ -33,7 +47,7 @@ class Load(NamedTuple):
     """Those of pgbench."""
     script: str = ""
     clients: int = 0
-    """With 0, the load runs once for each value of `--clients`, and the target applies to eight clients."""
+    """With 0, the load runs once for each value of `--clients`."""
     systems: tuple[str, ...] = ("baseline", "cell")
     """What is compared: the ratio is the second divided by the first. Every name but `baseline` means the cell."""
     is_concurrent: bool = False
@@ -41,7 +55,11 @@ class Load(NamedTuple):
     companion: Callable[[Endpoint, int], AbstractContextManager[None]] | None = None
     """Runs a further client beside pgbench, but only for the system named `with`. It gets the run's seconds."""
     goal: Goal | None = None
-    """For the ratio of throughputs, or with `ADD_COLUMN`, of latencies."""
+    """For the ratio of throughputs. With `ADD_COLUMN`, for that of latencies. With a delay, for the requests."""
+    delay_ms: int = 0
+    """Is added to each direction between the servers."""
+    protocol: str = ""
+    """Overrides `--protocol`."""
 
 
 @contextmanager
@@ -67,13 +85,18 @@ def idle_reader(endpoint: Endpoint, _duration_s: int) -> Iterator[None]:
 
 _BESIDE: Final = Load(clients=8, systems=("without", "with"), goal=at_least(0.8))
 _SESSIONS: Final = Load(("--builtin=select-only@9", "--builtin=simple-update@1"), clients=200, systems=("cell",))
+_SELECTS: Final = Load(("--builtin=select-only",))
+_JOINED: Final = Load(("--file=-",), _ONE_QUERY, protocol="simple")
 LOADS: Final = {
-    "select-only": Load(("--builtin=select-only",)),
+    "select-only": _SELECTS,
+    "select-distant": _SELECTS._replace(clients=8, systems=("cell",), goal=at_most(0.3), delay_ms=100),
     "tpcb-like": Load(),
+    "one-query": _JOINED,
     "beside-sleep": _BESIDE._replace(companion=slow_query),
     "beside-idle": _BESIDE._replace(companion=idle_reader),
     "sessions": _SESSIONS,
     "tpcb-like-concurrent": Load(is_concurrent=True),
+    "one-query-concurrent": _JOINED._replace(is_concurrent=True),
     "pausing-concurrent": Load(("--file=-",), _PAUSING, clients=16, is_concurrent=True, goal=at_least(0.5)),
     "beside-sleep-concurrent": _BESIDE._replace(companion=slow_query, is_concurrent=True),
     "beside-idle-concurrent": _BESIDE._replace(companion=idle_reader, is_concurrent=True),

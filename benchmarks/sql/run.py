@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 from benchmarks.harness.cell import HEADER, MeasuredCell, build_site, directory_mark
 from benchmarks.harness.environment import environment, machine_after, require_real_disk
 from benchmarks.harness.figure import Figure, Goal, at_most, compared_figures, figure_of
+from benchmarks.harness.link_delay import delayed_links
 from benchmarks.harness.load.results import LoadFailed
 from benchmarks.harness.meter import Component, metered
 from benchmarks.harness.programs import running_server
@@ -50,6 +51,8 @@ MEASURES: Final = {
     "median_ms": "median latency, ms",
     "cpu_ms": "CPU per transaction, ms",
 }
+DELAYED_TRANSACTIONS: Final = 80
+"""For each client. With fewer, the requests of the logins would hide those of the queries."""
 _CHECKPOINT_S: Final = 900
 ALARMS: Final = ("request_disputed", "read_outvoted", "domain_suspected", "domain_gone", "internal_error")
 """Events that a cell without faults never has."""
@@ -185,7 +188,8 @@ def _compare(systems: _Systems, settings: SqlSettings, report: Report) -> tuple[
             sample = _run_session(side, add_columns)
         else:
             duration_s = (settings.duration_s + 1) // 2 if number == WARM_UP else settings.duration_s
-            sample = _run_session(side, partial(_run_pgbench, work, system, duration_s, settings.protocol))
+            run = partial(_run_session, side, partial(_run_pgbench, work, system, duration_s, settings))
+            sample = _run_delayed(systems.cell, LOADS[load].delay_ms, run) if LOADS[load].delay_ms else run()
         speed = f"{sample['tps']:.0f}/s" if "tps" in sample else f"{sample['median_ms']:.1f} ms"
         costs = ", ".join(f"{role} {ms:g}" for role, ms in sample["cpu_ms_by_role"].items() if ms)
         report(f"round {number + 1}: {_title(load, clients)}, {system}: {speed}; CPU ms: {costs}")
@@ -198,11 +202,27 @@ def _compare(systems: _Systems, settings: SqlSettings, report: Report) -> tuple[
     return samples, list(alarms.values())
 
 
-def _run_pgbench(work: tuple[str, int], system: str, duration_s: int, protocol: str, to: Endpoint) -> dict[str, float]:
+def _run_delayed(cell: MeasuredCell, delay_ms: int, run: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Add the requests per transaction to a sample. They include the logins, and only the mode `spare` counts them."""
+
+    def answered() -> float:
+        return sum(status.counts.get("answered", 0) for status in cell.all_statuses())
+
+    with delayed_links(cell, delay_ms):
+        before, sample = answered(), run()
+        count = answered() - before
+    return sample | ({"requests": count / sample["transactions"]} if cell.config.cell.mode == "spare" else {})
+
+
+def _run_pgbench(
+    work: tuple[str, int], system: str, duration_s: int, settings: SqlSettings, to: Endpoint
+) -> dict[str, float]:
     load, clients = LOADS[work[0]], work[1]
     # The logins count towards pgbench's time, and those of 200 sessions could use it up.
-    length = f"--time={duration_s}" if len(load.systems) > 1 else f"--transactions={2 * duration_s}"
-    options = [*load.options, f"--client={clients}", f"--protocol={protocol}", "--no-vacuum", length]
+    count = DELAYED_TRANSACTIONS if load.delay_ms else 2 * duration_s
+    length = f"--time={duration_s}" if len(load.systems) > 1 else f"--transactions={count}"
+    options = [*load.options, f"--client={clients}", f"--protocol={load.protocol or settings.protocol}"]
+    options += [f"--scale={settings.scale}", "--no-vacuum", length]
     with load.companion(to, duration_s) if load.companion and system == "with" else nullcontext():
         return read_summary(to.pgbench(*options, script=load.script))
 
@@ -236,13 +256,16 @@ def sql_figures(samples: Sequence[Mapping[str, Any]], mode: str) -> Iterator[Fig
     """Yield each measure for both systems, and its ratio, which is taken within each round."""
     for (load, clients), group in grouped(samples, lambda sample: (sample["load"], sample["clients"])).items():
         title, systems = _title(load, clients), LOADS[load].systems
-        if len(systems) == 1:
+        if LOADS[load].delay_ms:
+            for key, words in (MEASURES | {"requests": "requests per transaction"}).items():
+                values = [sample[key] for sample in group if key in sample]
+                yield from figure_of(f"{title}: {words}", values, GOALS[load] if values and key == "requests" else None)
+        elif len(systems) == 1:
             for role, limit in MEMORY_GOALS.items():
                 peaks = [sample["peak_mib_by_role"][role] for sample in group]
                 yield from figure_of(f"{title}: peak memory, MiB, {role}", peaks, limit if mode == "spare" else None)
         else:
-            is_judged = mode == "spare" and clients == (LOADS[load].clients or 8)
-            yield from _load_figures(title, group, systems, GOALS[load] if is_judged else None)
+            yield from _load_figures(title, group, systems, GOALS[load] if mode == "spare" else None)
 
 
 def _load_figures(

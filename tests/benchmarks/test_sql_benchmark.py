@@ -47,6 +47,13 @@ def test_the_median_of_the_ratios_of_the_rounds_is_judged(mode, load, ratio, rea
     assert figures[f"{load}, 16 clients: transactions/s, cell / baseline"] == (ratio, reached)
 
 
+@pytest.mark.parametrize(("requests", "reached"), [(0.2, True), (1.0, False)])
+def test_the_requests_per_query_of_a_distant_cell_are_judged(requests, reached):
+    samples = [{"load": "select-distant", "clients": 8, "system": "cell", "tps": 40, "requests": requests}] * 7
+    judged = {one.figure: (one.value, one.reached) for one in sql_figures(samples, "spare") if one.goal}
+    assert judged == {"select-distant, 8 clients: requests per transaction": (requests, reached)}
+
+
 def test_every_load_can_be_chosen():
     assert sorted(SQL_LOADS) == sorted(LOADS)
 
@@ -65,6 +72,6 @@ def test_a_short_run_measures_every_process_of_both_systems():
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     document = json.loads(done.stdout)
-    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True] * 10
+    assert [one["value"] > 0 for one in document["figures"] if one["goal"]] == [True] * 11
     busy = {role for sample in document["samples"] for role, ms in sample["cpu_ms_by_role"].items() if ms}
     assert busy >= {"primary", "standby", "front", "server", "active"}
