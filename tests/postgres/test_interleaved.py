@@ -31,6 +31,12 @@ def test_a_short_history_gives_the_answers_of_postgresql(replicas, alone, concur
     History(1, subject_of(replicas, 0.1, concurrent_writers), alone, print).run([*episodes, "dump"], statement_count=12)
 
 
+@both_modes
+def test_kept_plans_give_the_answers_of_postgresql(replicas, alone, concurrent_writers):
+    subject = subject_of(replicas, 0.1, concurrent_writers)
+    History(1 + concurrent_writers, subject, alone, print).run(["prepared"], statement_count=15)
+
+
 @pytest.mark.parametrize(
     "topics",
     [

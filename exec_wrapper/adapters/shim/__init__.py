@@ -117,6 +117,7 @@ class SqlFields(ctypes.Structure):
         ("has_moved_cursors", c_uint8),
         ("command_uses", c_uint8),
         ("has_prepared", c_uint8),
+        ("kept_plans_max", c_uint8),
     )
 
     def begin_transaction(self) -> None:

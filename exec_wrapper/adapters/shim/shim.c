@@ -89,6 +89,7 @@
 #include "preload/digests.c"
 #include "preload/hidden_effects.c"
 #include "preload/ties.c"
+#include "preload/kept_plans.c"
 #include "preload/catalogs.c"
 #include "preload/container.c"
 #include "preload/parking.c"

@@ -129,6 +129,7 @@ class Backend:
         self.lane.sql.revision = self.revision
         self.lane.sql.shared_bytes_max = self.limits.shared_bytes_max
         self.lane.sql.notification_bytes_max = self.limits.notification_bytes_max
+        self.lane.sql.kept_plans_max = self.limits.kept_plans_max
         self._socket.bind("\0spare-lane-%d-%s" % (self.lane.number, os.urandom(8).hex()))
         timeout = struct.pack("ll", 0, int(self.limits.poll_s * 1e6))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)

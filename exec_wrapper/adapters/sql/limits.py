@@ -41,6 +41,8 @@ class Limits:
     """At least 1."""
     signatures_max: int = 100_000
     """How many prepared statements a connection remembers as unchanged."""
+    kept_plans_max: int = 128
+    """How many plans a connection keeps (T16). From 1 to 255."""
     cancellations_max: int = 64
     plans_max: int = 1024
     plan_bytes_max: int = 8 * _MIB

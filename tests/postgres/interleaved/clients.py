@@ -1,7 +1,8 @@
 """A session that exists twice: in a cell, and in PostgreSQL alone."""
 
+import re
 import select
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -13,6 +14,8 @@ from tests.waiting import until
 
 PATIENCE_S = 90
 _OPTIONS = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGDATABASE": "dbname", "PGPASSWORD": "password"}
+_BY_KEY = re.compile(r"((?:SELECT|UPDATE|DELETE) (?:[^'$]|'[^']*')* WHERE (?:id|k) = )(\d+|'\w*')((?: [^$]*)?)")
+Values = Sequence[bytes | None]
 
 
 class Difference(AssertionError):
@@ -37,6 +40,8 @@ class Client:
         self.connection = psycopg.connect(**given | options, autocommit=True, connect_timeout=PATIENCE_S)
         self._pq, self._error = self.connection.pgconn, ""
         self._results: list[object] = []
+        self._names: dict[str, bytes] = {}
+        self._name_count = 0
         self.message = ""
         """That of the last error."""
         self.connection.add_notice_handler(self._note)
@@ -49,19 +54,29 @@ class Client:
     def status(self) -> str:
         return pq.TransactionStatus(self._pq.transaction_status).name
 
-    def send(self, text: str, protocol: str = "simple") -> None:
+    def send(self, text: str, protocol: str = "simple", values: Values = ()) -> None:
         with suppress(psycopg.OperationalError):  # `receive` reports that the session has ended.
             if protocol == "simple":
                 self._pq.send_query(text.encode())
             elif protocol == "pipeline":
                 self._pq.enter_pipeline_mode()
                 for statement in text.split("; "):
-                    self._pq.send_query_params(statement.encode(), [])
+                    self._pq.send_query_params(*_with_parameters(statement, values))
                 self._pq.pipeline_sync()
+            elif protocol == "named":
+                self._pq.send_query_prepared(self._name_of(text), values)
             else:
-                self._pq.send_query_params(text.encode(), [], result_format=int(protocol == "binary"))
+                self._pq.send_query_params(*_with_parameters(text, values), result_format=int(protocol == "binary"))
             while self._pq.flush():
                 select.select([], [self._pq.socket], [])
+
+    def _name_of(self, text: str) -> bytes:
+        """Prepare a statement unless that has been tried. Its execution shows whether it has failed."""
+        if text not in self._names:
+            self._name_count += 1
+            self._names[text] = b"s%d" % self._name_count
+            self._pq.prepare(self._names[text], text.encode())
+        return self._names[text]
 
     def is_readable(self, seconds: float) -> bool:
         return bool(select.select([self._pq.socket], [], [], seconds)[0])
@@ -107,9 +122,14 @@ class Client:
         error, results, self._error, self._results = self._error, self._results, "", []
         return Answer(self.status, error, [] if error else results)
 
-    def ask(self, text: str, protocol: str = "simple") -> Answer:
-        self.send(text, protocol)
-        return self.receive()
+    def ask(self, text: str, protocol: str = "simple", values: Values = ()) -> Answer:
+        self.send(text, protocol, values)
+        if (answer := self.receive()).error in ("0A000", "26000"):  # A driver would prepare it again.
+            self._names.pop(text, None)
+        if values:  # Their rows need not be in PostgreSQL's order.
+            for rows in (one for one in answer.results if isinstance(one, list)):
+                rows.sort(key=repr)
+        return answer
 
     def idle_after(self, text: str) -> Answer:
         """Return the error with which the server ends the session, during the statement or after it."""
@@ -126,6 +146,13 @@ class Client:
                 break
             self.connection.cancel_safe()
         return self.receive()
+
+
+def _with_parameters(text: str, values: Values) -> tuple[bytes, Values]:
+    """Pass the key of a row as a parameter, so that the replicas keep the statement's plan."""
+    if not values and (found := _BY_KEY.fullmatch(text)):
+        text, values = f"{found[1]}$1{found[3]}", [found[2].strip("'").encode()]
+    return text.encode(), values
 
 
 class Twin:
@@ -145,13 +172,12 @@ class Twin:
             raise Difference(f"{self.name}: {text[:300]}\n  the cell:   {given}\n  PostgreSQL: {expected}")
         return given
 
-    def run(self, text: str, protocol: str = "simple", permitted: Container[str] = ()) -> Answer:
+    def run(self, text: str, protocol: str = "simple", permitted: Container[str] = (), values: Values = ()) -> Answer:
         """After a permitted error, both transactions are rolled back."""
-        given = self.cell.ask(text, protocol)
+        given = self.cell.ask(text, protocol, values)
         if given.error not in permitted:
-            return self.compare(
-                text if protocol == "simple" else f"{text} ({protocol})", given, self.alone.ask(text, protocol)
-            )
+            shown = text if protocol == "simple" else f"{text} ({protocol}) {values or ''}"
+            return self.compare(shown, given, self.alone.ask(text, protocol, values))
         self._log(f"{self.name}: {text[:300]} -> {given.error}, as permitted")
         self.cell.ask("ROLLBACK")
         self.alone.ask("ROLLBACK")

@@ -11,6 +11,7 @@ from tests.postgres.interleaved import statements as sql
 from tests.postgres.interleaved.clients import PATIENCE_S, Answer, Client, Difference, Twin
 from tests.postgres.interleaved.crowd import Crowd
 from tests.postgres.interleaved.parallel import Transfers, slow_query
+from tests.postgres.interleaved.prepared import Prepared
 from tests.postgres.interleaved.scripts import needs_patience, run_script, scripts_for
 from tests.postgres.interleaved.stage import SCHEMA, Stage
 from tests.postgres.interleaved.subject import Subject
@@ -24,6 +25,7 @@ _SLOW = ["SELECT pg_sleep(3600)", "SELECT count(*) FROM (SELECT generate_series(
 _STAGED = {
     "slow_query": lambda stage, _count: slow_query(stage),
     "transfers": lambda stage, count: Transfers(stage).run(2 * count),
+    "prepared": lambda stage, count: Prepared(stage).run(2 * count),
     "crowd": lambda stage, count: Crowd(stage).run(count),
 }
 _STAGED_WRITERS = {

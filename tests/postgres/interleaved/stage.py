@@ -59,13 +59,13 @@ class Stage(ExitStack):
             self.replace_replica(0.5)
             self.witness.must(_CONTENT)
 
-    def client(self, environment: Environment) -> Client:
-        client = Client(environment, options=f"-c search_path={self.schema}")
+    def client(self, environment: Environment, options: str = "") -> Client:
+        client = Client(environment, options=f"-c search_path={self.schema} {options}")
         self.enter_context(closing(client.connection))
         return client
 
-    def connect(self, name: str, front: Environment | None = None) -> Twin:
-        return Twin(name, self.client(front or self.front), self.client(self._alone), self.log)
+    def connect(self, name: str, front: Environment | None = None, alone_options: str = "") -> Twin:
+        return Twin(name, self.client(front or self.front), self.client(self._alone, alone_options), self.log)
 
     def replace_replica(self, probability: float = 1) -> None:
         if self.random.random() < probability:

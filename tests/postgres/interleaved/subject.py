@@ -37,6 +37,8 @@ class Subject(NamedTuple):
     """Those of each crowd, instead of random ones."""
     disturbed: Callable[[random.Random, list[str]], AbstractContextManager] = lambda *_: nullcontext({"proxy": {}})
     """Draws and sets the limits for a crowd with these topics, and gives them."""
+    use_limits: Callable[..., None] = lambda **_: None
+    """Sets these limits of the replicas, and resets the others."""
 
 
 def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool = CONCURRENT_WRITERS) -> Subject:
@@ -69,9 +71,8 @@ def subject_of(replicas: Replicas, idle_s: float = 0.2, concurrent_writers: bool
             ]
 
     limits = Limits()
-    return Subject(
-        front(idle_s, limits), idle_s, replace, front(3600, Limits()), concurrent_writers, disturbed=disturbed
-    )
+    subject = Subject(front(idle_s, limits), idle_s, replace, front(3600, Limits()), concurrent_writers)
+    return subject._replace(disturbed=disturbed, use_limits=lambda **small: replicas.use_limits(ReplicaLimits(**small)))
 
 
 @contextmanager

@@ -51,6 +51,7 @@ REPLICA = {
     "kept_readers_max": [1, 2],
     "idle_connections_max": [1, 3],
     "signatures_max": [1, 2],
+    "kept_plans_max": [1, 3],
     "cancellations_max": [1, 3],
     "plans_max": [1],
     "plan_bytes_max": [1000],

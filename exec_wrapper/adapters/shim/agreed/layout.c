@@ -111,6 +111,7 @@ struct shared_page {
     uint8_t has_moved_cursors;   /* they are not as they were at the last hidden savepoint */
     uint8_t command_uses;        /* a bit for each `enum subject` that a management command has used */
     uint8_t has_prepared;        /* the step has run PREPARE or DEALLOCATE, perhaps in a function */
+    uint8_t kept_plans_max;      /* see sql/limits.py */
 };
 
 static uint32_t count(uint32_t *counter) { return __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED); }

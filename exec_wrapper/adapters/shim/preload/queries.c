@@ -187,21 +187,33 @@ static const char *lasting_report(const char *text) {
     return one->text;
 }
 
+struct parameters;
+static bool may_keep_plan(const char *text, const struct parameters *given);
+static void *find_kept_plan(void *tree, const char *text, const struct parameters *given);
+static struct kept_plan *begin_kept_plan(void *tree, const char *query, const char *text, const struct parameters *given);
+static void keep_plan(struct kept_plan *kept, void *plan), watch_kept_plans(void);
+
+/* The arguments are the tree, the statement's text, options and parameters. Without the last, the plan is generic. */
 static long plan_with_order(EIGHT_WORDS) {
     char report[ORDER_REPORT_BYTES];
-    bool is_clients = is_client_statement(), is_open = false;
+    bool is_clients = is_client_statement() && b, is_open = false, may_keep = is_clients && may_keep_plan((char *)b, (void *)d);
+    struct plan_head *plan = may_keep ? find_kept_plan((void *)a, (char *)b, (void *)d) : NULL;
+    if (plan) return (long)plan;
     strcpy(report, c & CURSOR_OPT_FAST_PLAN ? "cursor" : "open");
-    if (is_clients && finds_rows(((struct query_head *)a)->command) && b &&
+    bool has_order = is_clients && finds_rows(((struct query_head *)a)->command) &&
         strnlen((const char *)b, EXAMINED_BYTES_MAX) < EXAMINED_BYTES_MAX &&
-        (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "return"))) { /* In Turkish, I is not the capital of i. */
-        char *query = tree_text((void *)a); /* The planner changes the tree. */
+        (((struct query_head *)a)->command == CMD_SELECT || strcasestr((const char *)b, "return")); /* In Turkish, I is not the capital of i. */
+    char *query = has_order || may_keep ? tree_text((void *)a) : NULL; /* The planner changes the tree. */
+    struct kept_plan *kept = may_keep ? begin_kept_plan((void *)a, query, (char *)b, (void *)d) : NULL;
+    if (has_order) {
         is_open = tree_has(query, "canSetTag") && describe_open_order(query, report);
         if (!is_open && page->revision >= 2 && !(c & CURSOR_OPT_FAST_PLAN) && strstr(query, "{SETOPERATIONSTMT"))
             a = (long)with_sorted_branches((void *)a, query);
-        SERVER(void (*)(void *), "pfree")(query);
     }
-    struct plan_head *plan = (struct plan_head *)inner_planner(a, b, c, d, e, f, g, h);
+    if (query) SERVER(void (*)(void *), "pfree")(query);
+    plan = (struct plan_head *)inner_planner(a, b, c, kept ? 0 : d, e, f, g, h);
     plan->query_id = is_open ? lasting_report(report) : NULL;
+    if (kept) keep_plan(kept, plan);
     return (long)plan;
 }
 
@@ -229,5 +241,6 @@ static void observe_sql_queries(void) {
     *SERVER(int *, "compute_query_id") = COMPUTE_QUERY_ID_REGRESS; /* EXPLAIN must not show `query_id`. */
     observe_channels();
     name_cursors();
+    watch_kept_plans();
     show_sessions_of_proxy();
 }
