@@ -24,7 +24,7 @@ from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
 from images.services import outside
 from images.services.databases import host_steps, script_files, script_steps, sql_databases, tcp_port
-from images.services.front_key import public_half
+from images.services.front_key import VERIFYING_PACKAGE, public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.nfs_image import define_nfs
 from images.services.schema import (
@@ -158,6 +158,7 @@ def compile_recipe(
     web = web_tier(service)
     database_packages = [package for kind in sql_databases(service) for package in _DATABASE_PACKAGES[kind]]
     database_packages += [f"{_REDIS_NAMES[service.release]}-server"] if service.redis is not None else []
+    database_packages += [VERIFYING_PACKAGE] if service.served_database else []
     database_packages += ["tzdata"] if service.mariadb and service.container else []
     generated = {**web.files, str(guest.DESCRIPTION_PATH): compile_description(service, gateway_keys).to_json()}
     generated |= runner_files(service)

@@ -10,6 +10,8 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 SEPARATOR: Final = b" replaces:"
+VERIFYING_PACKAGE: Final = "libsodium23"
+"""Lets an image verify the signatures faster; see `exec_wrapper.adapters.outside.signatures`."""
 
 
 def front_secrets(line: bytes) -> list[bytes]:

@@ -10,7 +10,7 @@ from msgspec import structs
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from images.manifest import Manifest
 from images.recipe import ImageDefinition, RecipeFile, RecipeStep, load_recipe
-from images.services.front_key import public_half
+from images.services.front_key import VERIFYING_PACKAGE, public_half
 from images.services.schema import FRONT_KEY, SECRETS_DIRECTORY, Nfs, ServiceDescription
 from images.services.secrets import ensure_secrets
 
@@ -18,7 +18,7 @@ DATA_DIRECTORY: Final = "/var/lib/spare-nfs"
 _KEY_FILE: Final = f"{SECRETS_DIRECTORY}/{PUBLIC_KEY}"
 _WRAPPER: Final = 'exec python3 -m exec_wrapper --link "$SPARE_LINK" --image "$SPARE_IMAGE" exec_wrapper.nfs'
 _MINIMAL_RECIPE: Final = "key-value"
-"""Supplies the kernel and the packages, so that both images share their cached layers."""
+"""Supplies the kernel and the basic packages."""
 _FIXED_MIB: Final = 2048
 """For the system, the usual write-ahead log and the recent replies."""
 _DISK_PER_QUOTA: Final = 6
@@ -28,8 +28,10 @@ _DISK_PER_QUOTA: Final = 6
 def define_nfs(service: ServiceDescription, nfs: Nfs, directory: Path, secrets_directory: Path) -> ImageDefinition:
     """Like `compiler.define_service`. The image holds no secret, only the public half of the front key."""
     key = public_half(ensure_secrets(secrets_directory, [FRONT_KEY])[FRONT_KEY])
+    minimal = load_recipe(_MINIMAL_RECIPE)
     recipe = structs.replace(
-        load_recipe(_MINIMAL_RECIPE),
+        minimal,
+        packages=tuple(sorted({*minimal.packages, VERIFYING_PACKAGE})),
         name=service.name,
         summary=service.summary,
         release=service.release,
