@@ -144,6 +144,7 @@ nav:
               - internals/rules/voting.md
               - internals/rules/reads.md
               - internals/rules/groups.md
+              - internals/rules/checked-requests.md
               - internals/rules/faults.md
               - internals/rules/membership.md
               - internals/rules/planned-work.md

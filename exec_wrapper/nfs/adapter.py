@@ -3,14 +3,16 @@
 import argparse
 import os
 import re
+from functools import partial
 from pathlib import Path
-from typing import Iterator, List
+from typing import Iterator, List, cast
 
 from exec_wrapper.adapters.outside.signatures import signature_check
 from exec_wrapper.errors import UsageError
 from exec_wrapper.nfs import layout
 from exec_wrapper.nfs.server import Server
-from exec_wrapper.protocol.buckets import BUCKET_COUNT
+from exec_wrapper.protocol import checked_requests as checked
+from exec_wrapper.protocol.buckets import ANSWERED, BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import DEFAULT_EXPORT, MOUNT_PATH_BYTES_MAX
 from exec_wrapper.protocol.nfs.handles import bucket_of
 from exec_wrapper.protocol.nfs.name_search import Entry, decode_search, encode_entry
@@ -40,16 +42,17 @@ def create_adapter(arguments: List[str]) -> RecordAdapter:
         raise UsageError(f"--export is {options.export!r}; give an absolute path of up to {MOUNT_PATH_BYTES_MAX} bytes")
     if not 0 < options.quota_bytes <= QUOTA_BYTES_MAX:
         raise UsageError(f"--quota-bytes is {options.quota_bytes}; give a number from 1 to {QUOTA_BYTES_MAX}")
-    decode = payload_decoder(signature_check([_read_key(options.front_key)]))
+    key = _read_key(options.front_key)
+    server = partial(Server, export=export, squashes_root=not options.no_root_squash, revision=options.revision)
     return RecordAdapter(
-        Server(decode, export, squashes_root=not options.no_root_squash, revision=options.revision).handle,
+        server(payload_decoder(signature_check([key]))).handle,
         options.directory,
         service=layout.SERVICE,
         state_format=layout.STATE_FORMAT,
-        read_prefixes=(READ_PREFIX,),
+        read_prefixes=(READ_PREFIX, checked.READ_PREFIX),
         quota_bytes=options.quota_bytes,
         is_labelled=True,
-        handle_operator=search_name,
+        handle_operator=partial(_answer_manager, server(payload_decoder(None)), bytes.fromhex(key)),
     )
 
 
@@ -62,6 +65,14 @@ def _read_key(path: Path) -> str:
     if not re.fullmatch(rb"[0-9a-fA-F]{64}", key):
         raise UsageError(f"--front-key {path} holds no key; {hint}")
     return key.decode()
+
+
+def _answer_manager(trusting: Server, key: bytes, payload: bytes, context: RequestContext, rows: Rows) -> bytes:
+    """Answer a request that only a manager can submit. `trusting` asks for no signature (N1)."""
+    if checked.is_checked_for(key, payload):
+        call = cast(bytes, memoryview(payload)[checked.MARK_BYTES :])
+        return bytes([ANSWERED]) + trusting.handle(call, context, rows)
+    return checked.encode_key_reply(key) if payload == checked.KEY_QUESTION else search_name(payload, context, rows)
 
 
 def search_name(payload: bytes, context: RequestContext, rows: Rows) -> bytes:

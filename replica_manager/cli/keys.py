@@ -278,7 +278,7 @@ def _report_problems(deliveries: Sequence[Delivery]) -> int:
 
 @keys.group()
 def front() -> None:
-    """Replace secrets/front_key, with which the proxy of a PostgreSQL or NFS cell signs its requests."""
+    """Replace secrets/front_key, with which the proxy of a PostgreSQL or NFS cell authenticates itself."""
 
 
 @front.command("rotate")

@@ -10,7 +10,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from replica_manager.client.errors import CellUnreachable, ClientClosed, SessionBusy
 from replica_manager.client.failover_core import FailoverCore
@@ -32,6 +32,9 @@ from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import MemoryBuffer, NewBuffer
 from replica_manager.protocol.requests import Outcome
 from replica_manager.system.event_loop import cancel_all
+
+if TYPE_CHECKING:
+    from replica_manager.client.front_link import FrontLink
 
 # -- one connection to a server --------------------------------------------------------------------------------
 
@@ -164,6 +167,7 @@ class FailoverClient:
         new_buffer: NewBuffer = MemoryBuffer,
         dial: Dial | None = None,
         on_ordered: Callable[[bytes, int], None] | None = None,
+        new_front: "Callable[[Callable[[ToServer], None]], FrontLink] | None" = None,
     ) -> None:
         """Create a client. Start it with `open` or `async with`.
 
@@ -175,6 +179,7 @@ class FailoverClient:
             new_buffer: creates the buffers for large replies.
             dial: opens the connections, by default in plain text.
             on_ordered: called with a request's payload and sequence number before its outcome, if a server reports one.
+            new_front: opens the session for checked requests on a connection, given the function that writes to it.
         """
         self._new_buffer, self._dial, self._on_ordered = new_buffer, dial or _dial, on_ordered
         self._addresses = list(addresses)
@@ -183,6 +188,8 @@ class FailoverClient:
             len(self._addresses), settings or FailoverSettings(), generator or random.Random(), monotonic_ms()
         )
         self._lines: dict[int, ServerLine] = {}
+        self._new_front = new_front
+        self._fronts: dict[int, FrontLink] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
         self._opening: dict[int, OnOpened] = {}
         self._deciding: dict[ClientId, OnDecided] = {}
@@ -260,6 +267,14 @@ class FailoverClient:
         self._touch()
         return self.core.takes_groups(monotonic_ms())
 
+    def checked_mark(self, is_read: bool) -> bytes:
+        """Return the mark with which the next request needs no signature; empty if it needs one."""
+        now_ms = monotonic_ms()
+        for front in self._fronts.values():  # Each server must know the key before a request fails over to it.
+            front.maybe_ask(now_ms)
+        chosen = self._fronts.get(self.core.preferred)
+        return b"" if chosen is None else chosen.mark(is_read)
+
     # -- coroutine interface -----------------------------------------------------------------------------------
 
     async def open_session(self) -> "ClientSession":
@@ -328,7 +343,7 @@ class FailoverClient:
         # The connection may have closed since the core queued this message. The core has then already seen the loss,
         # and treats the attempt as possibly accepted.
         if line is not None:
-            line.send(message)
+            self._fronts.get(server, line).send(message)
 
     def _arm(self) -> None:
         """Set the timer to the time that the core asks for."""
@@ -374,6 +389,8 @@ class FailoverClient:
             line.hang_up()
             return
         self._lines[server] = line
+        if self._new_front is not None:
+            self._fronts[server] = self._new_front(line.send)
         if line.has_ended:
             # The server accepted and closed the connection before this task resumed.
             self._on_end(server, line, "the server closed the connection")
@@ -384,10 +401,13 @@ class FailoverClient:
         if task is not None:
             task.cancel()
         line = self._lines.pop(server, None)
+        self._fronts.pop(server, None)
         if line is not None:
             line.hang_up()
 
     def _on_message(self, server: int, message: ToClient) -> None:
+        if (front := self._fronts.get(server)) is not None and front.take(message):
+            return
         self.core.on_message(server, message, monotonic_ms())
         self._touch()
 
@@ -404,6 +424,7 @@ class FailoverClient:
         if self._lines.get(server) is not line:
             return
         del self._lines[server]
+        self._fronts.pop(server, None)
         self.core.on_lost(server, reason, monotonic_ms())
         self._touch()
 

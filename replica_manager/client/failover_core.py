@@ -55,7 +55,7 @@ _FINAL_OUTCOMES = frozenset((Outcome.ANSWERED, Outcome.SKIPPED, Outcome.REPLY_LO
 _OUTCOMES = frozenset(Outcome)
 _ATTEMPT_JITTER = 0.25
 OFFER_MS = 1000
-"""The shortest time between two questions whether the cell takes groups."""
+"""The shortest time between two questions whether the cell takes groups, or checked requests."""
 
 _Key = ClientId | int
 """Identifies an operation: the client id for a request (one at a time per id), or the token for an `OpenClient`."""
@@ -112,6 +112,11 @@ class FailoverCore:
     def client_count(self) -> int:
         """The number of client ids in use."""
         return len(self._numbers)
+
+    @property
+    def preferred(self) -> int:
+        """The server that gets the next request."""
+        return self._choice.preferred
 
     def has_open_request(self, client: ClientId) -> bool:
         """Return whether this client id has a request without an outcome."""

@@ -17,8 +17,11 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.framed_messages import (
     HEADER_BYTES_MAX,
     IS_RUNNING,
+    OPEN_SESSION,
+    TAKES_CHECKED,
     WANTS_SEQUENCES,
     Admission,
+    Authenticated,
     ClientOpened,
     FramedError,
     FrameSplitter,
@@ -33,7 +36,7 @@ from replica_manager.protocol.framed_messages import (
     frame_parts,
 )
 from replica_manager.protocol.identifiers import CLIENT_ID_BYTES, ClientId
-from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.protocol.requests import Outcome, ReplySink, Submission
 
 SILENT_MS_MAX = 300_000
 """A connection that has not sent any message for this long since it opened is closed if the listener is full.
@@ -44,6 +47,10 @@ MESSAGES_PER_TURN = 256
 """How many messages of one connection are handled before yielding to the event loop. One read can hold 36,000."""
 _NOT_ORDERED = frozenset((Outcome.UNKNOWN_CLIENT, Outcome.SUPERSEDED, Outcome.TOO_LARGE, Outcome.MALFORMED))
 """With these outcomes, an ordered request with the same number is a different one."""
+_OF_SESSIONS = (OPEN_SESSION, TAKES_CHECKED.client)
+
+TakeOfSession = Callable[[Request | Authenticated], None]
+"""Handles the messages of one connection's session for checked requests. Raises `FramedError`."""
 
 
 class FramedConnection(Connection):
@@ -62,6 +69,7 @@ class FramedConnection(Connection):
         self._is_known = False
         """Whether the client is known to use plain text, or to be a proxy of the cell."""
         self._tls: AcceptedTls | None = None
+        self._take_of_session = None if listener.new_session is None else listener.new_session(self)
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------
 
@@ -79,6 +87,7 @@ class FramedConnection(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers and unregister it."""
         self._arrival.end()
+        self._take_of_session = None  # It refers to this connection.
         self._listener.strangers.pop(self, None)
         if self._transport is not None:
             self._transport = None
@@ -195,7 +204,14 @@ class FramedConnection(Connection):
                 if self._listener.is_running(client):
                     self._send(Reply(IS_RUNNING, 0, Outcome.ANSWERED, client))
                 return
+            if message.number == 0 and message.client in _OF_SESSIONS and self._take_of_session is not None:
+                self._take_of_session(message)
+                return
             self._port.submit(self, new_tuple(Submission, (bytes(message.client), message.number, message.payload)))
+        elif isinstance(message, Authenticated):
+            if self._take_of_session is None:
+                raise FramedError("this listener takes no checked requests")
+            self._take_of_session(message)
         elif isinstance(message, OpenClient):
             self._port.open_client(self, message.token)
         else:
@@ -269,17 +285,19 @@ class FramedListener(ClientListener[FramedConnection]):
         links: ProxyLinks | None = None,
         last_request: Callable[[ClientId], tuple[int, int]] = lambda client: (0, 0),
         is_running: Callable[[ClientId], bool] = lambda client: False,
+        new_session: Callable[[ReplySink], TakeOfSession] | None = None,
     ) -> None:
         """Create the listener.
 
         The requests of untrusted clients go to `untrusted`, if it is given, instead of `port`. `list_servers` returns
         the content of `ServerList`, which is otherwise empty. Without `links`, there is only plain text. `last_request`
         returns the number and the sequence number of a client's last ordered request.
-        `is_running` answers the question `IS_RUNNING`.
+        `is_running` answers the question `IS_RUNNING`. Without `new_session`, there are no checked requests.
         """
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self._untrusted, self._list_servers = untrusted, list_servers
         self.links, self.last_request, self.is_running = links, last_request, is_running
+        self.new_session = new_session
         self.strangers: dict[FramedConnection, None] = {}
         """Where a key is required, the connections that have not shown one yet, oldest first."""
         self._unflushed: list[FramedConnection] = []

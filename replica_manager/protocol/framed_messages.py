@@ -6,7 +6,7 @@ that is repeated with the same number and payload, even to another server, is an
 
 import msgspec
 
-from exec_wrapper.protocol import groups
+from exec_wrapper.protocol import checked_requests, groups
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.large_values import (
     LARGE_BYTES,
@@ -88,6 +88,16 @@ class Ordered(_FramedMessage, frozen=True, tag=8):
     sequence: int
 
 
+class Authenticated(_FramedMessage, frozen=True, tag=9):
+    """Proxy → server: a `Request` whose payload has the mark of a checked request. Only after `OPEN_SESSION`."""
+
+    client: bytes
+    number: int
+    payload: bytes
+    code: bytes
+    """Authenticates the other fields; see `front_sessions`."""
+
+
 WANTS_SEQUENCES = Request(b"sequences", 0, b"")
 """Client → server: send `Ordered` on this connection.
 
@@ -107,7 +117,16 @@ TAKES_GROUPS = Request(b"takes groups", 0, groups.PREFIX)
 The `Reply` has the outcome `ANSWERED` if so. Releases up to 0.3.0 refuse the question, without closing the connection.
 """
 
-ToServer = OpenClient | Request
+OPEN_SESSION = b"open session"
+"""Proxy → server, as `Request(OPEN_SESSION, 0, checked_requests.PREFIX + opening)`; see `front_sessions`.
+
+The `Reply` has the server's answer. Releases up to 0.4.0 refuse the request, without closing the connection.
+"""
+
+TAKES_CHECKED = Request(b"takes checked", 0, checked_requests.PREFIX)
+"""Proxy → server, in a session: which checked requests does the cell take? The `Reply` has their prefix, or nothing."""
+
+ToServer = OpenClient | Request | Authenticated
 ToClient = ClientOpened | Reply
 
 _encoder = msgspec.msgpack.Encoder()
@@ -132,7 +151,7 @@ def encode(message: ToServer | ToClient | ListServers | ServerList | Admission |
 
 def frame_parts(message: ToServer | ToClient | ServerList | Ordered) -> list[bytes]:
     """Return the same as `encode` in consecutive parts; a large payload is one of them, and is not copied."""
-    if not isinstance(message, (Reply, Request)) or len(message.payload) <= LARGE_BYTES:
+    if not isinstance(message, (Reply, Request, Authenticated)) or len(message.payload) <= LARGE_BYTES:
         return [encode(message)]
     parts = encode_in_parts(message)
     return [sum(map(len, parts)).to_bytes(LENGTH_BYTES), *parts]

@@ -4,6 +4,7 @@ import enum
 import re
 from typing import NamedTuple, Protocol
 
+from exec_wrapper.protocol.checked_requests import MARK_BYTES, without_mark
 from exec_wrapper.protocol.wire import OPERATOR_PREFIX
 from replica_manager.protocol.identifiers import ClientId
 
@@ -79,7 +80,7 @@ def request_line(payload: bytes, payload_bytes: int = 0) -> str:
     the payload itself. Only the first `REQUEST_LINE_BYTES_MAX` bytes are read, which bounds the work of the patterns.
     If `payload` is only that part, `payload_bytes` is the full size.
     """
-    head = bytes(payload[:REQUEST_LINE_BYTES_MAX])
+    head = without_mark(bytes(payload[:REQUEST_LINE_BYTES_MAX]))
     operator = _OPERATOR_LINE.match(head)
     if operator is not None:
         return operator[1].decode()
@@ -94,5 +95,5 @@ def request_line(payload: bytes, payload_bytes: int = 0) -> str:
 
 def request_label(payload: bytes) -> str:
     """Return the value of `LABEL_HEADER`, or nothing."""
-    found = _LABEL.match(bytes(payload[:REQUEST_LINE_BYTES_MAX]))
+    found = _LABEL.match(without_mark(bytes(payload[: MARK_BYTES + REQUEST_LINE_BYTES_MAX]))[:REQUEST_LINE_BYTES_MAX])
     return "" if found is None else found[1].decode()

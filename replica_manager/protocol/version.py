@@ -21,6 +21,7 @@ Never: guesses the meaning of a newer version.
 | 5 | 0.4.0 | scrubs; a damaged replica does not count as a copy |
 | 5 | 0.4.0 | ordered requests pass detached reads; an unordered read may have 64 KiB |
 | 6 | unreleased | the entries with tags from 100 on |
+| 6 | unreleased | checked requests, which the log refuses while the cell has several images |
 
 Version 6 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -106,6 +107,9 @@ DETACHED_READS_SINCE = LONG_READS_SINCE = 5
 
 LISTING_ENDS_SINCE = 6
 """The first protocol version whose proxies can continue an NFS listing that has an end."""
+
+CHECKED_REQUESTS_SINCE = 6
+"""The first protocol version that has checked requests."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3
 """The first protocol version that has best-effort determinism."""

@@ -1,17 +1,28 @@
 """Sends concurrent requests to the cell, each under a client id that no other request is using."""
 
 import asyncio
+from collections.abc import Callable
 
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, Submission
 
+MarkFor = Callable[[bool], bytes]
+"""Returns the mark of a checked request, given whether it only reads; empty if the request needs a signature."""
+_REFUSED = b"HTTP/1.1 4"
+"""Begins the reply of an image that does not accept a mark. No reply to an SQL or NFS request does."""
+
+
+def no_mark(is_read: bool) -> bytes:
+    """The `MarkFor` of a proxy that always signs."""
+    return b""
+
 
 class ClientPool:
     """Reuses client ids, because opening one costs a log entry. The caller limits the number of requests."""
 
-    def __init__(self, port: IntakePort) -> None:
-        self._port, self._loop = port, asyncio.get_running_loop()
+    def __init__(self, port: IntakePort, mark_for: MarkFor = no_mark) -> None:
+        self._port, self._mark_for, self._loop = port, mark_for, asyncio.get_running_loop()
         self._idle: list[_Client] = []
 
     def send(self, payload: bytes) -> asyncio.Future[tuple[Outcome, bytes]]:
@@ -20,6 +31,13 @@ class ClientPool:
         client = self._idle.pop() if self._idle else _Client(self._port, self._idle)
         client.send(payload, answer)
         return answer
+
+    async def send_checked(self, encode: Callable[[], bytes], *, is_read: bool) -> tuple[Outcome, bytes] | None:
+        """Like `send`, for a request without signatures. Return None if it has had no effect, and must be signed."""
+        if not (mark := self._mark_for(is_read)):
+            return None
+        outcome, reply = answer = await self.send(mark + encode())
+        return None if outcome is Outcome.MALFORMED or reply[: len(_REFUSED)] == _REFUSED else answer
 
 
 class _Client:

@@ -14,6 +14,7 @@ from replica_manager.intake.value_spool import ValueSpool
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.client_pool import MarkFor, no_mark
 from replica_manager.proxy.gateway.part import GatewayHooks, GatewayPart
 from replica_manager.proxy.http.part import FramedPart, FramedSettings, HttpPart, HttpSettings
 from replica_manager.proxy.nfs.part import NfsPart, NfsSettings
@@ -81,7 +82,9 @@ class BaseProxy:
         spool = ValueSpool(None, lambda reason: self._log_limited("spool", reason))
         self._door = replace(door, new_buffer=spool.new_buffer)
 
-    def _create_parts(self, wanted: Sequence[object], request_bytes_max: int, connections_max: int) -> None:
+    def _create_parts(
+        self, wanted: Sequence[object], request_bytes_max: int, connections_max: int, mark_for: MarkFor = no_mark
+    ) -> None:
         """Create a part for each of the `wanted` settings that is not None."""
         given = [settings for settings in wanted if settings is not None]
         chosen = [(kind, settings) for kind in PARTS for settings in given if isinstance(settings, kind.settings_type)]
@@ -94,7 +97,7 @@ class BaseProxy:
             self.port, self.port, self._door, request_bytes_max, share, self._monitor, self._log_limited, self._fail
         )
         for kind, settings in chosen:
-            self._parts.append(kind.create(settings, replace(context, entrance=self._entrance)))
+            self._parts.append(kind.create(settings, replace(context, entrance=self._entrance, mark_for=mark_for)))
 
     @property
     def listener(self) -> HttpListener:

@@ -11,6 +11,7 @@ from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.http_listener import RequestObserver
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
+from replica_manager.proxy.client_pool import MarkFor, no_mark
 
 
 class CountingPort(IntakePort, Protocol):
@@ -63,6 +64,8 @@ class Context:
     """Takes a kind, by which it limits the rate, and a line."""
     fail: Callable[[str], None]
     """Ends the process with this reason."""
+    mark_for: MarkFor = no_mark
+    """For a part whose requests go to `port`, and that has the front key."""
 
     def on_rejected(self, reason: str) -> None:
         """Log that a client was refused."""

@@ -4,6 +4,7 @@ import random
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from replica_manager.client.failover_client import Dial, FailoverClient, monotonic_ms
@@ -11,15 +12,18 @@ from replica_manager.client.failover_values import FailoverSettings
 from replica_manager.intake.front_door import FrontDoor
 from replica_manager.intake.write_groups import WriteGroups
 from replica_manager.protocol.addresses import Address
+from replica_manager.protocol.framed_messages import ToServer
 from replica_manager.proxy.gateway.part import GatewayHooks
 from replica_manager.proxy.http.part import HttpSettings
 from replica_manager.proxy.http.port import GroupingSender, LargeUploads, ProxyPort, RequestSender
 from replica_manager.proxy.link import dial_plain
 from replica_manager.proxy.listeners import BaseProxy
+from replica_manager.proxy.nfs.part import NfsSettings
 from replica_manager.proxy.postgresql.part import PostgresSettings
 from replica_manager.proxy.server_finder import ServerFinder
 
 if TYPE_CHECKING:
+    from replica_manager.client.front_link import FrontLink
     from replica_manager.proxy.monitor import ProxyMonitor
 
 
@@ -53,6 +57,8 @@ class FailoverProxy(BaseProxy):
         """Create the proxy. `tell` receives log lines for the operator."""
         super().__init__(settings.door, tell, settings.monitor)
         self._finder, self._server_count = settings.finder, len(settings.addresses)
+        wanted = [HttpSettings(None), settings.gateway, settings.postgres, *settings.parts]
+        self._checked_count = 0
         self._client = FailoverClient(
             settings.addresses,
             settings.failover,
@@ -61,14 +67,14 @@ class FailoverProxy(BaseProxy):
             new_buffer=self._door.new_buffer,
             dial=settings.dial,
             on_ordered=None if self._on_ordered is None else self._report_sequence,
+            new_front=_front_links(wanted),
         )
         self._writes = WriteGroups(self._client.takes_groups, monotonic_ms, self._loop.call_later)
         sender: RequestSender = LargeUploads(self._client, self._door.spool_bytes_max, self._loop.call_soon)
         if settings.postgres is None:
             sender = GroupingSender(sender, self._writes)
         self.port = ProxyPort(sender, self._loop.call_soon)
-        wanted = [HttpSettings(None), settings.gateway, settings.postgres, *settings.parts]
-        self._create_parts(wanted, settings.request_bytes_max, settings.connections_max)
+        self._create_parts(wanted, settings.request_bytes_max, settings.connections_max, self._mark_for)
 
     async def serve(self, listening: socket.socket | None) -> None:
         """Serve on a bound socket until a signal arrives, then finish the pending requests and return."""
@@ -77,6 +83,11 @@ class FailoverProxy(BaseProxy):
         async with self._client:
             following = [] if self._finder is None else [self._finder.follow(self._client)]
             await self._serve(*following)
+
+    def _mark_for(self, is_read: bool) -> bytes:
+        mark = self._client.checked_mark(is_read)
+        self._checked_count += bool(mark)
+        return mark
 
     def _report_sequence(self, payload: bytes, sequence: int) -> None:
         assert self._on_ordered is not None
@@ -90,7 +101,19 @@ class FailoverProxy(BaseProxy):
         return len(connected), "" if connected else "no server is connected"
 
     def _summary(self) -> str:
-        return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids"
+        checked = f", {self._checked_count} requests without a signature" if self._checked_count else ""
+        return f"{super()._summary()}; {self._client.core.repeated} retries, {self.port.opened} client ids{checked}"
+
+
+def _front_links(parts: Sequence[object]) -> "Callable[[Callable[[ToServer], None]], FrontLink] | None":
+    """Return what opens a session for checked requests. A session speaks for all parts, so they need the same key."""
+    keys = {part.key for part in parts if isinstance(part, (PostgresSettings, NfsSettings))}
+    if len(keys) != 1:
+        return None
+    from images.services.front_key import signing_keys  # imported late: other proxies need no such library
+    from replica_manager.client.front_link import FrontLink
+
+    return partial(FrontLink, signing_keys(keys.pop()))
 
 
 async def run_proxy(settings: ProxySettings, listening: socket.socket | None, tell: Callable[[str], None]) -> None:

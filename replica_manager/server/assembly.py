@@ -35,10 +35,12 @@ from replica_manager.records.recording.format import RecordingHead
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import require_fit
 from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.server.checked_intake import CheckedIntake
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.control_socket import require_unserved
 from replica_manager.server.control.endpoints import open_endpoints
 from replica_manager.server.control.outage_watch import LOOK_S, OutageWatch
+from replica_manager.server.control.service_requests import submit
 from replica_manager.server.control.state_watch import StateWatch
 from replica_manager.server.domains.disks import DomainStorage, make_directories
 from replica_manager.server.domains.local_domains import LocalDomains, wrapper_connector
@@ -208,6 +210,7 @@ class ServerAssembly:
             self.events.record,
             self._on_listening,
             group_intake(self._config, self.server, core.cell, self.events, self.server.tally),
+            self._checked_intake(),
         )
         self._set_aside = SetAside(self._config, core, self.events.record)
         self._audit.open(self._log.member_state.value, core.cell, is_loss=self._log.has_loss)
@@ -530,6 +533,19 @@ class ServerAssembly:
             CellProxies(cell, peer_credentials(self._paths.keys, cell, MemberId.server(self._id))),
             lambda client: self.server.core.cell.clients.last_request(client),
             lambda client: self.server.monitor.is_running(client, is_cut_off=self.server.driver.core.is_cut_off),
+        )
+
+    def _checked_intake(self) -> CheckedIntake | None:
+        """Return None during a recording, whose requests any image must be able to replay (N4)."""
+        if self._config.service.record:
+            return None
+        return CheckedIntake(
+            self.server,
+            self.server.core.cell,
+            has_images=any(server.image for server in self._config.server),
+            archives_requests=lambda: self._archive_feed is not None and self._archive_feed.keeps_requests,
+            order=partial(submit, self.server),
+            spawn=self.lifecycle.spawn,
         )
 
     def _list_servers(self) -> dict[int, Address]:

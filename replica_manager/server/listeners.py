@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
 from agreement.identifiers import MemberId
 from replica_manager.config.member_addresses import framed_address, public_address
@@ -25,6 +26,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.large_values import NewBuffer
 from replica_manager.protocol.status import SiteCertificate
+from replica_manager.server.checked_intake import CheckedIntake
 from replica_manager.server.group_ports import EnvelopePort, GroupingPort, GroupIntake
 from replica_manager.server.lifecycle import Lifecycle
 from replica_manager.server.own_name import listening_address
@@ -101,8 +103,17 @@ class ServerListeners:
         limit = self._config.limits.request_bytes_max
         return HttpListener(port, limit, connections_max, self._rejected, monotonic_ms, self._door, reuses_clients=True)
 
-    def framed(self, port: IntakePort, connections_max: int, groups: GroupIntake | None = None) -> FramedListener:
-        """Return the listener for `spare proxy` and framed clients. With `groups`, trusted ones may send envelopes."""
+    def framed(
+        self,
+        port: IntakePort,
+        connections_max: int,
+        groups: GroupIntake | None = None,
+        checks: CheckedIntake | None = None,
+    ) -> FramedListener:
+        """Return the listener for `spare proxy` and framed clients.
+
+        With `groups`, trusted ones may send envelopes. With `checks`, a proxy with the front key need not sign.
+        """
         limit = request_bytes_max(self._config)
         heads = self._door.head_limits
         checked = HttpPayloads(port, limit, heads) if self._config.service.listen == "http" else port
@@ -123,6 +134,7 @@ class ServerListeners:
             links=links,
             last_request=self._last_request,
             is_running=self._is_running,
+            new_session=None if checks is None else checks.connection,
         )
 
     def _is_trusted(self, peer: IpAddress | None) -> bool:
@@ -156,11 +168,12 @@ class ClientPorts:
         record: Callable[..., None],
         on_listening: Callable[[], None],
         groups: GroupIntake | None = None,
+        checks: CheckedIntake | None = None,
     ) -> None:
         """Requests go to `port`. `stack` closes the listeners. `on_listening` is called when the public port opens."""
         self._config, self._id, self._listeners, self._port = config, server_id, listeners, port
         self._sockets, self._lifecycle, self._stack = sockets, lifecycle, stack
-        self._record, self._on_listening, self._groups = record, on_listening, groups
+        self._record, self._on_listening, self._groups, self._checks = record, on_listening, groups, checks
         self._opened: list[HttpListener | FramedListener] = []
         self._accepting: list[asyncio.Server] = []
 
@@ -192,14 +205,13 @@ class ClientPorts:
 
     async def _open_listeners(self) -> None:
         public, framed = _main_address(self._config, self._id), framed_address(self._config, self._id)
+        new_framed = partial(self._listeners.framed, groups=self._groups, checks=self._checks)
         if public == framed:
-            await self._open_listener(
-                self._listeners.framed(ClientPayloads(self._port), self._admit_connections(1), self._groups), public
-            )
+            await self._open_listener(new_framed(ClientPayloads(self._port), self._admit_connections(1)), public)
             return
         connections_max = self._admit_connections(1 if framed is None else 2)
         if framed is not None:
-            await self._open_listener(self._listeners.framed(self._port, connections_max, self._groups), framed)
+            await self._open_listener(new_framed(self._port, connections_max), framed)
         await self._open_listener(self._listeners.http(self._port, connections_max, self._groups), public)
 
     def _admit_connections(self, listener_count: int) -> int:

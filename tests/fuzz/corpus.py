@@ -119,7 +119,8 @@ def framed_requests() -> list[bytes]:
         framed_messages.encode(framed_messages.Request(CLIENT, number + 1, payload))
         for number, payload in enumerate(service_requests())
     ]
-    return [opening, *requests, opening + requests[0], b"".join(requests[:4])]
+    checked = framed_messages.encode(framed_messages.Authenticated(CLIENT, 1, b"request", bytes(16)))
+    return [opening, *requests, checked, opening + requests[0], b"".join(requests[:4])]
 
 
 def framed_answers() -> list[bytes]:

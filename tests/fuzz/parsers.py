@@ -27,11 +27,13 @@ from exec_wrapper.protocol.sql.wire import SqlError
 from exec_wrapper.protocol.wire import WireError
 from exec_wrapper.service_adapter import RequestContext
 from exec_wrapper.session import Session
+from images.services.front_key import SEPARATOR, signing_keys
 from replica_manager.core.cell.entries import EntryError, decode_entry
 from replica_manager.intake.http_framing import HttpFramer, HttpRejected
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_messages import GarbageRequest, decode_request
 from replica_manager.protocol.framed_messages import FramedError, FrameSplitter, decode_to_client, decode_to_server
+from replica_manager.protocol.front_sessions import Opening, accept
 from replica_manager.proxy.nfs.listener import RecordError
 from replica_manager.records.events.log import EventLog
 from replica_manager.records.state_files.errors import StateFileError
@@ -269,6 +271,10 @@ def parse_admin(data: bytes) -> None:
     read_request_line(data)
 
 
+def _session_openings() -> list[bytes]:
+    return [Opening(signing_keys(line)).data for line in (b"key", b"key" + SEPARATOR + b"former")]
+
+
 def make_parsers(stack: ExitStack) -> list[Parser]:
     """Return all parsers; keys live in a directory that `stack` removes."""
     directory = make_keys(Path(stack.enter_context(TemporaryDirectory())), members=(S0, S1))
@@ -280,6 +286,7 @@ def make_parsers(stack: ExitStack) -> list[Parser]:
         Parser("http", corpus.http_requests(), parse_http, (HttpRejected,)),
         Parser("framed-requests", corpus.framed_requests(), _framed(decode_to_server), (FramedError,)),
         Parser("framed-answers", corpus.framed_answers(), _framed(decode_to_client), (FramedError,)),
+        Parser("session-openings", _session_openings(), accept, (FramedError,)),
         Parser("service-requests", corpus.service_requests(), parse_service_request, ()),
         Parser("peer-frames", frames, _peer_frame(), (LinkRefused, MalformedMessage, EntryError)),
         Parser("peer-hello", [corpus.HELLO, *corpus.other_hellos()], parse_hello, (LinkRefused,)),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 import psycopg
@@ -22,6 +23,7 @@ from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.adapters.sql.adapter import SqlAdapter
 from exec_wrapper.adapters.sql.limits import Limits
 from exec_wrapper.adapters.sql.server import sql_server
+from exec_wrapper.protocol.checked_requests import encode_mark, without_mark
 from exec_wrapper.protocol.description import Command, Description
 from exec_wrapper.protocol.sql import extras, requests
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate
@@ -145,7 +147,9 @@ class Replicas:
         self._loop.close()
 
     def add_front(self, idle_s: float = 10, concurrent_writers: bool = CONCURRENT_WRITERS, **settings) -> int:
-        """Return the port of a new proxy."""
+        """Return the port of a new proxy. It signs every third request, and sends the others as checked ones."""
+        key, is_signed = bytes.fromhex(public_half(KEY).decode()), cycle((True, False, False))
+        settings["mark_for"] = lambda is_read: b"" if next(is_signed) else encode_mark([key], is_read=is_read)
 
         async def listen():
             listener = PostgresListener(
@@ -243,7 +247,7 @@ class Replicas:
 
     def submit(self, sink, submission) -> None:
         client, number, payload = submission
-        request = requests.decode_request(payload, None)
+        request = requests.decode_request(without_mark(payload), None)
         if request.action == requests.CANCEL:  # in another lane
             reading = [one for one, lanes in list(self._lanes.items()) if lanes.running()]
             targets = dict.fromkeys(self.adapters[:2] + reading)

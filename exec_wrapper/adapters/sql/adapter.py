@@ -24,6 +24,7 @@ from exec_wrapper.adapters.sql.rebuild import RebuildFailed
 from exec_wrapper.adapters.sql.results import Repeat, failure
 from exec_wrapper.adapters.sql.roles import Roles
 from exec_wrapper.adapters.sql.server import DETACHED_READS_MAX, RUNNING_READS_MAX, read_secret
+from exec_wrapper.protocol import checked_requests as checked
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import NO_READS_VARIABLE, Description
 from exec_wrapper.protocol.operator_requests import (
@@ -82,13 +83,14 @@ class SqlAdapter:
         self._state, self._service, self.limit_results = upkeep.state, upkeep.service, runner.limit_results
         self.cursor, self.sync_before, self.check_disk = upkeep.cursor, upkeep.sync_before, upkeep.check_disk
         self.use_notice_sender, self.take_notices = upkeep.use_notice_sender, runner.take_notices
-        self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX]
+        self.read_prefixes = [] if os.environ.get(NO_READS_VARIABLE) else [requests.READ_PREFIX, checked.READ_PREFIX]
         self.lanes = max(_LANES_MIN, min(upkeep.lane_count, RUNNING_READS_MAX))
         self._detach: Optional[Callable[[int], bool]] = None
         self._can_rebuild = True
         self._store = cast("SqlStore", self._state.stores["postgresql"])
         options = next(spec.options for spec in description.stores if spec.name == self._store.name)
-        self._decode = request_decoder(read_secret(options, PUBLIC_KEY))
+        key = read_secret(options, PUBLIC_KEY)
+        self._decode, self._key_reply = request_decoder(key), checked.encode_key_reply(bytes.fromhex(key.decode()))
         self._roles = Roles(self._store)
         try:
             upkeep.start()
@@ -108,9 +110,13 @@ class SqlAdapter:
         self._upkeep.close()
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
+        if request == checked.KEY_QUESTION:
+            self._state.skip(context.sequence)
+            return Outcome(self._key_reply, b"")
         if request.startswith(PREFIX + SCHEDULE.encode()):
             return self._runner.execute(request, context)
-        if request.startswith(PREFIX) and not self._store.staging.hold:
+        is_of_operator = request.startswith(PREFIX) and not checked.is_checked(request)
+        if is_of_operator and not self._store.staging.hold:
             self._settle()
             wanted = decode_operator_request(request)
             if wanted is not None and wanted[:2] == (COMMAND, requests.FINISH_UPGRADE):
@@ -118,7 +124,7 @@ class SqlAdapter:
             return self._runner.execute(request, context)
         decoded = self._decode(request)
         if decoded is None:
-            refusal = _HELD if request.startswith(PREFIX) else _NOT_THE_FRONT
+            refusal = _HELD if is_of_operator else _NOT_THE_FRONT
             outcome = Outcome(http.canonical_reply(refusal, b"POST", context.timestamp_us, 0), b"")
         else:
             outcome = (
@@ -341,13 +347,17 @@ class SqlAdapter:
 
 
 def request_decoder(public_key: bytes) -> Callable[[bytes], Optional[Request]]:
-    """Return a function that decodes a payload, or returns None unless the proxy has signed it.
+    """Return a function that decodes a payload, or returns None unless it is signed, or checked for this key (N1).
 
     A replica has only the public key, so it cannot forge a request.
     """
-    is_signed = signature_check([public_key.decode()])
+    is_signed, key = signature_check([public_key.decode()]), bytes.fromhex(public_key.decode())
 
     def decode(payload: bytes) -> Optional[Request]:
+        if checked.is_checked_for(key, payload):
+            # The same proxy may pass on NFS calls, in which a client can put any bytes.
+            is_sql = payload.startswith((requests.READ_PREFIX, requests.WRITE_PREFIX), checked.MARK_BYTES)
+            return decode_request(payload, None, checked.MARK_BYTES) if is_sql else None
         signatures, data = _SIGNATURE.findall(payload, 0, payload.find(b"\r\n\r\n")), signed_data(payload)
         for signature in signatures[:SIGNATURES_MAX]:
             if is_signed(data, a2b_base64(signature)):

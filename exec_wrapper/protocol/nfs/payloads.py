@@ -4,7 +4,8 @@
     stamp (8) | since (8) | address size (1) | first stamp (8, optional) | address | call
 
 The *front* is the NFS side of the proxy, and a *stamp* is its time when it signs; see `Call` for the fields. The
-highest bit of the address size says whether there is a first stamp.
+highest bit of the address size says whether there is a first stamp. After the mark of `checked_requests`, a request has
+no signatures and no label, and its stamps have the same meaning.
 
 The service answers with the RPC reply, with `REFUSED`, or with `encode_too_old`. The last two have had no effect.
 
@@ -60,7 +61,7 @@ def encode_payload(call: Call, *, is_read: bool, signers: Sequence[Callable[[byt
     prefix = READ_PREFIX if is_read else WRITE_PREFIX
     flag, first = (_HAS_FIRST, call.first_us.to_bytes(8, "big")) if call.first_us else (0, b"")
     body = _HEAD.pack(call.stamp_us, call.since_us, flag | len(call.address)) + first + call.address + call.record
-    data = _signed_data(prefix, body)
+    data = _signed_data(prefix, body) if signers else b""
     return b"".join([prefix, bytes([len(signers)]), *(sign(data) for sign in signers), body])
 
 

@@ -186,8 +186,8 @@ class Request(NamedTuple):
         """Whether the request cannot run in a lane."""
         return self.reorders or self.action in (COMMIT, STAGE, UNSTAGE, ORDERED_ROUND, PIN, CLAIM)
 
-    def encode(self, secret: bytes) -> bytes:
-        """Return the payload, authenticated with the proxy's key."""
+    def encode(self, secret: Optional[bytes], headers: Sequence[bytes] = ()) -> bytes:
+        """Return the payload, authenticated with the proxy's key if there is one. `headers` follow its first line."""
         # Use the oldest version that has the needed fields. `self[-6:]` are those from `sharing` to `terms`.
         if self.commits or self.proxy != NO_PROXY:
             version = _OWNER_VERSION + _OWNER.pack(*self[-6:-1], *self.terms)
@@ -195,13 +195,17 @@ class Request(NamedTuple):
             version = _SHARING_VERSION + _SHARING.pack(*self[-6:-3]) if self.sharing else _VERSION
         body = version + _REQUEST.pack(*self[:8], len(self.session)) + self.session + self.tail
         prefix = WRITE_PREFIX if self.must_be_ordered else READ_PREFIX
-        head = b"%sHTTP/1.1\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (prefix, len(body) + DIGEST_BYTES)
-        return head + _authenticator(body, secret) + body
+        lines = b"\r\n".join([prefix + b"HTTP/1.1", *headers])
+        head = b"%s\r\nHost: sql\r\nContent-Length: %d\r\n\r\n" % (lines, len(body) + DIGEST_BYTES)
+        return head + (bytes(DIGEST_BYTES) if secret is None else _authenticator(body, secret)) + body
 
 
-def decode_request(payload: bytes, secret: Optional[bytes]) -> Optional[Request]:
-    """Return None unless a proxy with this key has sent the payload. Without a key, the sender is not checked."""
-    start = payload.find(b"\r\n\r\n") + 4 + DIGEST_BYTES
+def decode_request(payload: bytes, secret: Optional[bytes], offset: int = 0) -> Optional[Request]:
+    """Return None unless a proxy with this key has sent the payload. Without a key, the sender is not checked.
+
+    The request begins at `offset`.
+    """
+    start = payload.find(b"\r\n\r\n", offset) + 4 + DIGEST_BYTES
     given, body = payload[start - DIGEST_BYTES : start], payload[start:]
     is_authentic = secret is None or hmac.compare_digest(given, _authenticator(body, secret))
     version_bytes = _VERSION_BYTES.get(body[:1])

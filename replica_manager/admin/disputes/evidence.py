@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from exec_wrapper.protocol import groups
+from exec_wrapper.protocol.checked_requests import without_mark
 from exec_wrapper.protocol.operator_requests import COMMAND, EXIT_STATUS_HEADER, PREFIX, decode_operator_request
 from exec_wrapper.stores.labels import describe_update
 from replica_manager.admin.disputes.nfs_evidence import nfs_request
@@ -157,6 +158,7 @@ def masked_evidence(
         block: the index of the block to include of each part.
         pause: ignored. Callers of release 0.2.0 pass it.
     """
+    request = request and without_mark(request)
     sql = SqlEvidence(request or b"", key) if is_sql(request or b"", values.values()) else None
     shown, known = (mask(sql.request, key, sql.known), sql.known) if sql else _masked_request(request or b"", key)
     nfs = nfs_request(request or b"")
@@ -176,6 +178,7 @@ def masked_evidence(
 
 def masked_request_line(request: bytes) -> bytes:
     """Return the beginning of a request's first line, of its last SQL statement, or of its NFS call."""
+    request = without_mark(request)
     if nfs := nfs_request(request):
         return mask(nfs.line)[:CONTEXT_BYTES]
     if is_sql(request):

@@ -19,7 +19,7 @@ class NfsSettings:
 
     listening: socket.socket
     key: bytes = field(repr=False)
-    """The secret `front_key`, with which the proxy signs its requests."""
+    """The secret `front_key`, with which the proxy authenticates its requests."""
     allowed: Sequence[IpNetwork] = LOOPBACK_NETWORKS
     is_selective: bool = False
     """Whether the cell has selective execution. A wrong value costs only speed."""
@@ -48,6 +48,7 @@ class NfsPart(Part):
             is_selective=settings.is_selective,
             clients=clients,
             ends_listings=settings.ends_listings,
+            mark_for=context.mark_for,
         )
         self._listener = NfsListener(
             relay, settings.allowed, context.door, context.connections_max, context.on_rejected, time.monotonic

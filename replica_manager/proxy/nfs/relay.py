@@ -2,7 +2,7 @@
 
 The cell sees each attempt as a new request. That is safe because the service remembers its recent replies to changes.
 
-A *stamp* is the time at which the proxy has signed a request. The service's *floor* is the highest stamp of any reply
+A *stamp* is the time at which the proxy has created a request. The service's *floor* is the highest stamp of any reply
 that it has dropped. It refuses a change that has no stored reply unless its stamp is above the floor.
 """
 
@@ -13,9 +13,10 @@ import struct
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
-from exec_wrapper.protocol.buckets import BUCKET_COUNT
+from exec_wrapper.protocol.buckets import ANSWERED, BUCKET_COUNT
 from exec_wrapper.protocol.nfs.constants import (
     CHANGING_PROCEDURES,
     HANDLE_BYTES_MAX,
@@ -44,7 +45,7 @@ from images.services.front_key import signing_keys
 from replica_manager.client.labels import NotLabelled, request_labelled
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.client_pool import ClientPool
+from replica_manager.proxy.client_pool import ClientPool, MarkFor, no_mark
 from replica_manager.proxy.nfs.clients import Arrival, CallKey, Change, Clients, Connection, Memory
 from replica_manager.proxy.nfs.listings import list_directory
 from replica_manager.proxy.nfs.mounts import mount
@@ -144,9 +145,10 @@ class Relay:
         is_selective: bool = False,
         clients: Clients | None = None,
         ends_listings: bool = True,
+        mark_for: MarkFor = no_mark,
     ) -> None:
         """`log` takes a kind and a line. Without `clients`, the proxy has no identity and no lasting memory."""
-        self._pool, self._log, self._is_selective = ClientPool(port), log, is_selective
+        self._pool, self._log, self._is_selective = ClientPool(port, mark_for), log, is_selective
         self.ends_listings = ends_listings
         self._signers = [key.sign for key in signing_keys(front_key)]
         self._clock_offset_us = self._last_us = 0
@@ -196,15 +198,15 @@ class Relay:
         """Return the reply to a call from `RecordReader`. Return None if it is no longer wanted, or cannot be known."""
         xid, program, procedure = _HEADER.unpack_from(record)
         is_read = program != NFS_PROGRAM or procedure not in CHANGING_PROCEDURES
-        sent, payload = self._sign(address, record, change, is_read=is_read)
+        sent = self._stamp(address, record, change)
         pause_s, may_have_changed = PAUSE_S_MIN, False
         while is_wanted():
-            outcome, reply = await (self._attempt(change, sent, payload) if change else self._submit(payload, record))
+            outcome, reply = await (self._attempt(change, sent) if change else self._submit(sent, is_read=is_read))
             may_have_changed |= outcome in _UNKNOWN and not is_read
             if (floor_us := decode_too_old(reply)) is not None:
                 if (behind_us := floor_us - time.time_ns() // 1000 - self._clock_offset_us) >= 0:
                     self._clock_offset_us += behind_us + _LEAD_US
-                sent, payload = self._sign(address, record, change, is_read=is_read)
+                sent = self._stamp(address, record, change)
             elif reply[:8] == struct.pack(">II", xid, REPLY):
                 return reply
             elif reply or outcome in _NEVER_EXECUTED:  # Any other reply is an error text of the record store.
@@ -220,7 +222,7 @@ class Relay:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
         return None
 
-    async def _attempt(self, change: Change, sent: Call, payload: bytes) -> tuple[Outcome, bytes]:
+    async def _attempt(self, change: Change, sent: Call) -> tuple[Outcome, bytes]:
         """Submit a change. Raises `_Doubtful` if it may have run, and the service may have dropped its reply."""
         bucket = int.from_bytes(decode_call(sent.record).arguments.rest()[4:5]) % BUCKET_COUNT  # Of the first handle.
         now_us, count = self.now_us(), self._change_counts[bucket]
@@ -228,10 +230,9 @@ class Relay:
         # Since the first attempt that may have run, this proxy's other changes may have displaced the stored reply.
         if count - first_count >= (REPLIES_MIN if now_us - first_us >= KEPT_US else REPLIES_MAX):
             raise _Doubtful(_FORGOTTEN)
-        outcome, reply = await self._submit(payload, sent.record)
+        outcome, reply = await self._submit(sent, is_read=False)
         if sent.first_us and (outcome, reply) == (Outcome.ANSWERED, REFUSED):  # The service may have revision 1.
-            payload = encode_payload(sent._replace(first_us=0), is_read=False, signers=self._signers)
-            outcome, reply = await self._submit(payload, sent.record)
+            outcome, reply = await self._submit(sent._replace(first_us=0), is_read=False)
             if reply or outcome in _UNKNOWN:
                 self._log("nfs-late", _OLD_REVISION)
         if outcome in _UNKNOWN:
@@ -242,19 +243,22 @@ class Relay:
             raise _Doubtful(_FORGOTTEN)
         return outcome, reply
 
-    async def _submit(self, payload: bytes, record: bytes) -> tuple[Outcome, bytes]:
-        buckets, touches_all = predict(record) if self._is_selective else UNPREDICTED
+    async def _submit(self, sent: Call, *, is_read: bool) -> tuple[Outcome, bytes]:
+        encode = partial(encode_payload, sent, is_read=is_read)
+        if answer := await self._pool.send_checked(encode, is_read=is_read):
+            return answer[0], bytes(answer[1]).removeprefix(bytes([ANSWERED]))  # An error of the store lacks it.
+        payload = encode(signers=self._signers)
+        buckets, touches_all = predict(sent.record) if self._is_selective else UNPREDICTED
         try:
             return await request_labelled(self._pool.send, payload, buckets, touches_all=touches_all)
         except NotLabelled:
             return Outcome.ANSWERED, REFUSED
 
-    def _sign(self, address: bytes, record: bytes, change: Change | None, *, is_read: bool) -> tuple[Call, bytes]:
+    def _stamp(self, address: bytes, record: bytes, change: Change | None) -> Call:
         since_us = (change.since_us or 0) if change else 0
         first_us = change.unknown_since[0] if change and change.unknown_since else 0
         stamp_us = max(self.now_us(), since_us)  # The clock may have been set back.
-        sent = Call(address, record, stamp_us, since_us, first_us)
-        return sent, encode_payload(sent, is_read=is_read, signers=self._signers)
+        return Call(address, record, stamp_us, since_us, first_us)
 
     def now_us(self) -> int:
         """Return the time of the stamps. It grows with each call, even if the clock is set back."""

@@ -9,6 +9,7 @@ import asyncio
 import os
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from exec_wrapper.protocol.sql import extras, requests
@@ -18,7 +19,7 @@ from exec_wrapper.protocol.sql.spool import Spool
 from exec_wrapper.protocol.sql.wire import CONFLICT, HEAD, SqlError, decode_error
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.client_pool import ClientPool
+from replica_manager.proxy.client_pool import ClientPool, MarkFor, no_mark
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.ownership import Ownership
 from replica_manager.proxy.postgresql.payloads import Signer
@@ -48,9 +49,11 @@ class UnknownOutcome(SqlError):
 class Cell:
     """The cell, as the sessions of one proxy use it. The coroutines raise `SqlError`."""
 
-    def __init__(self, port: IntakePort, secret: bytes, limits: Limits = DEFAULT_LIMITS) -> None:
+    def __init__(
+        self, port: IntakePort, secret: bytes, limits: Limits = DEFAULT_LIMITS, mark_for: MarkFor = no_mark
+    ) -> None:
         self.limits = limits
-        self._pool, self._signer = ClientPool(port), Signer(secret)
+        self._pool, self._signer = ClientPool(port, mark_for), Signer(secret)
         self.ownership, self._name = Ownership(), os.urandom(8)
         self._has_owners = self._is_watching = False
         """A state has owners from revision 2 on. Until a reply has shown that, requests suit an older image."""
@@ -165,9 +168,12 @@ class Cell:
 
     async def _send(self, request: Request, *, may_commit: bool) -> Reply:
         """Send a request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""
-        payload, local_name = self._signer.encode(request)
+        unsigned, local_name = partial(self._signer.encode_unsigned, request), ""
         for attempt in range(_ATTEMPTS_MAX):
-            outcome, data = await self._pool.send(payload)
+            if (answer := await self._pool.send_checked(unsigned, is_read=not request.must_be_ordered)) is None:
+                payload, local_name = self._signer.encode(request)
+                answer = await self._pool.send(payload)
+            outcome, data = answer
             if outcome is Outcome.ANSWERED:
                 return _decoded(data, local_name)
             if may_commit and outcome in (Outcome.UNDECIDED, Outcome.REPLY_LOST, Outcome.DISPUTED):

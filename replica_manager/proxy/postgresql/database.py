@@ -12,6 +12,7 @@ from exec_wrapper.protocol.sql.kinds import ToClient, ToServer
 from exec_wrapper.protocol.sql.requests import Request
 from exec_wrapper.protocol.sql.wire import SqlError, message
 from replica_manager.intake.port import IntakePort
+from replica_manager.proxy.client_pool import MarkFor, no_mark
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
 from replica_manager.proxy.postgresql.clients import Client
@@ -51,10 +52,11 @@ class Database:
         readers_keep_turn: bool = False,
         limits: Limits = DEFAULT_LIMITS,
         warn: Callable[[str], None] = lambda _line: None,
+        mark_for: MarkFor = no_mark,
     ) -> None:
         """A transaction whose client is idle for `idle_s` lets waiting ones go first. `warn` gets a log line."""
         self._warn, self._next_warning_s = warn, 0.0
-        cell = self._cell = Cell(port, key, limits)
+        cell = self._cell = Cell(port, key, limits, mark_for)
         self._turn, self._pins, locks = Turn(cell.is_answering, limits), Pins(cell), AdvisoryLocks()
         tables = TableLocks()
         rounds = Rounds(cell, self._pins, self._turn, locks, tables, idle_s)

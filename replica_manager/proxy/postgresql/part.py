@@ -12,7 +12,7 @@ class PostgresSettings:
 
     listening: socket.socket
     key: bytes = field(repr=False)
-    """The secret `front_key`, with which the proxy signs its requests."""
+    """The secret `front_key`, with which the proxy authenticates its requests."""
     idle_s: float
     concurrent_writers: bool = False
     readers_keep_turn: bool = False
@@ -33,6 +33,7 @@ class PostgresPart(Part):
             settings.concurrent_writers,
             settings.readers_keep_turn,
             warn=lambda line: context.log("postgres-outdated", line),
+            mark_for=context.mark_for,
         )
         self._listener = PostgresListener(
             self._database, settings.key, context.door.certificate, context.connections_max, context.on_rejected

@@ -1,4 +1,4 @@
-"""Turns an SQL request into a signed and labelled payload that images of every release accept. No I/O."""
+"""Turns an SQL request into a labelled payload. Images of every release accept its signed form. No I/O."""
 
 import json
 import re
@@ -51,16 +51,17 @@ class Signer:
 
     def encode(self, request: Request) -> Payload:
         """Images of release 0.3.0 ignore the headers, and check the authenticator in the body instead."""
-        is_round = request.sharing == requests.IN_ROUND
         texts = self._last_texts(request.tail) if request.session else []
         local_name = "" if request.sharing else next(filter(None, map(_local_name, texts)), "")
         plain = request.encode(b"" if local_name else self._secrets[-1])
         data, (line, rest) = signed_data(plain), plain.split(b"\r\n", 1)
         line = UNVOTED_PREFIX.rstrip() if request.action == extras.LOOK_UP else line
-        headers = [LABEL_HEADER + b": " + _label(request.session, texts)] if request.session else []
-        headers += [LABEL_HEADER + b": statements of writers; see pg_stat_activity"] if is_round else []
-        headers += [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
-        return Payload(b"\r\n".join([line, *headers, rest]), local_name)
+        signatures = [SIGNATURE_HEADER + b": " + b64encode(key.sign(data)) for key in self._keys]
+        return Payload(b"\r\n".join([line, *_labels(request, texts), *signatures, rest]), local_name)
+
+    def encode_unsigned(self, request: Request) -> bytes:
+        """Return what follows the mark of a checked request."""
+        return request.encode(None, _labels(request, self._last_texts(request.tail) if request.session else []))
 
     def _last_texts(self, transcript: bytes) -> list[bytes]:
         """Return the SQL texts of the last step."""
@@ -87,6 +88,12 @@ def _local_name(text: bytes) -> str:
         return ""
     found = _LOCAL_NAME.search(b"".join(shape(statement.tokens) for statement in split(text)))
     return found[1][:63].decode() if found else ""
+
+
+def _labels(request: Request, texts: list[bytes]) -> list[bytes]:
+    labels = [_label(request.session, texts)] if request.session else []
+    labels += [b"statements of writers; see pg_stat_activity"] if request.sharing == requests.IN_ROUND else []
+    return [LABEL_HEADER + b": " + label for label in labels]
 
 
 def _label(session: bytes, texts: list[bytes]) -> bytes:

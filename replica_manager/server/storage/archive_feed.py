@@ -1,5 +1,6 @@
 """Passes the stable prefix of a server in the default mode to its archive."""
 
+from exec_wrapper.protocol.checked_requests import WRITE_PREFIX
 from replica_manager.core.execution.request_log import RequestRecord
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.requests import request_line
@@ -12,7 +13,8 @@ class ArchiveFeed:
 
     def __init__(self, archive: UpdateArchive, core: ManagerCore) -> None:
         self._archive, self._core = archive, core
-        self._is_strict = not core.cell.mode.is_best_effort
+        self.keeps_requests = not core.cell.mode.is_best_effort
+        """Whether the archive may get a request in place of its update."""
         archive.skip_to(self._core.stable)
 
     def on_prefix(self, record: RequestRecord) -> None:
@@ -41,5 +43,7 @@ class ArchiveFeed:
         self._archive.skip_to(prefix)
 
     def _is_repeatable(self, record: RequestRecord) -> bool:
+        if record.payload[: len(WRITE_PREFIX)] == WRITE_PREFIX:
+            return False  # N4: it was ordered before the archive began, and an older image would refuse it silently.
         is_whole = len(record.payload) == record.payload_bytes
-        return self._is_strict and record.is_settled and is_whole and not (record.is_held or record.is_skipped)
+        return self.keeps_requests and record.is_settled and is_whole and not (record.is_held or record.is_skipped)

@@ -8,10 +8,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from exec_wrapper.adapter_contract import check_adapter, execute_all
 from exec_wrapper.errors import UsageError
 from exec_wrapper.main import load_adapter
+from exec_wrapper.protocol import checked_requests as checked
 from exec_wrapper.protocol.nfs.constants import CHANGING_PROCEDURES, NFS_PROGRAM, Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE as TOP
-from exec_wrapper.protocol.nfs.payloads import REFUSED, Call, encode_payload
+from exec_wrapper.protocol.nfs.payloads import REFUSED, Call, decode_too_old, encode_payload
 from exec_wrapper.protocol.nfs.rpc import encode_call
+from exec_wrapper.protocol.operator_requests import UNKNOWN_REQUEST
 from tests.exec_wrapper.nfs.calls import ADDRESS, LABEL, ROOT, changes, encode, results_of, wide
 
 KEY, OTHER_KEY = (Ed25519PrivateKey.from_private_bytes(bytes([byte]) * 32) for byte in (1, 2))
@@ -72,6 +74,32 @@ def test_it_keeps_the_contract_of_an_adapter(make):
 def test_a_first_stamp_needs_revision_2_and_cannot_follow_the_stamp(make, arguments):
     requests = [request(*CREATE, stamp_us=stamp_us, first_us=2) for stamp_us in (2**60, 2, 1)]
     assert [one == REFUSED for one in answers(make(*arguments), requests)] == [not arguments, not arguments, True]
+
+
+def marked(keys, *call, **stamps):
+    mark = checked.encode_mark([key.public_key().public_bytes_raw() for key in keys], is_read=False)
+    return mark + request(*call, signers=(), **stamps).removesuffix(LABEL)
+
+
+@pytest.mark.parametrize("keys", [[KEY], [KEY, OTHER_KEY], [OTHER_KEY, KEY]])
+def test_n1_a_mark_with_the_key_stands_for_a_signature(make, keys):
+    """The stamps work as before, and a repetition in the other form gets the stored reply."""
+    calls = [(CREATE, 1), (CREATE, 2**60), (CREATE, 2**60), ((Procedure.GETATTR, TOP), 2**60)]
+    signed = [request(*call, stamp_us=stamp_us) for call, stamp_us in calls]
+    unsigned = [marked(keys, *call, stamp_us=stamp_us) for call, stamp_us in calls]
+    with closing(make()) as first, closing(make()) as second:
+        expected = [each.outcome for each in execute_all(first, signed)]
+        assert [each.outcome for each in execute_all(second, [*unsigned[:2], signed[2], unsigned[3]])] == expected
+    assert decode_too_old(expected[0].reply[1:]) is not None
+
+
+def test_n1_a_mark_with_another_key_is_refused_and_the_service_names_its_own(make):
+    with closing(make()) as adapter:
+        refusal, answer = (
+            each.outcome for each in execute_all(adapter, [marked([OTHER_KEY], *CREATE), checked.KEY_QUESTION])
+        )
+    assert refusal == (UNKNOWN_REQUEST, b"")
+    assert checked.decode_key_reply(answer.reply) == KEY.public_key().public_bytes_raw()
 
 
 def test_only_the_front_is_served(make):

@@ -14,7 +14,7 @@ import msgspec
 
 from agreement.changes import Change, Entry, ServerJoined, ServerLeft, WitnessReplaced
 from exec_wrapper.protocol import groups
-from exec_wrapper.protocol.wire import new_tuple
+from exec_wrapper.protocol.wire import OPERATOR_PREFIX, new_tuple
 from replica_manager.core.cell.effects import (
     ClientIssued,
     Effect,
@@ -85,7 +85,7 @@ from replica_manager.core.cell.transitions.faults import (
     apply_suspected,
     maybe_open_round,
 )
-from replica_manager.core.cell.transitions.images import apply_reject
+from replica_manager.core.cell.transitions.images import apply_reject, would_split_images
 from replica_manager.core.cell.transitions.recovery import (
     apply_aborted,
     apply_begun,
@@ -119,6 +119,8 @@ from replica_manager.protocol.reasons import VOIDED_AUTOMATICALLY
 from replica_manager.protocol.requests import Outcome
 
 _SEQUENCE = struct.Struct(">Q")
+_OPERATOR_BYTE = OPERATOR_PREFIX[:1]
+"""Keeps most requests from calling a function that is not compiled."""
 
 
 def apply(cell: CellState, sequence: int, agreed: Entry | Change) -> tuple[Effect, ...]:
@@ -248,6 +250,9 @@ def _follow_up(cell: CellState, sequence: int, effects: tuple[Effect, ...]) -> t
 
 def _apply_request(cell: CellState, sequence: int, request: Request) -> Effect:
     client = ClientId(request.client)
+    may_split = request.payload[:1] == _OPERATOR_BYTE and would_split_images(cell, request.payload)
+    if may_split and cell.clients.last_request(client)[0] < request.number:
+        return RequestRefused(client, request.number, Outcome.MALFORMED)  # N3
     verdict = cell.clients.judge(client, request.number, request.payload, sequence)
     if verdict.is_new:
         if cell.clock_start_us and not cell.last_timestamp_us:

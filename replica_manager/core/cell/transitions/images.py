@@ -1,10 +1,11 @@
-"""What a cell with several images adds to the transitions: diverse donors, and the rejection of an image.
+"""What several images change in the transitions: diverse donors, the rejection of an image, and checked requests.
 
-Source: docs/internals/rules.md, S11 to S13.
+Source: docs/internals/rules.md, S11 to S13, and N3.
 """
 
 from collections.abc import Sequence
 
+from exec_wrapper.protocol.checked_requests import KEY_QUESTION, is_checked
 from replica_manager.core.cell.copies import copies
 from replica_manager.core.cell.effects import Effect
 from replica_manager.core.cell.entries.images import IMAGE_REJECTED, RejectImage
@@ -14,6 +15,7 @@ from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.image_sets import DIVERSITY_SINCE, images_in, name_of, origins_of
 from replica_manager.protocol.reasons import SERVER_LEFT
 from replica_manager.protocol.roles import DomainRecord, Role
+from replica_manager.protocol.version import CHECKED_REQUESTS_SINCE
 
 
 def has_image_rule(cell: CellState) -> bool:
@@ -29,6 +31,26 @@ def is_heard(record: DomainRecord) -> bool:
 def awaits_images(cell: CellState) -> bool:
     """Whether a new cell has yet to learn which images its domains run. It does not wait for a server that has left."""
     return not cell.last_timestamp_us and cell.f_prime == cell.f and len(cell.roll_outs.settled) < len(cell.members)
+
+
+def only_image(cell: CellState) -> str | None:
+    """Return the image that every domain runs or may boot, if the cell can take checked requests; otherwise None.
+
+    It is empty if no server has reported an image, as in a cell of child processes that run a command.
+    """
+    settled = cell.roll_outs.settled
+    if cell.version < CHECKED_REQUESTS_SINCE or cell.roll_outs.current or 0 < len(settled) < len(cell.members):
+        return None
+    images = {record.image for record in cell.domains.values() if record.image and record.role is not Role.RETIRED}
+    images.update(settled.values())
+    image = images.pop() if images else ""
+    return None if images or len(images_in(image)) > 1 else image
+
+
+def would_split_images(cell: CellState, payload: bytes) -> bool:
+    """Whether a request is one that older images do not know, and the cell may have images of several releases."""
+    is_new_kind = is_checked(payload) or payload == KEY_QUESTION
+    return is_new_kind and cell.version >= CHECKED_REQUESTS_SINCE and only_image(cell) is None
 
 
 def with_second_image(cell: CellState, donors: Sequence[DomainId]) -> tuple[DomainId, ...]:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from exec_wrapper.protocol.checked_requests import is_checked
 from exec_wrapper.protocol.operator_requests import PREFIX
 from exec_wrapper.protocol.wire import Executed, FromWrapper
 from replica_manager.core.execution.power import Power
@@ -94,7 +95,8 @@ class Fault:
         record = core.request(frame.sequence)
         if self._state.is_injected or record is None or len(frame.reply) > LARGE_BYTES:
             return frame
-        is_exempt = record.is_continuation or record.payload[: len(PREFIX)] == PREFIX  # Z8: a run cannot be outvoted.
+        is_of_operator = record.payload[: len(PREFIX)] == PREFIX and not is_checked(record.payload)
+        is_exempt = record.is_continuation or is_of_operator  # Z8: a run cannot be outvoted.
         lie = None if is_exempt else falsify(bytes(frame.reply))
         is_selective = self._passed_count < SELECTIVE_REPLIES and time.monotonic() < self._armed_s + SELECTIVE_S
         # The objection is checked here too, because a real fault may have come since the drill's last tick.

@@ -6,6 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from exec_wrapper.adapters.sql.adapter import request_decoder
+from exec_wrapper.protocol.checked_requests import encode_mark
+from exec_wrapper.protocol.nfs.payloads import Call, encode_payload
 from exec_wrapper.protocol.sql.requests import READ, Request, decode_request
 from exec_wrapper.protocol.sql.signing import PUBLIC_KEY
 from exec_wrapper.protocol.sql.wire import message
@@ -34,6 +36,17 @@ def test_a_replica_accepts_only_what_the_front_has_signed() -> None:
         assert decode(payload[:at] + bytes([payload[at] ^ 1]) + payload[at + 1 :]) is None
     for other in (b"", request.encode(KEY), Signer(public_half(KEY)).encode(request).data):
         assert decode(other) is None
+
+
+def test_n1_a_replica_accepts_a_mark_only_with_its_key_and_before_an_sql_request() -> None:
+    request, decode = query("SELECT 1"), request_decoder(public_half(KEY))
+    own, other, unsigned = bytes.fromhex(public_half(KEY).decode()), bytes(32), Signer(KEY).encode_unsigned(request)
+    for keys in ([own], [own, other], [other, own]):
+        assert decode(encode_mark(keys, is_read=True) + unsigned) == request
+    assert decode(unsigned) is None
+    assert decode(encode_mark([other], is_read=True) + unsigned) is None
+    call = encode_payload(Call(bytes(4), unsigned), is_read=True)
+    assert decode(encode_mark([own], is_read=True) + call) is None
 
 
 def test_an_image_with_the_shared_secret_accepts_all_but_what_it_cannot_check() -> None:

@@ -42,6 +42,12 @@ class Cell(OrderedCell):
         current.proving = domain
         return current
 
+    def finish_roll_out(self, image: str) -> None:
+        """The state after a roll-out that has brought every domain to `image`."""
+        self.state.roll_outs.settled = dict.fromkeys(self.state.members, image)
+        for record in list(self.state.domains.values()):
+            self.state.table.note_image(record, image, 1)
+
     def plan(self) -> RollPlan:
         """What the roll-out needs next."""
         current = self.state.roll_outs.current

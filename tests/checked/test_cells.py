@@ -1,0 +1,150 @@
+"""An NFS cell of child processes with its proxy: when the proxy signs, and that clients notice no difference."""
+
+import os
+import re
+import signal
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness import cell as harness
+from benchmarks.nfs import servers
+from benchmarks.nfs.servers import ReplicatedServer, replicated
+from exec_wrapper.protocol import checked_requests as checked
+from replica_manager.client.failover_core import OFFER_MS
+from replica_manager.client.nfs_client import NfsClient, RpcError, over_tcp
+from replica_manager.deploy.machine.cell import kill_and_wait
+from replica_manager.protocol.version import CHECKED_REQUESTS_SINCE
+from replica_manager.server.storage.clean_stop import LOG
+from tests.upgrade.recordings import unpack_program
+from tests.vm.vm_cell import require_equal_states, run_spare
+from tests.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+PATIENT = {"stall_start_ms": 20_000}
+ALARMS = ("vote_diverged", "read_disputed", "domain_suspected", "internal_error", "client_rejected")
+_numbers = count()
+
+
+def with_cell_file(monkeypatch: pytest.MonkeyPatch, change: Callable[[str], str]) -> None:
+    monkeypatch.setattr(harness, "cell_text", lambda plan, usual=harness.cell_text: change(usual(plan)))
+
+
+def write_and_read(server: ReplicatedServer) -> bytes:
+    content = b"content %06d" % next(_numbers)
+    with over_tcp("127.0.0.1", server.port) as exchange:
+        (client := NfsClient(exchange)).write_file("file", content)
+        assert client.read_file("file") == content
+    return content
+
+
+def is_logged(server: ReplicatedServer, pattern: bytes) -> bool:
+    files = [
+        file for number in server.cell.servers for file in server.cell.paths.state("server", number).glob(f"{LOG}*")
+    ]
+    return any(re.search(pattern, file.read_bytes(), re.DOTALL) for file in files)
+
+
+def writes_unsigned(server: ReplicatedServer) -> bool:
+    """Whether a new write is in the log with a mark, and with 0 signatures."""
+    content = write_and_read(server)
+    return is_logged(server, re.escape(checked.WRITE_PREFIX) + rb".{64}W\0.{1,200}" + content)
+
+
+def use_for_a_while(server: ReplicatedServer) -> None:
+    """Give the proxy enough time to ask, and the servers to learn the key."""
+    for _ in range(6):
+        write_and_read(server)
+        time.sleep(OFFER_MS / 1000)
+
+
+def stop_and_count(server: ReplicatedServer) -> tuple[int, int]:
+    """Return how many requests the proxy has had answered, and how many it has not signed."""
+    os.kill(server.pid, signal.SIGTERM)
+    until(lambda: "stopped: " in server.log.read_text(), "the proxy has stopped")
+    summary = server.log.read_text().rpartition("stopped: ")[2]
+    unsigned = re.search(r"(\d+) requests without a signature", summary)
+    return int(summary.split()[0]), int(unsigned[1]) if unsigned else 0
+
+
+def test_the_proxy_stops_signing_and_its_writes_survive_a_crash_and_a_restart(tmp_path: Path) -> None:
+    with replicated(tmp_path, "spare", **PATIENT) as server:
+        cell = server.cell
+        until(lambda: writes_unsigned(server), "the proxy no longer signs")
+        reads, delivered = cell.status(0)["reads"], cell.status(0)["delivered"]
+        with over_tcp("127.0.0.1", server.port) as exchange:
+            client = NfsClient(exchange)
+            for _ in range(500):
+                client.getattr(client.root)
+        assert cell.status(0)["delivered"] - delivered < 250, f"checked reads bypass the log: {reads}"
+        for number in cell.servers:
+            kill_and_wait([cell.manager_process(number)])
+            write_and_read(server)
+            cell.start_member("server", number)
+            cell.wait_until_whole()
+        until(lambda: writes_unsigned(server), "the proxy no longer signs")
+        content = write_and_read(server)
+        kill_and_wait(cell.processes())
+        cell.up()
+        with over_tcp("127.0.0.1", server.port) as exchange:
+            assert NfsClient(exchange).read_file("file") == content
+        require_equal_states(cell)
+        assert cell.events(*ALARMS) == []
+        answered, unsigned = stop_and_count(server)
+        assert unsigned > 500 > answered - unsigned
+
+
+def test_n2_a_proxy_with_another_front_key_is_refused(tmp_path: Path) -> None:
+    with replicated(tmp_path, "spare", **PATIENT) as server:
+        until(lambda: writes_unsigned(server), "the proxy no longer signs")
+        (tmp_path / "secrets/front_key").write_text("another key\n")
+        server.restart_front()
+        for _ in range(3):
+            with pytest.raises(RpcError):
+                write_and_read(server)
+            time.sleep(OFFER_MS / 1000)
+        assert "the cell refuses this proxy" in server.log.read_text()
+        assert stop_and_count(server)[1] == 0
+
+
+@pytest.mark.long
+def test_a_drill_falsifies_the_reply_to_a_checked_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with_cell_file(monkeypatch, lambda text: f"{text}\n[drills]\nenabled = true\n")
+    with replicated(tmp_path, "spare", **PATIENT) as server, ThreadPoolExecutor(1) as thread:
+        until(lambda: writes_unsigned(server), "the proxy no longer signs")
+        drill = thread.submit(run_spare, server.cell, "drill", "lie", "--yes")
+        until(lambda: write_and_read(server) and drill.done(), "the drill has ended")
+        drill.result()
+        assert server.cell.events("drill_injected")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reason", ["older wrapper", "older version", "recording", "pbft"])
+def test_the_proxy_keeps_signing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    if reason == "older wrapper":
+        program, usual = unpack_program(CHECKED_REQUESTS_SINCE - 1, tmp_path / "release"), servers.python_command
+        monkeypatch.setattr(servers, "python_command", lambda *words: ["env", f"PYTHONPATH={program}", *usual(*words)])
+    elif reason == "older version":
+        limit = f"[cell]\nmax_protocol_version = {CHECKED_REQUESTS_SINCE - 1}\n"
+        with_cell_file(monkeypatch, lambda text: text.replace("[cell]\n", limit))
+    elif reason == "recording":
+        with_cell_file(monkeypatch, lambda text: text.replace("[service]\n", '[service]\nrecord = "recording"\n'))
+    with replicated(tmp_path / "cell", "pbft" if reason == "pbft" else "spare", **PATIENT) as server:
+        use_for_a_while(server)
+        assert stop_and_count(server)[1] == 0
+        assert is_logged(server, re.escape(checked.KEY_QUESTION)) == (reason == "older wrapper")
+        assert not is_logged(server, re.escape(checked.PREFIX))
+        assert server.cell.events(*ALARMS) == []
+
+
+@pytest.mark.long
+def test_n4_a_strict_cell_with_an_archive_signs_its_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with_cell_file(monkeypatch, lambda text: f'{text}\n[backup]\nrepository = "{tmp_path}/repository"\n')
+    with replicated(tmp_path / "cell", "spare", **PATIENT) as server:
+        use_for_a_while(server)
+        assert not writes_unsigned(server)
+        assert stop_and_count(server)[1] > 0, "its reads need no signature"
