@@ -2,7 +2,7 @@
 
 In:     a function `handle(request, context, rows) -> reply`, and a directory.
 Out:    a strict `ServiceAdapter` with updates, concurrent snapshots, unordered reads and a check of its disk.
-Owns:   the SQLite file, the quota, the overlay of tried requests, and the encoding of updates and snapshots.
+Owns:   the files of the store, its quota, the overlay of tried requests, and the encoding of updates and snapshots.
 Never:  interprets a value, or lets a reply depend on the free space of a real disk.
 Source: docs/serve/adapter.md; docs/internals/formats/records.md.
 """

@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import IO, Callable, Deque, Dict, Generator, Iterator, List, Optional, Sequence, Tuple, Union
+from typing import IO, Callable, Deque, Generator, Iterator, List, Optional, Sequence, Tuple, Union
 
 from exec_wrapper.errors import AdapterError, UpdateNotApplied, UsageError
 from exec_wrapper.protocol.buckets import ALL_BUCKETS, ANSWERED, INVALID_LABEL, LABEL_BYTES, decode_label
@@ -111,7 +111,7 @@ class SpooledSnapshot:
 
 
 class RecordAdapter:
-    """Runs each request in a transaction, one at a time, and derives its update from the rows that it changes."""
+    """Runs each request atomically, one at a time, and derives its update from the rows that it changes."""
 
     snapshot: Snapshot = "concurrent"
     lanes = 1
@@ -186,13 +186,10 @@ class RecordAdapter:
         self._reported = None
 
     def execute(self, request: bytes, context: RequestContext) -> Outcome:
-        """Run the service's function, and commit its changes with the cursor."""
-        try:
-            outcome, change = self._run(bytes(request), context, self._table)
-            if outcome.update:
-                self._table.commit(context.sequence + 1, change.used, change.quota)
-        finally:
-            self._table.roll_back()
+        """Run the service's function, and store its changes with the cursor."""
+        outcome, change = self._run(bytes(request), context, self._table)
+        if outcome.update:
+            self._table.keep(context.sequence + 1, change, outcome.update)
         self._advance(context.sequence + 1)
         return outcome
 
@@ -228,31 +225,19 @@ class RecordAdapter:
             self._overlay = None
 
     def apply_updates(self, updates: Sequence[SequencedUpdate], up_to: int) -> None:
-        """Commit a batch. Between deletions of ranges, only the last value of each key is written."""
-        values: Dict[bytes, Optional[bytes]] = {}
-        used: Dict[int, int] = {}
-        quota = None
-        try:
-            for _, update in updates:
-                change = decode_update(update)
-                for bounds in change.ranges:
-                    self._flush(values)
-                    self._table.delete_range(*bounds)
-                values.update(change.values)
-                used.update(change.used)
-                quota = change.quota or quota
-            if updates:
-                self._flush(values)
-                self._table.commit(up_to + 1, used.items(), quota)
-        except ValueError as error:
-            raise UpdateNotApplied(str(error)) from error
-        finally:
+        """Commit a batch at once. It is large already, and a passive replica may be suspended after it."""
+        if updates:
             self._table.roll_back()
+            try:
+                self._table.apply((update for _, update in updates), up_to + 1)
+            except ValueError as error:
+                raise UpdateNotApplied(str(error)) from error
         self._advance(up_to + 1)
 
     def take_state(self, point: int, state_format: int, part_bytes_max: int) -> Iterator[bytes]:
         """Return the rows as they are now, from a read transaction of their own."""
         self._require_format(state_format)
+        self._table.flush()
         self._sent = SpooledSnapshot(self._snapshot_parts(part_bytes_max), self._table.path)
         parts = self._sent.parts()
         next(parts)  # An empty part, which starts the read transaction and so fixes the content.
@@ -275,6 +260,7 @@ class RecordAdapter:
 
     def sync(self) -> int:
         """Make the state and the cursor durable."""
+        self._table.roll_back()
         if self._table.head.cursor != self._cursor:
             self._table.commit(self._cursor)
         self._table.sync()
@@ -284,11 +270,8 @@ class RecordAdapter:
         """Reads need no preparation."""
 
     def read(self, lane: int, request: bytes, context: RequestContext) -> Optional[bytes]:
-        """Decline a request that changes anything. No other read can see that change, since there is one lane."""
-        try:
-            outcome, _ = self._run(bytes(request), context, self._table)
-        finally:
-            self._table.roll_back()
+        """Decline a request that changes anything. There is one lane, and its next call undoes that change."""
+        outcome, _ = self._run(bytes(request), context, self._table)
         return None if outcome.update else outcome.reply
 
     def end_reads(self, up_to: int) -> None:
@@ -297,6 +280,7 @@ class RecordAdapter:
 
     def check_disk(self) -> Check:
         """Look for damage in the file."""
+        self._table.flush()
         yield from until_replaced(lambda: self._table, check_table(self._table))
 
     def close(self) -> None:
@@ -325,7 +309,8 @@ class RecordAdapter:
             self._overlay.trim(cursor)
 
     def _run(self, request: bytes, context: RequestContext, table: Union[Table, View]) -> Tuple[Outcome, Update]:
-        """Run a request, and leave its transaction open. It may be committed only if there is an update."""
+        """Run a request, and leave its change open. It may be kept only if there is an update."""
+        self._table.roll_back()
         handle, buckets, mark = self._handle, ALL_BUCKETS, b""
         if request.startswith(OPERATOR_PREFIX):
             handle = self._answer_operator
@@ -360,11 +345,6 @@ class RecordAdapter:
         if quota_bytes:
             rows.set_quota(quota_bytes)
         return encode_usage(*rows.usage())
-
-    def _flush(self, values: Dict[bytes, Optional[bytes]]) -> None:
-        for key, value in values.items():
-            self._table.write(key, value)
-        values.clear()
 
     def _snapshot_parts(self, part_bytes_max: int) -> Generator[bytes, None, None]:
         """Yield once when the content is fixed, and then the parts."""

@@ -4,7 +4,12 @@ A snapshot is loaded into a file with the next number, which replaces the former
 used twice, because a cancelled snapshot may still have the former file and its write-ahead log open.
 
 The table `keys` is the index of `records`, and also has the size of each row. Deleting a large range touches only this
-index, and lists the rows in `garbage`. Each later commit frees more garbage than it has written.
+index, and lists the rows in `garbage`. Each later change frees more garbage than it has written.
+
+Requests share a transaction. The state of the store is what SQLite has committed, plus the updates in the redo file.
+To undo a request that has changed rows, `roll_back` gives up the whole transaction, and applies these updates again.
+That is rare, and commits them, so it costs less than a savepoint for each request. It also covers an error such as a
+full disk, after which SQLite may have given up the transaction by itself.
 """
 
 import os
@@ -17,8 +22,9 @@ from pathlib import Path
 from typing import Callable, Dict, Generator, Iterable, NamedTuple, Optional, Sequence, Tuple
 
 from exec_wrapper.protocol.buckets import BUCKET_COUNT
-from exec_wrapper.records.encoding import ROW_OVERHEAD_BYTES, Row, key_bucket, row_bytes
+from exec_wrapper.records.encoding import ROW_OVERHEAD_BYTES, Row, Update, decode_update, key_bucket, row_bytes
 from exec_wrapper.records.quota import ZEROS, Quota
+from exec_wrapper.records.redo import REDO_SUFFIX, RedoFile
 from exec_wrapper.scrub.steps import Damage
 from exec_wrapper.stores.journal import sync_directory
 
@@ -49,11 +55,11 @@ PRAGMA journal_size_limit = 33554432;
 """
 _GET = "SELECT id, size, value FROM keys CROSS JOIN records USING (id) WHERE keys.key = ?"
 _FREED_BYTES = 64 << 10
-"""How much garbage a commit frees beyond what it has written."""
+"""How much garbage a change frees beyond what it has written."""
 _DIRECT_ROWS_MAX = 64
 """A range of up to this many rows is freed at once."""
 _HEAD = struct.Struct(">QQ%dq" % (2 * BUCKET_COUNT))
-_FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm)?")
+_FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm|%s)?" % REDO_SUFFIX)
 _UNFINISHED = "records.new"
 
 
@@ -72,26 +78,35 @@ class Head(NamedTuple):
 
 
 class Table:
-    """The rows of one store. A change opens a transaction, which `commit` or `roll_back` ends."""
+    """The rows of one store. Begin each change or read with `roll_back`, and end a change with `keep` or `commit`."""
 
-    def __init__(self, directory: Path) -> None:
-        """Open the newest file in `directory`, or an empty one, and delete the older ones."""
+    def __init__(self, directory: Path, open_database: Optional[Callable[[Path], sqlite3.Connection]] = None) -> None:
+        """Open the newest file in `directory`, or an empty one, commit its redo file, and delete the older ones."""
         directory.mkdir(parents=True, exist_ok=True)
         if not _newest_number(directory):
             write_table(directory, (), 1, 0)
             sync_directory(directory.parent)
         self.path = directory / ("records-%d.db" % _newest_number(directory))
-        self._database = connect(self.path)
+        self._database = (open_database or connect)(self.path)
         self._database.executescript(_SETTINGS)
         self._execute = self._database.cursor().execute
         """For statements with at most one row. It saves creating a cursor for each."""
         self.head = read_head(self._database, self.path)
+        """It includes the updates in the redo file."""
         # These stay open, because closing any descriptor of a file would release SQLite's locks on it.
         self.descriptors = [os.open(str(self.path) + suffix, os.O_RDONLY) for suffix in ("", "-wal")]
         self._is_synced = False
+        self._is_changed = False
+        """Whether the transaction may differ from the state, because a change has begun and not ended."""
         self._may_have_garbage, self._written_bytes = True, 0
         self._entries: Dict[bytes, Optional[Tuple[int, int]]] = {}
-        """The id and the size of keys that this transaction has looked up; None for a missing key."""
+        """The id and the size of keys that this change has looked up; None for a missing key."""
+        self._redo = RedoFile(self.path)
+        try:
+            self._recover()
+        except BaseException:
+            self.close()
+            raise
         sync_directory(directory)
         for name in os.listdir(directory):
             if name in (_UNFINISHED, OVERLAY_NAME) or (
@@ -100,15 +115,15 @@ class Table:
                 (directory / name).unlink(missing_ok=True)
 
     def quota(self) -> Quota:
-        """Return the quota before this transaction."""
+        """Return the quota before this change."""
         return self.head.quota
 
     def bucket_bytes(self, bucket: int) -> int:
-        """Return the used bytes of a bucket before this transaction."""
+        """Return the used bytes of a bucket before this change."""
         return self.head.used[bucket]
 
     def total_bytes(self) -> int:
-        """Return the used bytes of all buckets before this transaction."""
+        """Return the used bytes of all buckets before this change."""
         return self.head.used_bytes
 
     def get(self, key: bytes) -> Optional[bytes]:
@@ -139,6 +154,7 @@ class Table:
         """Set the value of `key`. None deletes the row."""
         entry, execute = self._entry(key), self._execute
         del self._entries[key]
+        self._is_changed = True
         size = 0 if value is None else row_bytes(key, value)
         # SQLite merges pages only after a deletion. A row that shrank in place could keep a page to itself.
         if entry is not None and (value is None or size < entry[1]):
@@ -157,6 +173,7 @@ class Table:
 
     def delete_range(self, start: bytes, end: Optional[bytes]) -> None:
         """Delete the rows of a range."""
+        self._is_changed = True
         self._entries.clear()
         with closing(self._on_range("SELECT id FROM keys%s", start, end)) as found:
             ids = found.fetchmany(_DIRECT_ROWS_MAX + 1)
@@ -167,33 +184,87 @@ class Table:
             self._may_have_garbage = True
         self._on_range("DELETE FROM keys%s", start, end)
 
+    def keep(self, cursor: int, change: Update, update: bytes) -> None:
+        """End a request that has made `change`, encoded as `update`. It survives the process, but not a power cut."""
+        if not self._redo.has_room(update):
+            self.commit(cursor, change.used, change.quota)
+            return
+        head = self._prepare_end(cursor, change.used, change.quota)
+        self._redo.append(self.head.cursor, cursor, update)
+        self.head, self._is_changed = head, False
+
     def commit(self, cursor: int, used: Iterable[Tuple[int, int]] = (), quota: Optional[Quota] = None) -> None:
-        """Commit the changes with the cursor and the new used bytes of buckets. They are durable after `sync`."""
-        all_used = list(self.head.used)
-        for bucket, used_bytes in used:
-            all_used[bucket] = used_bytes
-        head = Head(cursor, all_used, quota or self.head.quota)
-        may_have_garbage = self._may_have_garbage and self._free_garbage(self._written_bytes + _FREED_BYTES)
+        """Commit all changes with the cursor and the new used bytes of buckets. They are durable after `sync`."""
+        head, self._is_synced = self._prepare_end(cursor, used, quota), False
         _write_head(self._database, head)
-        self.head, self._is_synced, self._may_have_garbage, self._written_bytes = head, False, may_have_garbage, 0
+        self._redo.restart()
+        self.head, self._is_changed = head, False
+
+    def apply(self, updates: Iterable[bytes], cursor: int) -> None:
+        """Commit updates, or raise `ValueError`. Between deletions of ranges, each key is written only once."""
+        values: Dict[bytes, Optional[bytes]] = {}
+        used: Dict[int, int] = {}
+        quota = None
+        for change in map(decode_update, updates):
+            for bounds in change.ranges:
+                self._write_all(values)
+                self.delete_range(*bounds)
+            values.update(change.values)
+            used.update(change.used)
+            quota = change.quota or quota
+        self._write_all(values)
+        self.commit(cursor, used.items(), quota)
 
     def roll_back(self) -> None:
-        """Undo what is not committed."""
-        self._database.rollback()
+        """Undo a change that has not ended, and restore what an error has undone. If this fails, call it again."""
         self._entries.clear()
-        self._written_bytes = 0
+        if self._is_changed or (self._redo.updates and not self._database.in_transaction):
+            self._is_changed, self._may_have_garbage, self._written_bytes = True, True, 0
+            self._database.rollback()
+            if self._redo.updates:
+                self.apply(self._redo.updates, self.head.cursor)
+            self._is_changed = False
+
+    def flush(self) -> None:
+        """Commit the state. Until then, other connections see an earlier one."""
+        self.roll_back()
+        if self._redo.updates:
+            self.commit(self.head.cursor)
 
     def sync(self) -> None:
         """Sync the write-ahead log. A checkpoint would not do, because it cannot pass a snapshot that is being read."""
+        self.flush()
         if not self._is_synced:
             os.fdatasync(self.descriptors[1])
             self._is_synced = True
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the files. What is not committed stays in the redo file."""
         self._database.close()
+        self._redo.close()
         while self.descriptors:
             os.close(self.descriptors.pop())
+
+    def _recover(self) -> None:
+        entries = list(self._redo.read(self.head.cursor))
+        if entries:
+            self.apply((update for _, update in entries), entries[-1][0])
+        self._redo.erase()
+
+    def _prepare_end(self, cursor: int, used: Iterable[Tuple[int, int]], quota: Optional[Quota]) -> Head:
+        """Free some garbage, and return the head that follows this change."""
+        self._is_changed = True
+        self._may_have_garbage = self._may_have_garbage and self._free_garbage(self._written_bytes + _FREED_BYTES)
+        self._written_bytes = 0
+        all_used = list(self.head.used)
+        for bucket, used_bytes in used:
+            all_used[bucket] = used_bytes
+        return Head(cursor, all_used, quota or self.head.quota)
+
+    def _write_all(self, values: Dict[bytes, Optional[bytes]]) -> None:
+        for key, value in values.items():
+            self.write(key, value)
+        values.clear()
 
     def _entry(self, key: bytes) -> Optional[Tuple[int, int]]:
         if key not in self._entries:

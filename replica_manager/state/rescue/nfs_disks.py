@@ -1,7 +1,7 @@
 """Dumps the tree of an NFS site from the disks of its domains. As in `disks`, the latest copy wins.
 
-A domain commits each change before it votes, but syncs only now and then. After a power cut, the last acknowledged
-writes may thus be only in the servers' logs, which are not read here.
+A domain writes each change to its database or its redo file before it votes, but syncs only now and then. After a power
+cut, the last acknowledged writes may thus be only in the servers' logs, which are not read here.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from typing import Final
 
 from exec_wrapper.nfs.layout import split_key
 from exec_wrapper.records.encoding import Row, encode_snapshot, row_bytes
-from exec_wrapper.records.table import LIVE_ROWS, checksum, connect, read_head
+from exec_wrapper.records.table import LIVE_ROWS, Table, checksum, connect, read_head
 from exec_wrapper.scrub.steps import Damage
 from images.services.nfs_image import DATA_DIRECTORY
 from replica_manager.admin.local_catalog import local_catalog
@@ -48,7 +48,7 @@ def rescue_tree(
                 if (store := _copy_store(config, disk, scratch / str(index))) is None:
                     continue
                 cursor, digest = _examine(store)
-            except (HypervisorError, Damage, sqlite3.Error, OSError, ValueError, struct.error) as error:
+            except (HypervisorError, Damage, sqlite3.Error, OSError, TypeError, ValueError, struct.error) as error:
                 hint = "To read only the other disks, name them with --disk."
                 raise ServiceError(f"{disk} cannot be read: {error}", hint) from error
             tell(f"{disk.name} has the writes before request {cursor}")
@@ -66,7 +66,7 @@ def rescue_tree(
 
 
 def _copy_store(config: Config, disk: Path, target: Path) -> Path | None:
-    """Copy the store's directory, and return its newest database."""
+    """Copy the store's directory, and return its newest database, with the updates of the redo file."""
     if runs_command(config):
         source = disk / command_option(config, "--directory").replace("{disk}", str(disk))
         copied = copy_directory(source, target)
@@ -75,9 +75,14 @@ def _copy_store(config: Config, disk: Path, target: Path) -> Path | None:
         (copied,) = copy_from_disk(disk, [Path(DATA_DIRECTORY)], target, bases)
     if copied is None:
         return None
-    if any(path.is_symlink() for path in copied.glob("records-*")):  # SQLite would open a file of this host.
+    if any(path.is_symlink() for path in copied.iterdir()):  # The store would open a file of this host.
         raise Damage("its store contains a symbolic link")
-    return max(copied.glob("records-*.db"), key=lambda path: (len(path.name), path.name), default=None)
+    newest = max(copied.glob("records-*.db"), key=lambda path: (len(path.name), path.name), default=None)
+    if newest is not None:
+        with closing(Table(copied, _open)) as table:
+            if table.path != newest:
+                raise Damage(f"its store contains the unknown file {newest.name!r}")
+    return newest
 
 
 def _examine(store: Path) -> tuple[int, bytes]:

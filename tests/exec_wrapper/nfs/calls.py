@@ -3,6 +3,7 @@
 import hashlib
 import struct
 from collections import Counter, namedtuple
+from functools import partial
 from pathlib import Path
 
 from exec_wrapper.nfs import layout
@@ -16,6 +17,7 @@ from exec_wrapper.protocol.nfs.payloads import REVISION, Call, encode_payload, p
 from exec_wrapper.protocol.nfs.rpc import Credentials, decode_reply, encode_call
 from exec_wrapper.records import RecordAdapter
 from exec_wrapper.service_adapter import RequestContext
+from tests.exec_wrapper.records.disturbed_store import DisturbedStore
 
 ROOT, ALICE, BOB = Credentials(0, 0), Credentials(1000, 1000, (50,)), Credentials(1001, 1001)
 ADDRESS = bytes([127, 0, 0, 1])
@@ -100,20 +102,15 @@ class CountingRows:
 
 
 class Service:
-    """The server on a real record store, without signatures."""
+    """The server on a real record store, without signatures. With `faults`, it is a `DisturbedStore`."""
 
-    def __init__(self, directory: Path, quota_bytes=2**30, squashes_root=False, revision=REVISION):
+    def __init__(self, directory: Path, quota_bytes=2**30, squashes_root=False, revision=REVISION, faults=None):
         self.directory, self.user, self.xid, self.sequence, self.records = directory, ALICE, 0, 0, []
         self.start_us = 10**15
         self.server = Server(payload_decoder(None), b"/files", squashes_root, revision)
-        self.adapter = RecordAdapter(
-            self._handle,
-            directory,
-            service="nfs",
-            quota_bytes=quota_bytes,
-            is_labelled=True,
-            handle_operator=search_name,
-        )
+        options = {"quota_bytes": quota_bytes, "is_labelled": True, "handle_operator": search_name}
+        open_store = partial(RecordAdapter, self._handle, service="nfs", **options)
+        self.adapter = DisturbedStore(open_store, directory, *faults) if faults else open_store(directory)
 
     def _handle(self, request, context, rows):
         if request == b"rows":

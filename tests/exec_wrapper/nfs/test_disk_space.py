@@ -29,6 +29,7 @@ def test_a_full_store_takes_at_most_four_times_its_quota(start, name_bytes, size
     nfs = start(quota_bytes=QUOTA)
     while fill(nfs, name_bytes, size, kept):
         pass
+    nfs.adapter.sync()
     database = connect(*nfs.directory.glob("*.db"))
     ((used,),) = database.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
     database.close()

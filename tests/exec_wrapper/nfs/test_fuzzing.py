@@ -1,12 +1,15 @@
-"""Seeded calls, whole and damaged: each gets a well-formed reply, and the tree stays consistent."""
+"""Seeded calls, whole and damaged: each gets a well-formed reply, and the tree stays consistent through faults."""
 
 import random
+from contextlib import closing
 
 import pytest
 
+from exec_wrapper.adapter_contract import state_parts
 from exec_wrapper.protocol.nfs.constants import CHANGING_PROCEDURES, Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE
-from tests.exec_wrapper.nfs.calls import ALICE, BOB, ROOT, SHAPES, changes, check_tree, encode, wide
+from tests.exec_wrapper.nfs.calls import ALICE, BOB, ROOT, SHAPES, Service, changes, check_tree, encode, wide
+from tests.exec_wrapper.records.disturbed_store import draw_limits
 
 NUMBERS = [0, 0, 1, 3, 1000, 8191, 8192, 20_000, 2**31, 2**32 - 1]
 NAMES = [b"a", b"b", b"c"] * 8 + [b".", b"..", b"", b"a/b", b"\xff" * 255, b"x" * 256]
@@ -69,3 +72,27 @@ def test_no_call_raises_or_damages_the_tree(start, seed):
         if step % 500 == 0:
             check_tree(nfs)
     assert succeeded == set(SHAPES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
+def test_errors_kills_and_power_cuts_change_no_reply(tmp_path, monkeypatch, seed):
+    """The plain service commits each call."""
+    rng, quota_bytes = random.Random(seed), 100_000 if seed % 2 else 2**30
+    draw_limits(monkeypatch, rng, 10_000)
+    plain = Service(tmp_path / "plain/store", quota_bytes)
+    nfs = Service(tmp_path / "disturbed/store", quota_bytes, faults=(rng, 0.15))
+    directories, files = [], [ROOT_HANDLE]
+    with closing(plain.adapter), closing(nfs.adapter):
+        for _ in range(500):
+            plain.user, procedure = ROOT, rng.choice([*SHAPES, *[Procedure.WRITE, Procedure.CREATE] * 6])
+            status = plain.status(procedure, draw_arguments(rng, procedure, directories, files))
+            plain.adapter._table.flush()
+            assert (nfs.send(plain.records[-1]), nfs.update) == (plain.reply, plain.update)
+            if status == Status.OK and isinstance(plain.results[0], bytes):
+                (directories if procedure == Procedure.MKDIR else files).append(plain.results[0])
+            if rng.random() < 0.03:
+                rng.choice([nfs.adapter.sync, nfs.adapter.check_disk])()
+        assert state_parts(nfs.adapter) == state_parts(plain.adapter)
+        check_tree(nfs)
+    assert {"_kill", "_interrupt", "_limit_files"} <= nfs.adapter.seen.keys()

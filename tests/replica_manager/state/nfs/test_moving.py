@@ -24,6 +24,7 @@ from replica_manager.deploy.machine.cell import ignore
 from replica_manager.services.errors import ServiceError
 from replica_manager.state.moving import Target
 from replica_manager.state.nfs.moving import NfsMover
+from tests.exec_wrapper.records.scripted_store import Store
 from tests.operations.live_cell import COMMAND, LiveCell
 from tests.replica_manager.state.nfs.trees import archive_of, make_tree
 from tests.scratch import scratch_directory
@@ -159,6 +160,47 @@ def test_of_the_latest_disks_those_that_agree_are_dumped(tmp_path: Path) -> None
     assert "The same data is on s4." in run(tmp_path, "dump", tmp_path / "dump", *disks).output
     assert (tmp_path / "dump/files/file").read_bytes() == b"true"
     assert "too few other disks" in run(tmp_path, "dump", tmp_path / "alone", *disks[:3], disks[2]).output
+
+
+def leave_in_redo_file(disk: Path, content: bytes) -> None:
+    """Replace the content of the file on a disk of `make_disk`."""
+    rows = dict(entry(b"file", 300, FileType.REGULAR, content))
+    with closing(Store(disk)) as store:
+        store.run(lambda changed: [changed.put(*row) for row in rows.items()])
+    assert content in (disk / "records-1.db-redo").read_bytes()
+
+
+def test_a_dump_has_the_writes_that_are_only_in_the_redo_file(tmp_path: Path) -> None:
+    disks = [make_disk(tmp_path / f"s{index}", 9, b"committed") for index in range(2)]
+    leave_in_redo_file(tmp_path / "s1", b"acknowledged")
+    before = archive_of(tmp_path / "s1")
+    assert "s1 has the writes before request 10" in run(tmp_path, "dump", tmp_path / "dump", *disks).output
+    assert (tmp_path / "dump/files/file").read_bytes() == b"acknowledged"
+    assert archive_of(tmp_path / "s1") == before
+
+
+@pytest.mark.parametrize("name", ["records-1.db-redo", "records.new"])
+def test_a_dump_changes_no_file_that_a_disk_links_to(tmp_path: Path, name: str) -> None:
+    option = make_disk(tmp_path / "disk", 9, b"content")
+    (tmp_path / "of-the-host").write_text("kept")
+    (tmp_path / "disk" / name).symlink_to(tmp_path / "of-the-host")
+    assert "symbolic link" in " ".join(run(tmp_path, "dump", tmp_path / "dump", option).output.split())
+    assert (tmp_path / "of-the-host").read_text() == "kept"
+
+
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        ("CREATE TRIGGER other AFTER INSERT ON head BEGIN SELECT 1; END", "not authorized"),
+        ("UPDATE keys SET size = 'text'", "cannot be read"),
+    ],
+)
+def test_a_redo_file_is_not_applied_to_a_damaged_database(tmp_path: Path, damage: str, cause: str) -> None:
+    option = make_disk(tmp_path / "disk", 9, b"committed")
+    leave_in_redo_file(tmp_path / "disk", b"acknowledged")
+    with closing(sqlite3.connect(tmp_path / "disk/records-1.db")) as database:
+        database.executescript(damage)
+    assert cause in " ".join(run(tmp_path, "dump", tmp_path / "dump", option).output.split())
 
 
 @pytest.mark.parametrize(
