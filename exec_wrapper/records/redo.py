@@ -1,7 +1,7 @@
 """The redo file: the updates of the requests that SQLite has not committed yet.
 
 A commit writes a dozen pages for a small request, so requests share one. Until then, each appends its update to this
-file before it is answered. A killed process thus loses nothing, although a domain is stopped without notice.
+file before it is answered. A domain is stopped without notice, and its killed process thus loses nothing.
 
 The file is not synced, and is overwritten from its start after each commit. Its pages therefore seldom reach the disk.
 After a power cut, it may be any mixture of its former contents. An entry counts only if it is whole and continues from
