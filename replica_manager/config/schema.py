@@ -357,6 +357,9 @@ class ResourcesSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     swap_mib: MemoryMib = 0
     """Size of a swap file that `spare deploy` keeps on each server's host, so that passive replicas can give memory
     back. Use at least four times a domain's memory. 0 removes the file. See docs/install.md#passive-replicas."""
+    swap_optional: bool = False
+    """Create no swap file on a host that has `swap_mib` of swap space already, or is unsuitable for the file. With
+    `false`, every server's host gets the file, and an unsuitable host stops the deployment."""
 
 
 class ServerSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):

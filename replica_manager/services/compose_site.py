@@ -36,7 +36,7 @@ from replica_manager.services.compose.roles import image_of, is_proxy
 from replica_manager.services.description_check import CELL_FILE, check_description, load_description
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.evidence import Fact, proxy_facts
-from replica_manager.services.new_site import NewSite, cell_name, container_cell, require_absent
+from replica_manager.services.new_site import NewSite, cell_name, container_cell, require_absent, with_swap
 from replica_manager.services.verdict import escape_unprintable, judge
 from replica_manager.system.manual import locate_pages
 
@@ -104,6 +104,7 @@ def create_compose_site(
     _require_no_refusal(project, notes)
     assert draft is not None
     cell = container_cell(name, driver, f"127.0.0.1:{urlsplit(draft.description['url']).port or 80}", adapt)
+    cell = locate_pages(with_swap(cell, draft.description["memory_mib"]))
     settings = tomllib.loads(cell)
     if url:
         _set_url(draft, url)

@@ -126,6 +126,15 @@ _CLIENTS: Final = """
 # `spare deploy` starts a proxy as the first client. `spare proxy --{client}-listen` is the second.
 clients = ["proxy", "{client}"]
 """
+SWAP_PER_DOMAIN_MEMORY: Final = 4
+_SWAP: Final = """
+[resources]
+# Passive replicas give their memory back through a swap file, which then holds the service's data and secrets.
+# Keep it at {factor} times a domain's memory_mib; see docs/install.md#passive-replicas.
+swap_mib = {size_mib}
+# A host gets no swap file if it has this much swap space already, or is unsuitable for one.
+swap_optional = true
+"""
 _GATEWAY: Final = """
 [gateway]
 # Clients connect here. The gateway also sends the service's mail and makes its outside calls.
@@ -179,7 +188,7 @@ def create_site(
         timeout_s=service.request_timeout_s,
     )
     contents = {directory / path.relative_to(source): path.read_bytes() for path in source_files(source)}
-    cell = adapt(cell)
+    cell = with_swap(adapt(cell), service.memory_mib)
     description = locate_pages(contents[directory / DESCRIPTION_FILE].decode())
     description = description.replace(f'name = "{service.name}"', f'name = "{image}"', 1)
     client = "nfs" if service.nfs else POSTGRES_CLIENT if service.served_database else ""
@@ -212,6 +221,15 @@ def create_site(
         public_keys(secrets)
     missing = tuple(own / name for name in secret_names(service) if not (own / name).exists())
     return NewSite((*contents, *generated), url or service.url, missing, has_gateway)
+
+
+def with_swap(text: str, memory_mib: int) -> str:
+    """Make the text of a new cell ask for swap space, if the cell has hosts and passive replicas of this size."""
+    cell = tomllib.loads(text)["cell"]
+    if cell.get("kind") != "hosts" or cell.get("mode", "spare") not in ("spare", "rebft"):
+        return text
+    section = _SWAP.format(factor=SWAP_PER_DOMAIN_MEMORY, size_mib=SWAP_PER_DOMAIN_MEMORY * memory_mib)
+    return text.replace("\n[hypervisor]\n", f"{section}\n[hypervisor]\n", 1)
 
 
 def require_absent(paths: Iterable[Path]) -> None:

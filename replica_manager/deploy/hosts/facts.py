@@ -115,6 +115,10 @@ class HostFacts(msgspec.Struct, frozen=True):
     swap_mib: int | None = 0
     """The size of the cell's swap file, or 0 without one. None if it is off, not private, or not enabled at boot."""
     has_other_swap: bool = True
+    own_swap_mib: int = 0
+    """The host's swap space on disks, without the swap files of cells."""
+    swap_obstacle: str = ""
+    """Why the host should not get a new swap file that is optional; empty if it is suitable."""
 
 
 class Copy(msgspec.Struct, frozen=True):

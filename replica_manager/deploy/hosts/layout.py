@@ -82,7 +82,7 @@ def require_deployable(config: Config, text: str) -> None:
     if not Path(config.cell.runtime_dir).is_relative_to(RUNTIME_DIRECTORY):
         raise DeployError(f"the units need a runtime_dir below {RUNTIME_DIRECTORY}", "remove the key")
     has_daemon = any(server.uri not in ("", "qemu:///embed") for server in config.server)
-    has_limits = replace(config.resources, swap_mib=0) != ResourcesSection()
+    has_limits = replace(config.resources, swap_mib=0, swap_optional=False) != ResourcesSection()
     if has_daemon and config.hypervisor.driver == "libvirt" and has_limits:
         raise DeployError("[resources] would not limit the domains of a libvirt daemon", "remove `uri`, or the section")
 
@@ -138,6 +138,7 @@ def layout_of(config: Config, request: Request, host: str) -> dict[str, Any]:
         "packages": DRIVER_PACKAGES[config.hypervisor.driver] if is_server else (),
         "swap_file": names.swap_file,
         "swap_mib": config.resources.swap_mib if is_server else 0,
+        "swap_optional": config.resources.swap_optional,
         "may_downgrade": bool(request.package),
         "timers": names.timers if is_server and is_trusted else (),
         "archiver": {"unit": names.unit("archive"), "secrets": str(names.directory / "backup")},

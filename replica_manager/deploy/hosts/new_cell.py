@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from images.recipe import load_recipe, recipe_names
 from images.services.schema import template_names
 from replica_manager.config.byzantine_rules import REQUEST_BYTES_LIMIT
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import Host, require_valid, spread
 from replica_manager.deploy.hosts.front.gateways import client_name, gateway_hosts
 from replica_manager.services.description_check import CELL_FILE
-from replica_manager.services.new_site import NFS_PORT, RECOVERY_SECTION, cell_name, create_site
+from replica_manager.services.new_site import NFS_PORT, RECOVERY_SECTION, cell_name, create_site, with_swap
 from replica_manager.system.manual import locate_pages
 
 _CELL = """\
@@ -29,6 +30,8 @@ image = "{image}"
 # "libvirt": virtual machines. "lxc": containers, faster and less isolated.
 driver = "{driver}"
 {isolation}"""
+_USUAL_MEMORY_MIB = 512
+"""Of a domain, for an image that has no recipe here."""
 _RUBIS = """\
 listen = "http"
 # The time at which the auctions in the image begin.
@@ -137,7 +140,8 @@ def create_cell(
         driver=driver,
         isolation='isolation = "none"\n' if driver == "subprocess" else "",
     )
-    text, path = place(text), directory / CELL_FILE
+    memory_mib = load_recipe(service).memory_mib if service in recipe_names() else _USUAL_MEMORY_MIB
+    text, path = with_swap(place(text), memory_mib), directory / CELL_FILE
     if os.path.lexists(path):
         raise DeployError(f"{path} already exists; nothing was written", "name another directory")
     directory.mkdir(parents=True, exist_ok=True)

@@ -194,18 +194,27 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
 
 
 def _plan_swap(survey: Survey, plan: Plan) -> None:
-    """Give the servers' hosts the wanted swap file, or say what it costs to have no swap space."""
+    """Give the servers' hosts the wanted swap file, or say why one gets none, and what no swap space costs."""
     config, lacking = survey.config, []
+    unsuitable: dict[str, list[str]] = {}
     for name in [survey.host_of(survey.subject)] if survey.subject is not None else list(survey.reachable):
         host, has_server = survey.hosts[name], any(server.host == name for server in config.server)
         wanted_mib = config.resources.swap_mib if has_server else 0
+        if wanted_mib and config.resources.swap_optional and host.swap_mib == 0:
+            if host.own_swap_mib >= wanted_mib:
+                continue
+            if host.swap_obstacle:
+                unsuitable.setdefault(host.swap_obstacle, []).append(name)
+                wanted_mib = 0
         if host.swap_mib != wanted_mib:
             plan.hosts[name].swap_mib = wanted_mib
         if has_server and not wanted_mib and not host.has_other_swap:
             lacking.append(name)
+    plan.notes += [f"no swap file is created on {', '.join(names)}: {why}" for why, names in unsuitable.items()]
     has_suspended = config.cell.mode in ("spare", "rebft") and config.cell.passive_mode == "suspended"
     if lacking and has_suspended and config.hypervisor.passive_memory == "release":
-        plan.notes.append(f"without swap space on {', '.join(lacking)}, {COST_WITHOUT_SWAP}; {SWAP_SETTING}")
+        remedy = "to change that, add swap space yourself" if unsuitable else SWAP_SETTING
+        plan.notes.append(f"without swap space on {', '.join(lacking)}, {COST_WITHOUT_SWAP}; {remedy}")
 
 
 def _is_complete(survey: Survey, plan: Plan) -> bool:

@@ -1,14 +1,19 @@
 """`[resources] swap_mib`: the plans, the warnings without swap space, and the role's module with a real file."""
 
+import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from replica_manager.admin.checks.machine import check_swap
+from replica_manager.config.loader import load
+from replica_manager.config.schema import ResourcesSection
+from replica_manager.deploy.hosts.cell_file import Host
+from replica_manager.deploy.hosts.new_cell import create_cell
 from tests.replica_manager.deploy.hosts.fake_hosts import TEXT, deployed
 from tests.replica_manager.deploy.hosts.role_modules import load_module
 
@@ -39,6 +44,55 @@ def test_a_deployment_names_the_servers_without_swap_space(remedy: str) -> None:
     assert cell.plan().notes == []
 
 
+OPTIONAL = "[resources]\nswap_mib = 64\nswap_optional = true\n"
+
+
+@pytest.mark.parametrize(
+    ("facts", "size_mib", "notes"),
+    [
+        ({"has_other_swap": False}, 64, []),
+        ({"own_swap_mib": 63}, 64, []),
+        ({"own_swap_mib": 64}, None, []),
+        ({"own_swap_mib": 64, "swap_obstacle": "why"}, None, []),
+        ({"swap_obstacle": "why"}, None, ["no swap file is created on b: why"]),
+        ({"swap_obstacle": "why", "has_other_swap": False}, None, ["created on b: why", "add swap space yourself"]),
+        ({"own_swap_mib": 64, "swap_mib": 32}, 64, []),
+        ({"own_swap_mib": 64, "swap_mib": None}, 64, []),
+    ],
+)
+def test_an_optional_file_is_created_only_where_it_is_needed_and_possible(
+    facts: dict[str, Any], size_mib: int | None, notes: list[str]
+) -> None:
+    cell = deployed()
+    cell.change("b", **facts)
+    cell.text = TEXT + OPTIONAL
+    plan = cell.plan()
+    assert [work.swap_mib for work in plan.hosts.values()] == [64, size_mib, None]
+    assert all(note.endswith(end) for note, end in zip(plan.notes, notes, strict=True))
+    cell.deploy()
+    assert cell.plan().steps == []
+    cell.change("b", **{"swap_mib": 0, **facts})
+    cell.text = TEXT + OPTIONAL.replace("true", "false")
+    assert (cell.plan().hosts["b"].swap_mib, cell.plan().notes) == (64, [])
+
+
+@pytest.mark.parametrize(
+    ("service", "mode", "host_count", "size_mib"),
+    [
+        ("key-value", "spare", 3, 768),
+        ("wordpress", "spare", 3, 3072),
+        ("dokuwiki", "rebft", 4, 2048),
+        ("dokuwiki", "pbft", 4, 0),
+        ("dokuwiki", "spare", 0, 0),
+    ],
+)
+def test_a_new_cell_asks_for_swap_space_if_it_has_hosts_and_passive_replicas(
+    tmp_path: Path, service: str, mode: str, host_count: int, size_mib: int
+) -> None:
+    create_cell(tmp_path, service, "lxc", [Host(f"192.0.2.{1 + number}") for number in range(host_count)], mode=mode)
+    assert load(tmp_path / "spare.toml").resources == ResourcesSection(swap_mib=size_mib, swap_optional=bool(size_mib))
+
+
 def test_the_doctor_says_what_missing_swap_space_costs(tmp_path: Path) -> None:
     (areas := tmp_path / "swaps").write_text(HEADING)
     assert check_swap(areas) == check_swap(tmp_path / "absent")
@@ -66,6 +120,64 @@ def swap(module: Any) -> Iterator[Any]:
 def test_a_file_system_in_memory_is_refused(module: Any) -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, pytest.raises(module.Failure, match="is on tmpfs"):
         module.SwapFile(f"{directory}/shop.swapfile").provide(1)
+
+
+@pytest.fixture
+def programs(module: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
+    """Describe a host with ext4 that is no container and cannot switch a file on. Return how to replace a program."""
+
+    def replace(name: str, script: str) -> None:
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+
+    module.PROC = tmp_path
+    (tmp_path / "swaps").write_text(HEADING)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    for name, script in {
+        "systemd-detect-virt": "false",
+        "stat": "echo ext2/ext3",
+        "mkswap": "",
+        "swapon": "false",
+    }.items():
+        replace(name, script)
+    return replace
+
+
+def test_a_new_host_says_why_it_is_unsuitable(module: Any, programs: Any, tmp_path: Path) -> None:
+    module.DISK_RESERVE_MIB, free_mib = 0, shutil.disk_usage(tmp_path).free >> 20
+
+    def obstacle(size_mib: int = 1) -> str:
+        return str(module.SwapFile(f"{tmp_path}/not/yet/shop.swapfile").inspect(size_mib)["swap_obstacle"])
+
+    assert obstacle() == ""
+    assert "more than 25% of the free space" in obstacle(free_mib // 2)
+    assert "has room for only" in obstacle(2 * free_mib)
+    programs("stat", "echo btrfs")
+    assert "is on btrfs" in obstacle()
+    (tmp_path / "swaps").unlink()
+    assert obstacle() == "the kernel cannot swap"
+    programs("systemd-detect-virt", "true")
+    assert "is a container" in obstacle()
+
+
+@pytest.mark.usefixtures("programs")
+def test_zram_and_the_files_of_cells_are_not_the_hosts_own_swap_space(module: Any, tmp_path: Path) -> None:
+    names = ("/dev/sda2", "/var/swap", "/dev/zram0", f"{tmp_path}/wiki.swapfile", f"{tmp_path}/shop.swapfile")
+    (tmp_path / "swaps").write_text(HEADING + "".join(f"{name} file 1048572 0 -2\n" for name in names))
+    assert module.SwapFile(f"{tmp_path}/shop.swapfile").inspect()["own_swap_mib"] == 2048
+
+
+@pytest.mark.usefixtures("programs")
+def test_only_a_new_optional_file_may_fail(module: Any, tmp_path: Path) -> None:
+    module.DISK_RESERVE_MIB, file = 0, tmp_path / "shop.swapfile"
+    layout = {"swap_file": str(file), "swap_mib": 1, "swap_optional": True}
+    assert "continuing without a swap file: " in module.change_swap(layout, [])["progress"]
+    assert not file.exists()
+    with pytest.raises(module.Failure, match="cannot be used as swap space"):
+        module.change_swap(layout | {"swap_optional": False}, [])
+    file.touch()
+    with pytest.raises(module.Failure, match="cannot be used as swap space"):
+        module.change_swap(layout, [])
 
 
 def test_a_file_stays_if_its_pages_do_not_fit_into_memory(module: Any, tmp_path: Path) -> None:

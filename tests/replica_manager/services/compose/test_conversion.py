@@ -311,6 +311,7 @@ def test_a_project_is_converted_for_hosts_with_a_front(place: str) -> None:
     assert (cell.cell.kind, cell.cell.slot, cell.server[1].host) == ("hosts", 1, "b")
     assert (service["url"], cell.front.address, cell.gateway.always) == ("https://shop.test", "192.0.2.200", False)
     assert ("spare service import " in report, "spare restore" in report) == (True, False)
+    assert (cell.resources.swap_mib, cell.resources.swap_optional) == (4 * service["memory_mib"], True)
     assert "terms of service" in report
     assert "cell up" not in report
     assert report.endswith("  spare deploy\n  spare status\nThen open https://shop.test/\n")

@@ -42,7 +42,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
         "approvals": [path.name for path in entries(catalog / "approvals")],
         "idle_timers": [name for name in layout["timers"] if not is_scheduled(name)],
         "bootstrap_mark": read(mark) if mark.exists() else None,
-        **SwapFile(layout["swap_file"]).inspect(),
+        **SwapFile(layout["swap_file"]).inspect(layout["swap_mib"]),
         "has_served": Path(layout["served_mark"]).exists(),
         "members": {name: inspect_member(member, release_of(layout)) for name, member in layout["members"].items()},
     }
