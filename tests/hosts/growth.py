@@ -5,6 +5,7 @@ docs/internals/design/growth.md states the bounds.
 """
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -19,6 +20,9 @@ Sample = Mapping[str, int]
 MIB = 1 << 20
 NOISE = {"memory": 8 * MIB, "descriptors": 4, "threads": 4, "bytes": MIB, "files": 8}
 """By measure: how far the lowest value may rise between the second and the last third of a run."""
+MANAGER_GROWTH_MAX = 2 * MIB
+"""For the memory of a manager, in each hour after the first."""
+HOUR_S, FLOOR_S = 3600, 600
 LIMITS = {
     # What may fill up during a run, in MiB, with the settings of the soak test.
     "*/log/*events-*": 40,
@@ -77,8 +81,8 @@ def sample_processes() -> Counter[str]:
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # it has exited
             units = re.findall(r"[^/\n]+\.service", Path(f"/proc/{pid}/cgroup").read_text()) or ["system"]
-            is_domain = b"exec_wrapper" in Path(f"/proc/{pid}/cmdline").read_bytes()
-            name = "domains" if is_domain else Path(f"/proc/{pid}/comm").read_text().strip()
+            command, name = Path(f"/proc/{pid}/cmdline").read_bytes(), Path(f"/proc/{pid}/comm").read_text().strip()
+            name = "domains" if b"exec_wrapper" in command else "manager" if b"\0server\0run\0" in command else name
             if int(pid) != os.getpid():
                 found.update(sample_process(int(pid), f"{units[-1]}:{name}"))
     return found
@@ -107,6 +111,29 @@ def floor_table(samples: Mapping[str, Sequence[Sample]], rows_max: int = 12) -> 
                     rows.append((lowest, f"{host}: {key}"))
         for lowest, name in sorted(rows, key=lambda row: row[0][-1], reverse=True)[:rows_max]:
             yield "".join(f"{value / MIB:8.1f}" for value in lowest) + f"  {name}"
+
+
+def manager_growth(samples: Sequence[Sample], times_s: Sequence[float], hours: int) -> dict[str, list[int]]:
+    """Return how much each manager's memory has grown in each hour. `times_s` has the time of each sample, from 0.
+
+    The value at the end of an hour is the lowest one of its last `FLOOR_S`. The first hour starts at the first sample.
+    """
+    found = {}
+    for key in sorted(key for key in samples[0] if fnmatchcase(key, "memory *:manager")):
+        values = [samples[0][key]]
+        for end_s in range(HOUR_S, hours * HOUR_S + 1, HOUR_S):
+            timed = zip(samples, times_s, strict=True)
+            values.append(min(sample[key] for sample, at_s in timed if end_s - FLOOR_S <= at_s <= end_s))
+        found[key] = [after - before for before, after in itertools.pairwise(values)]
+    return found
+
+
+def find_manager_growth(by_manager: Mapping[str, Sequence[int]]) -> Iterator[str]:
+    """Describe each hour after the first in which a result of `manager_growth` exceeds its bound."""
+    for key, rises in by_manager.items():
+        for hour, rise in enumerate(rises[1:], start=2):
+            if rise > MANAGER_GROWTH_MAX:
+                yield f"{key} has grown by {rise} in hour {hour}, above its limit of {MANAGER_GROWTH_MAX}"
 
 
 def find_growth(samples: Sequence[Sample], operations: int) -> Iterator[str]:

@@ -37,6 +37,18 @@ def test_what_has_a_limit_may_grow_up_to_it(file: str, limit: int) -> None:
     assert "above its limit" in series(key, [limit * number // 7 for number in range(9)])[0]
 
 
+@pytest.mark.parametrize(("mib_per_hour", "hours_found"), [(0, []), (2, []), (3, ["2", "3"])])
+def test_a_manager_may_fill_its_caches_in_the_first_hour_only(mib_per_hour: int, hours_found: list[str]) -> None:
+    key, minutes = "memory spare-server@0.service:manager", range(181)
+    values = [
+        MIB * (40 + min(minute, 20) + 30 * (minute % 5)) + minute * mib_per_hour * MIB // 60 for minute in minutes
+    ]
+    samples = [{key: value, "memory unit:domains": value} for value in values]
+    found = growth.manager_growth(samples, [60 * minute for minute in minutes], hours=3)
+    assert found == {key: [20 * MIB + 50 * mib_per_hour * MIB // 60, mib_per_hour * MIB, mib_per_hour * MIB]}
+    assert [line.partition(" in hour ")[2][0] for line in growth.find_manager_growth(found)] == hours_found
+
+
 def test_files_with_ever_new_names_are_counted_together() -> None:
     for pattern in (f"{STATE}/s0/a/s0.g#/data", f"{STATE}/s0/#.part", "/tmp/private-#/tmp/x", "/run/spare/shop/#"):
         assert subject_of(pattern.replace("#", "1")) == subject_of(pattern.replace("#", "2"))
@@ -76,5 +88,6 @@ def test_the_manual_states_every_bound() -> None:
     checked = page.partition("## How this is tested")[2]
     assert [pattern for pattern, mib in growth.LIMITS.items() if f"`{pattern}` | {mib} MiB" not in checked] == []
     assert f"`{growth.AUDIT_LOG}` | {growth.AUDIT_BYTES_PER_OPERATION >> 10} KiB" in checked
+    assert f"at most {growth.MANAGER_GROWTH_MAX // MIB} MiB in each hour after the first" in checked
     for measure, noise in growth.NOISE.items():
         assert f"| `{measure}` | {f'{noise // MIB} MiB' if noise >= MIB else noise} |" in checked

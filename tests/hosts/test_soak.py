@@ -1,6 +1,6 @@
 """A site runs under load with frequent recoveries, backups and renewals, and nothing grows beyond its bound.
 
-It lasts an hour, or `SPARE_TEST_SOAK_S` seconds. `pytest -s` prints the figures; each sample is appended to
+It lasts two hours, or `SPARE_TEST_SOAK_S` seconds. `pytest -s` prints the figures; each sample is appended to
 `samples.jsonl` in `tmp_path`.
 """
 
@@ -26,11 +26,11 @@ from tests.hosts.testbed import Bed, Guest, paced
 from tests.hosts.token_site import OVERWRITING
 from tests.waiting import until
 
-DURATION_S = float(os.environ.get("SPARE_TEST_SOAK_S", "3600"))
+DURATION_S = float(os.environ.get("SPARE_TEST_SOAK_S", "7200"))
 RECOVERY_S, BACKUP_S, ARCHIVE_S, RENEWAL_S, KEEP_LAST = 30, 60, 10, 120, 2
 SAMPLE_S = min(15.0, DURATION_S / 36)
 UNITS = "spare-server@* spare-witness@* spare-gateway@* spare-haproxy@* spare-keepalived@* spare-archive@* spare-logs@*"
-SUBJECTS = ("spare-server@0.service:domains", "spare-haproxy@shop.service:haproxy")
+SUBJECTS = ("spare-server@0.service:manager", "spare-server@0.service:domains", "spare-haproxy@shop.service:haproxy")
 """Processes that the samples of the first host must see."""
 
 pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.netns, pytest.mark.timeout(DURATION_S + 3600)]
@@ -71,8 +71,10 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, pebble: Pebble)
     site.run("deploy")
     alpha, program = site.hosts[0], bed.share(Path(growth.__file__))
     samples: dict[str, list[growth.Sample]] = {name: [] for name in bed.guests}
+    times_s: list[float] = []
 
     def sample() -> None:
+        times_s.append(time.monotonic())
         for name, host in bed.guests.items():
             samples[name].append(json.loads(host.run(f"python3 -I {program}")))
         with (tmp_path / "samples.jsonl").open("a") as file:
@@ -103,16 +105,24 @@ def test_nothing_grows_without_a_bound(bed: Bed, tmp_path: Path, pebble: Pebble)
         finally:
             print(f"the lowest values in each sixth of the run, in MiB, from {tmp_path / 'samples.jsonl'}:")
             print(*growth.floor_table(samples), sep="\n", flush=True)
+        managers: dict[str, list[int]] = {}
+        for own in samples.values():
+            since_s = [at_s - times_s[0] for at_s in times_s]
+            managers |= growth.manager_growth(own, since_s, hours=int(DURATION_S // growth.HOUR_S))
+        for key, rises in managers.items():
+            print(f"{key}: growth in each hour, in MiB:", *(f"{rise / growth.MIB:.1f}" for rise in rises), flush=True)
         load.require_progress()
     kept, status = backups(), front.status()
     events = json.loads(alpha.run("spare events --kind recovery_complete -n 1 -o json"))["events"]
     done.update(backups=max(kept), recoveries=events[-1]["data"]["number"])
     print(f"in {DURATION_S:.0f} s: {len(load.requests())} requests, none failed; {dict(done)}")
     found = [f"{name}: {line}" for name, own in samples.items() for line in growth.find_growth(own, done.total())]
+    found += growth.find_manager_growth(managers)
     assert not found, "\n".join(found)
     assert starts() == started
 
     # The run proves something only if the work was done, and the samples saw it.
+    assert len(managers) == 2
     assert done["recoveries"] >= DURATION_S / (4 * RECOVERY_S)
     assert done["backups"] > DURATION_S / (4 * BACKUP_S)
     assert len(kept) <= KEEP_LAST + 1

@@ -15,8 +15,8 @@ from replica_manager.records.events.alarms import alarm_of
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.rate import EventRate
 
-RING_EVENTS_MAX = 10_000
-"""The number of events kept in memory. Older events are only in the file."""
+RING_EVENTS_MAX = 2_000
+"""The number of events kept in memory: twice as many as one call returns. Older events are only in the file."""
 TEXT_CHARACTERS_MAX = 500
 VALUE_CHARACTERS_MAX = 2000
 """Longer values in an event's data are truncated, because events are meant to be read by people."""

@@ -11,6 +11,7 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from hashlib import sha256
 from typing import Any, NamedTuple, Protocol
 
 from agreement.identifiers import MemberId
@@ -61,21 +62,27 @@ class _Known:
     def __init__(self) -> None:
         self.newest = 0
         """The highest position up to which changes are recorded, or recorded as missing."""
-        self._contents: OrderedDict[tuple[int, bytes], None] = OrderedDict()
+        self._contents: OrderedDict[bytes, int] = OrderedDict()
+        """The position of each change, by its `_key`."""
         self._forgotten_through = -1
 
     def has(self, position: int, content: bytes) -> bool:
         """Return whether a change is recorded. A change that is too old to be remembered counts as recorded."""
         is_old = 0 < position <= self._forgotten_through
-        return is_old or (position, content) in self._contents
+        return is_old or _key(position, content) in self._contents
 
     def add(self, position: int, content: bytes) -> None:
         """Remember a change as recorded."""
         self.newest = max(self.newest, position)
-        self._contents[position, content] = None
+        self._contents[_key(position, content)] = position
         if len(self._contents) > KNOWN_MAX:
-            (forgotten, _), _ = self._contents.popitem(last=False)
+            _, forgotten = self._contents.popitem(last=False)
             self._forgotten_through = max(self._forgotten_through, forgotten)
+
+
+def _key(position: int, content: bytes) -> bytes:
+    """Return a digest, so that a change takes little memory whatever its size."""
+    return sha256(b"%d %s" % (position, content)).digest()
 
 
 class _CellRoles(Protocol):

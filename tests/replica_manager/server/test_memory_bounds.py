@@ -1,9 +1,12 @@
 """What clients and domains send is held no longer, and never more of it, than somebody needs."""
 
 import dataclasses
+import itertools
 import subprocess
 import sys
 import tracemalloc
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +17,9 @@ from replica_manager.core.execution.request_log import KEPT_FOR_EXPLANATION, Req
 from replica_manager.core.manager import ManagerCore
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.requests import Outcome, Submission
+from replica_manager.records.audit.file import AuditFile
+from replica_manager.records.events.log import EventLog
+from replica_manager.server.storage.audit_log import KNOWN_MAX, AuditLog
 from tests.replica_manager.core.lockstep_cell import LockstepCell, RecordingSink, core_settings, new_core
 from tests.simulation.fake_domain import FakeDomain
 
@@ -192,6 +198,42 @@ def test_a_full_client_table_is_small() -> None:
     assert len(table) == entries_max
     assert held_bytes < 350 * entries_max
     assert peak_bytes < held_bytes + 200 * entries_max, "a checkpoint needs little beside the table"
+
+
+def held_bytes_after(rounds: Sequence[int], work: Callable[[int], None]) -> list[int]:
+    """Call `work` with rising numbers, and return the memory that the calls hold after each of these counts."""
+    found = []
+    tracemalloc.start()
+    try:
+        for first, end in itertools.pairwise((0, *rounds)):
+            for number in range(first, end):
+                work(number)
+            found.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    return found
+
+
+def role_change(number: int) -> dict[str, object]:
+    return {"domain": f"s0.g{number}", "role": "retired", "reason": f"replaced by s0.g{number + 1}", "sequence": number}
+
+
+@pytest.mark.slow
+def test_recent_events_take_about_a_mebibyte_and_stop_growing_after_a_hundred_recoveries() -> None:
+    events_per_recovery, log = 24, EventLog(0, itertools.count(1 << 50, 1_000_000).__next__)
+    rounds = [100 * events_per_recovery, 200 * events_per_recovery]
+    full, later = held_bytes_after(rounds, lambda number: log.record("role_changed", **role_change(number)))
+    assert log.newest_id == rounds[-1]
+    assert later < min(1.05 * full, 1.5 * 2**20)
+
+
+@pytest.mark.slow
+def test_the_changes_that_the_audit_log_remembers_take_about_a_mebibyte(tmp_path: Path) -> None:
+    log = AuditLog(0, lambda: 1, AuditFile(tmp_path / "log", tmp_path / "head"), print, is_synced=False)
+    (held,) = held_bytes_after([KNOWN_MAX + 2000], lambda number: log.note("role_changed", role_change(number + 1)))
+    log.close()
+    assert len((tmp_path / "log").read_bytes().splitlines()) > KNOWN_MAX + 2000
+    assert held < 1.2 * 2**20
 
 
 @pytest.mark.slow
