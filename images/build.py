@@ -375,6 +375,9 @@ def build_disk(rootfs: Path, disk_mib: int, target: Path, workshop: Workshop) ->
     The file system has a journal. Without one, ext4 passes fdatasync(2) on to the disk only if the file's size or
     blocks have changed, so a database that overwrites a fixed-size log could lose synced data in a power failure.
 
+    Its inodes have 256 bytes. The smaller ones of genext2fs store times in whole seconds, and a file store would then
+    have to compare each written file in full; see `exec_wrapper.stores.files.written`.
+
     Raises:
         BuildFailed: the archive does not fit.
         DiskFull: no space left on this machine.
@@ -395,6 +398,7 @@ def build_disk(rootfs: Path, disk_mib: int, target: Path, workshop: Workshop) ->
     dated = {**environment, "E2FSPROGS_FAKE_TIME": str(workshop.source_date_epoch)}
     journal = ["tune2fs", "-O", "has_journal", "-J", f"size={_JOURNAL_MIB}", "-c", "0", "-i", "0", str(raw)]
     run(journal, workshop.progress, workshop.log, dated)
+    run(["tune2fs", "-I", "256", str(raw)], workshop.progress, workshop.log, {**dated, "E2FSPROGS_UNDO_DIR": "none"})
     run(["qemu-img", "convert", "-O", "qcow2", str(raw), str(target)], workshop.progress, workshop.log, environment)
     raw.unlink()
 
