@@ -25,7 +25,7 @@ class DiskGuard:
 
     def __init__(self, description: Description) -> None:
         self._description = description
-        # A virtual machine's disk has times in whole seconds, from a clock that lags slightly.
+        # A disk may have times in whole seconds, and they come from a clock that lags slightly.
         self._start_s = int(time.time() - 0.1)
         places = (description.state_directory, *description.scratch_directories)
         self._free_bytes = dict(_free_bytes(places))

@@ -99,6 +99,8 @@ class Upkeep:
         self.state = ServiceState(directory, make_stores(description), self.paused, live_directories=live)
         self._file_stores = [store for store in self.state.stores.values() if isinstance(store, FileStore)]
         self.service = Service(description, serves=True)
+        for store in self._file_stores:
+            store.write_log = self.service.shim
         self.memory: Optional[Memory] = None
         self.has_served = False
         """Whether the application has had a request since it started, so that it may owe a write."""

@@ -32,7 +32,7 @@ STATIC_SENDMAIL = "/usr/local/lib/spare-sendmail"
 """In an image with a container: a `sendmail` that needs nothing from the container."""
 _JAVA_OPTIONS = _HOOKS / "java.options"
 """The builder adds this file, and the agent that it loads, to an image with a JVM."""
-_PAGE_BYTES = 49152
+_PAGE_BYTES = 131072
 _IDS_MAX = 64
 _MONOTONIC_EPOCH_NS = 10**18
 """As in preload/clocks.c."""
@@ -55,6 +55,10 @@ _OWN_NOTE = b"\x0f" + bytes(11) + b"spare-sendmail\0"
 """See sendmail.c."""
 _PT_INTERP = 3
 _SEGMENT = struct.Struct("<I4xQ16xQ")
+LOGGED_WRITES_MAX = 2048
+_LOGGED_WRITE = struct.Struct("=5Q")
+_CHECK_FACTOR = 0x9E3779B97F4A7C15
+"""See `end_write` in preload/writes.c."""
 
 
 class _Sleep(ctypes.Structure):
@@ -178,6 +182,8 @@ class _Page(ctypes.Structure):
         ("database_threads", c_uint32 * 128),
         ("foreign_count", c_uint32),
         ("foreign_files", _ForeignFile * 1024),
+        ("write_count", c_uint64),
+        ("writes", c_uint8 * (_LOGGED_WRITE.size * LOGGED_WRITES_MAX)),
         ("sql", SqlFields),
     )
 
@@ -491,6 +497,29 @@ class Shim:
     def writers(self) -> List[int]:
         """Return the ids of the processes that the last request has started, and that have written to a store."""
         return _listed(self._page.writers, self._page.writer_count)
+
+    @property
+    def touched_path(self) -> Path:
+        """See `WriteLog`."""
+        return self._path
+
+    @property
+    def write_count(self) -> int:
+        """See `WriteLog`."""
+        return int(self._page.write_count)
+
+    def logged_writes(self, first: int) -> List[Tuple[Tuple[int, int], Tuple[int, int]]]:
+        """See `WriteLog`."""
+        writes = []
+        for number in range(first, min(self._page.write_count, first + LOGGED_WRITES_MAX)):
+            offset = _Page.writes.offset + number % LOGGED_WRITES_MAX * _LOGGED_WRITE.size
+            device, inode, start, end, check = _LOGGED_WRITE.unpack_from(self._memory, offset)
+            expected = (
+                ((number * _CHECK_FACTOR + device) * _CHECK_FACTOR + inode) * _CHECK_FACTOR + start
+            ) * _CHECK_FACTOR
+            if check == (expected + end) % (1 << 64):
+                writes.append(((device, inode), (start, end)))
+        return writes
 
     def sleeps(self) -> Dict[int, float]:
         """Return the threads that will continue the request's work, each with the `time.monotonic` of that moment."""

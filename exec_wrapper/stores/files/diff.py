@@ -5,7 +5,7 @@ The edits depend only on the two versions, not on the system calls that led from
 
 import hashlib
 import os
-from typing import Dict, List, Mapping, Optional, Protocol, Sequence, Tuple
+from typing import Dict, Iterator, List, Mapping, Optional, Protocol, Sequence, Tuple
 
 from exec_wrapper.stores.files.edits import ABSENT, DIRECTORY, FILE, Edit, Entry, parent_of
 from exec_wrapper.stores.files.tree import closing_descriptor
@@ -51,12 +51,16 @@ class Version:
         return digest.digest()
 
 
-def changed_ranges(old: Files, new: Files, path: bytes, size: int) -> List[Range]:
-    """Return the blocks that differ within the first `size` bytes of a file. Adjacent blocks are merged."""
+def changed_ranges(
+    old: Files, new: Files, path: bytes, size: int, written: Optional[Sequence[Range]] = None
+) -> List[Range]:
+    """Return the blocks that differ within the first `size` bytes of a file. Adjacent blocks are merged.
+
+    With `written`, only the blocks that overlap these ranges are compared.
+    """
     ranges: List[Range] = []
     with closing_descriptor(old.open_file(path)) as before, closing_descriptor(new.open_file(path)) as after:
-        for offset in range(0, size, _CHUNK_BYTES):
-            length = min(_CHUNK_BYTES, size - offset)
+        for offset, length in _chunks([(0, size)] if written is None else written, size):
             old_chunk, new_chunk = os.pread(before, length, offset), os.pread(after, length, offset)
             if old_chunk == new_chunk:
                 continue
@@ -65,6 +69,15 @@ def changed_ranges(old: Files, new: Files, path: bytes, size: int) -> List[Range
                 if old_chunk[start:end] != new_chunk[start:end]:
                     _add_range(ranges, offset + start, offset + end)
     return ranges
+
+
+def _chunks(ranges: Sequence[Range], size: int) -> Iterator[Tuple[int, int]]:
+    """Yield the offsets and lengths of pieces that cover the blocks of `ranges` below `size`, once and in order."""
+    covered = 0
+    for start, end in sorted(ranges):
+        first, last = max(start - start % BLOCK_BYTES, covered), min(end + -end % BLOCK_BYTES, size)
+        yield from ((offset, min(_CHUNK_BYTES, last - offset)) for offset in range(first, last, _CHUNK_BYTES))
+        covered = max(covered, last)
 
 
 def edits_between(

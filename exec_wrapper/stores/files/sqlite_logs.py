@@ -9,10 +9,12 @@ Source: SQLite, "Database File Format", 1.3 and 4.1, and "WAL-mode File Format",
 import logging
 import os
 import struct
+import sys
 from contextlib import closing
 
 from exec_wrapper.stores.files.edits import FILE, display
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, closing_descriptor
+from exec_wrapper.stores.files.written import Writes
 
 _logger = logging.getLogger(__name__)
 
@@ -22,8 +24,12 @@ _READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 2
 """The version is 2 in WAL mode. The counters are big-endian."""
 _INDEX_HEADER = struct.Struct("=10I")
 """Without its checksum. The index starts with two copies."""
-_CHANGE_COUNT, _PAGE_COUNT = 2, 5
+_CHANGE_COUNT, _FRAME_COUNT, _PAGE_COUNT = 2, 4, 5
+_MERGED_FRAME_COUNT = slice(96, 100)
+_LOG_HEADER_BYTES, _FRAME_HEADER_BYTES, _LOG_PAGE_BYTES = 32, 24, slice(8, 12)
 _WORD = 0xFFFFFFFF
+_PLANNED_FRAMES_MAX = 4096
+"""After a longer log, the database is compared in full."""
 
 
 def is_database(tree: FileTree, path: bytes) -> bool:
@@ -39,6 +45,25 @@ def is_set_back(before: bytes, after: bytes) -> bool:
     """
     counters = (_SCHEMA_COOKIE,) if before[_READ_VERSION] == b"\2" else (_SCHEMA_COOKIE, _FILE_CHANGE_COUNTER)
     return before.startswith(SQLITE_MAGIC) and any(after[counter] < before[counter] for counter in counters)
+
+
+def plan_merge(tree: FileTree, path: bytes) -> Writes:
+    """Return what `merge_log` will do to a database: write each new page once, set the size, and set the times.
+
+    The ranges are those of all frames in the log, valid or not. Only the number of writes relies on the index.
+    """
+    index = tree.head(path + INDEX_SUFFIX, _MERGED_FRAME_COUNT.stop).ljust(_MERGED_FRAME_COUNT.stop, b"\0")
+    words = _INDEX_HEADER.unpack_from(index)
+    with closing_descriptor(tree.open_file(path + WAL_SUFFIX)) as log:
+        page_bytes = max(int.from_bytes(os.pread(log, _LOG_HEADER_BYTES, 0)[_LOG_PAGE_BYTES], "big"), PAGE_BYTES_MIN)
+        frames = range(_LOG_HEADER_BYTES, os.fstat(log).st_size, _FRAME_HEADER_BYTES + page_bytes)[:_PLANNED_FRAMES_MAX]
+        pages = [int.from_bytes(os.pread(log, 4, offset), "big") for offset in frames]
+    new = pages[int.from_bytes(index[_MERGED_FRAME_COUNT], sys.byteorder) : words[_FRAME_COUNT]]
+    if len(pages) == _PLANNED_FRAMES_MAX or not new:
+        return Writes([], 0, 1)  # Any write is then unexplained.
+    ranges = [((page - 1) * page_bytes, page * page_bytes) for page in pages if page]
+    write_count = len({page for page in new if page <= words[_PAGE_COUNT]})
+    return Writes([*ranges, (words[_PAGE_COUNT] * page_bytes, sys.maxsize)], write_count + 1, 1)
 
 
 def merge_log(tree: FileTree, path: bytes) -> bool:

@@ -1,7 +1,8 @@
 """The store for a directory of files, including SQLite databases.
 
 inotify reports which paths may have changed. Comparing them with a shadow copy yields the update and its undo data. A
-write through a memory mapping is seen only when the file is closed, and a changed file is compared as a whole.
+write through a memory mapping is seen only when the file is closed. A changed file is compared in full, unless
+`written` can prove which blocks have been written.
 
 A path that may have changed is a *doubt*, with one of the levels in `watch`. The empty path is the whole directory.
 """
@@ -17,7 +18,7 @@ from urllib.parse import quote
 from exec_wrapper.protocol.image_interface import NOTES_LOGGER
 from exec_wrapper.scrub.steps import Check, until_replaced
 from exec_wrapper.stores.files.check import check_files
-from exec_wrapper.stores.files.diff import Range, Version, changed_ranges, edits_between
+from exec_wrapper.stores.files.diff import Range, Version, edits_between
 from exec_wrapper.stores.files.edits import (
     DIRECTORY,
     FILE,
@@ -43,9 +44,11 @@ from exec_wrapper.stores.files.sqlite_logs import (
     is_database,
     is_set_back,
     merge_log,
+    plan_merge,
 )
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, content_edits
 from exec_wrapper.stores.files.watch import CLOSED, CONTENT, FileWatch
+from exec_wrapper.stores.files.written import TRACKED_BYTES_MIN, WriteLog, Writes, WrittenBlocks
 from exec_wrapper.stores.journal import sync_directory
 from exec_wrapper.stores.store import Change, StoreError, UndoneChange, UnsupportedChange
 
@@ -93,10 +96,12 @@ class FileStore:
         """Whether a snapshot's excluded paths are left out with a note to the operator, instead of being refused."""
         self.writer: Optional[Tuple[int, int]] = None
         """The user and group that get the paths which `load` adds to a directory of root."""
+        self.write_log: Optional[WriteLog] = None
+        """The service's writes, from the next `open` on. Without it, they are found by comparing files in full."""
         self._tree = FileTree(path, self.exclusions)
         self._shadow_directory = shadow_directory
         self._change_bytes_max = change_bytes_max
-        self._opened: Optional[Tuple[FileWatch, Shadow]] = None
+        self._opened: Optional[Tuple[FileWatch, Shadow, WrittenBlocks]] = None
         self._doubts: Dict[bytes, int] = {}
         """Events that were read during `apply` but not caused by it."""
         self._unsynced: Set[bytes] = set()
@@ -112,7 +117,8 @@ class FileStore:
         with self._reporting():
             self._tree.root.mkdir(parents=True, exist_ok=True)  # It may have been lost in a power failure.
             empty_shadow = Shadow(self._shadow_directory)
-            self._opened = (FileWatch(self._tree, self._file_watches_max), empty_shadow)
+            watch = FileWatch(self._tree, self._file_watches_max)
+            self._opened = (watch, empty_shadow, WrittenBlocks(self._tree, watch, self.write_log, shadow))
             self._doubts = {}
             self._unsynced = {b""}
             self._watch.add(b"")
@@ -174,6 +180,7 @@ class FileStore:
                 if edit.source:
                     self._restore(edit.path, edit.entry, edit.source)
                 else:
+                    self._announce(edit)
                     self._tree.write(edit)
                 if edit.path in self._tree.logged:
                     expire_caches(self._tree, edit.path)
@@ -183,7 +190,7 @@ class FileStore:
                 if self._shadow.entry(path).kind == FILE and is_set_back(header, self._captured_header(path)):
                     self._set_back.add(path)
         # The edits have caused events too. Keep only the doubts about other paths, and those from before.
-        self._doubts = self._watch.read()
+        self._doubts = self._written.read_doubts()
         for edit in edits:
             self._doubts.pop(edit.path, None)
         _merge(self._doubts, earlier)
@@ -258,7 +265,7 @@ class FileStore:
     def _take_doubts(self) -> Dict[bytes, int]:
         """Return and forget the paths that may have changed, each with its level of doubt."""
         doubts, self._doubts = self._doubts, {}
-        _merge(doubts, self._watch.read())
+        _merge(doubts, self._written.read_doubts())
         return doubts
 
     def _is_uncaptured(self, path: bytes) -> bool:
@@ -278,13 +285,14 @@ class FileStore:
         logs += [database + WAL_SUFFIX for database in self._tree.logged if database in live]
         merged = self._merge_logs(sorted(set(logs)))
         if merged:
+            self._doubts = self._take_doubts()  # Checks the merge's writes.
             live, suspects = self._read_entries({**doubts, **dict.fromkeys(merged, CONTENT)})
         self._unsynced.update(live)  # Even a path that looks unchanged may be a new file.
         difference = _Difference({}, {})
         for path, entry in live.items():
             old = self._shadow.entry(path)
             if entry.kind == old.kind == FILE and path in suspects:
-                difference.ranges[path] = changed_ranges(self._shadow, self._tree, path, min(old.size, entry.size))
+                difference.ranges[path] = self._written.changed_ranges(self._shadow, path, min(old.size, entry.size))
             if entry != old or difference.ranges.get(path):
                 difference.entries[path] = entry
         return difference
@@ -302,8 +310,10 @@ class FileStore:
             # An index in the shadow is an ordinary file, for example one that a client has uploaded.
             is_live = tree.is_plain_file(log) and tree.is_plain_file(index) and self._shadow.entry(index) == NO_ENTRY
             is_live = is_live and tree.is_log(log) and is_database(tree, database)
-            if is_live and merge_log(tree, database):
-                tree.logged.add(database)
+            if is_live:
+                self._written.announce(database, plan_merge(tree, database))
+                if merge_log(tree, database):
+                    tree.logged.add(database)
             if was_logged or is_live:
                 affected += [database, log, index]
         return [path for path in affected if not tree.exclusions.matches(path)]
@@ -336,6 +346,8 @@ class FileStore:
             self._watch_path(path, live[path])
             if live[path].kind == DIRECTORY:
                 children.update((child, self._tree.entry(child)) for child in self._tree.children(path))
+            for child in children:
+                self._written.forget(child)
             live.update(children)
             paths += children
         return paths
@@ -439,6 +451,19 @@ class FileStore:
     def _shadow(self) -> Shadow:
         assert self._opened is not None, "the store is not open"
         return self._opened[1]
+
+    @property
+    def _written(self) -> WrittenBlocks:
+        assert self._opened is not None, "the store is not open"
+        return self._opened[2]
+
+    def _announce(self, edit: Edit) -> None:
+        """Say what `FileTree.write` will do to a large file, so that it is not compared in full after an undo."""
+        size = self._shadow.entry(edit.path).size
+        if size >= TRACKED_BYTES_MIN:
+            is_resized = max([size, *(offset + len(data) for offset, data in edit.extents)]) != edit.entry.size
+            # The shadow gets the same bytes, so there is no range. The owner, the mode and the times are set.
+            self._written.announce(edit.path, Writes([], len(edit.extents) + is_resized, 3))
 
     def _captured_header(self, path: bytes) -> bytes:
         entry = self._shadow.entry(path)

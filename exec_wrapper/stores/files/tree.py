@@ -80,7 +80,7 @@ class FileTree:
             return Entry(UNSUPPORTED, target=reason)
         mode, uid, gid = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
         if stat.S_ISREG(status.st_mode):
-            # Truncate to whole seconds: a VM's disk stores no more, while a container's disk does.
+            # Truncate to whole seconds: the disk of another replica may store no more.
             return Entry(FILE, mode, uid, gid, status.st_mtime_ns // 10**9 * 10**9, status.st_size)
         if stat.S_ISDIR(status.st_mode):
             return Entry(DIRECTORY, mode, uid, gid)

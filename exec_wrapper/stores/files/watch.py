@@ -10,8 +10,9 @@ import logging
 import os
 import struct
 import time
+from collections import Counter
 from pathlib import Path
-from typing import Dict, Optional, Tuple
+from typing import Dict, Iterator, Optional, Tuple
 
 from exec_wrapper.stores.files.edits import display, join
 from exec_wrapper.stores.files.tree import FileTree
@@ -24,6 +25,9 @@ METADATA: the mode, owner or times.
 CLOSED: the file was open for writing. A write through a memory mapping causes no other event.
 CONTENT: the bytes of a file, or everything below a directory.
 """
+
+EventCounts = Dict[Tuple[bool, int], int]
+"""How often a path has had each event, by whether its directory has reported it, and by the event's mask."""
 
 _MODIFY, _ATTRIB, _CLOSE_WRITE, _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x2, 0x4, 0x8, 0x40, 0x80, 0x100, 0x200
 _DELETE_SELF, _MOVE_SELF, _OVERFLOW, _IGNORED = 0x400, 0x800, 0x4000, 0x8000
@@ -42,6 +46,13 @@ _CLOCK_TICK_NS = 2 * 10**9
 """Two changes within this time may give a file the same change time."""
 
 _logger = logging.getLogger(__name__)
+
+
+def are_only_events(events: EventCounts, data_call_count: int, metadata_call_count: int) -> bool:
+    """Return whether a file has had the events of exactly so many system calls, apart from being closed."""
+    calls = {_MODIFY: data_call_count, _ATTRIB: metadata_call_count}
+    expected = {(is_named, mask): count for mask, count in calls.items() if count for is_named in (False, True)}
+    return expected == {kind: count for kind, count in events.items() if kind[1] != _CLOSE_WRITE}
 
 
 class FileWatch:
@@ -93,6 +104,10 @@ class FileWatch:
             )
         self._polled[path] = self._version(path)
 
+    def add_separator(self, file: Path) -> bool:
+        """Let touching a file outside the tree keep the events before and after it apart. Return whether it does."""
+        return bool(_LIBC.inotify_add_watch(self._descriptor, bytes(file), _ATTRIB | _DONT_FOLLOW) >= 0)
+
     def remove_file(self, path: bytes) -> None:
         """Stop watching the file that was at a path, unless it has been added under another one."""
         self._polled.pop(path, None)
@@ -119,13 +134,16 @@ class FileWatch:
             raise StoreError("cannot watch %s: %s" % (display(path), reason))
         self._directories[watch] = directory
 
-    def read(self) -> Dict[bytes, int]:
+    def read(self, counts: Optional[Dict[bytes, EventCounts]] = None) -> Dict[bytes, int]:
         """Return the paths that may have changed since the last call, each with its level of doubt.
 
-        After an event queue overflow the result includes the empty path, which stands for the whole tree.
+        After an event queue overflow the result includes the empty path, which stands for the whole tree. The
+        events of each path are added to `counts`. A change of a file without a watch counts as an overflow of its own.
         """
+        counts = {} if counts is None else counts
         doubts = {path: CONTENT for path, known in self._polled.items() if not known or known != self._version(path)}
         for path in doubts:
+            counts[path] = {(False, _OVERFLOW): 1}
             if not os.path.lexists(self._tree.absolute(path)):
                 del self._polled[path]
         while True:
@@ -134,19 +152,18 @@ class FileWatch:
             except BlockingIOError:
                 is_excluded = self._tree.exclusions.matches
                 return {path: doubt for path, doubt in doubts.items() if not (path and is_excluded(path))}
-            position, seen = 0, set()
-            while position < len(events):
-                watch, mask, _, length = _EVENT.unpack_from(events, position)
-                start, position = position, position + _EVENT.size + length
-                if (event := events[start:position]) not in seen:  # Each commit of SQLite repeats the same events.
-                    seen.add(event)
-                    self._record(doubts, watch, mask, event[_EVENT.size :].rstrip(b"\0"))
+            for event, count in Counter(_split(events)).items():  # Each commit of SQLite repeats the same events.
+                watch, mask, _, length = _EVENT.unpack_from(event)
+                if changed := self._record(doubts, watch, mask, event[_EVENT.size :].rstrip(b"\0")):
+                    own, kind = counts.setdefault(changed, {}), (length > 0, mask)
+                    own[kind] = own.get(kind, 0) + count
 
     def close(self) -> None:
         """Remove all watches."""
         os.close(self._descriptor)
 
-    def _record(self, doubts: Dict[bytes, int], watch: int, mask: int, name: bytes) -> None:
+    def _record(self, doubts: Dict[bytes, int], watch: int, mask: int, name: bytes) -> Optional[bytes]:
+        """Add the doubt of an event. Return its path, if it concerns one below the top."""
         directory = self._directories.get(watch)
         if mask & _OVERFLOW:
             doubts[b""] = CONTENT
@@ -158,3 +175,12 @@ class FileWatch:
         elif path := join(directory, name) if name and directory is not None else self._files.get(watch):
             doubt = CONTENT if mask & _CONTENT_EVENTS else CLOSED if mask & _CLOSE_WRITE else METADATA
             doubts[path] = max(doubt, doubts.get(path, 0))
+            return path
+        return None
+
+
+def _split(events: bytes) -> Iterator[bytes]:
+    position = 0
+    while position < len(events):
+        start, position = position, position + _EVENT.size + _EVENT.unpack_from(events, position)[3]
+        yield events[start:position]

@@ -105,7 +105,7 @@ static struct statx as_statx(const struct stat *status) {
     (disk)->f_bfree = (disk)->f_bavail = (disk)->f_ffree = DISK_BLOCKS / 2; \
     memset(&(disk)->f_fsid, 0, sizeof (disk)->f_fsid); } while (0)
 
-/* The time of a write, in whole seconds: the disk of a virtual machine stores no more. A daemon's files get one time for
+/* The time of a write, in whole seconds: the disk of another replica may store no more. A daemon's files get one time for
  * a whole run, because the moment at which SQLite copies its log depends on whether the server has the database open. */
 static struct timespec file_time(void) {
     return (struct timespec){(is_daemon() ? page->run_time_us * 1000 : agreed_wall_ns()) / SECOND_NS, 0};

@@ -18,6 +18,7 @@
 #define PARKED_MAX 16
 #define TIMEOUT_COUNT 5
 #define FOREIGN_FILES_MAX 1024
+#define LOGGED_WRITES_MAX 2048
 #define REDIS_PORT 6379
 
 enum access { READ_WRITE, READ_ONLY, NO_DATABASE };
@@ -78,6 +79,8 @@ struct shared_page {
     uint32_t database_threads[DATABASE_THREAD_SLOTS]; /* see `note_served_lane`; only in the page of lane 0 */
     uint32_t foreign_count;                           /* see `note_foreign_file` */
     struct foreign_file { uint64_t device, inode, user; int64_t time_s; } foreign_files[FOREIGN_FILES_MAX];
+    uint64_t write_count; /* see `begin_write`; a write's number selects its entry */
+    struct logged_write { uint64_t device, inode, start, end, check; } writes[LOGGED_WRITES_MAX];
 
     /* See sql.c. Only the page of lane 0 has the first two. */
     _Alignas(int64_t) uint32_t next_oid;

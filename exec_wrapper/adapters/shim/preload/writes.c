@@ -21,16 +21,78 @@ static void stamp(int fd) {
     if (result changed) stamp(fd); \
     return result; }
 
-ssize_t write(int fd, const void *data, size_t size) STAMPED(REAL(write)(fd, data, size), > 0)
-ssize_t writev(int fd, const struct iovec *parts, int size) STAMPED(REAL(writev)(fd, parts, size), > 0)
-ssize_t pwrite(int fd, const void *data, size_t size, off_t at) STAMPED(REAL(pwrite)(fd, data, size, at), > 0)
-ssize_t pwritev(int fd, const struct iovec *parts, int size, off_t at) STAMPED(REAL(pwritev)(fd, parts, size, at), > 0)
+/* The log of writes to large files. stores/files/written.py has the safety argument. Leaving a write out is always safe.
+ * An entry promises that the file had whole seconds before, and that there were exactly three calls with events: the
+ * write, one that has set both times of the file, and one that has touched the page's file. */
+
+#define LOGGED_BYTES_MIN (64 << 10)
+#define AT_POSITION (-1)
+#define CHECK_FACTOR 0x9e3779b97f4a7c15u
+
+struct begun_write { bool is_logged, is_at_position; uint64_t number; off_t start; struct stat file; };
+
+static void begin_write(struct begun_write *begun, int fd, off_t at) {
+    int saved = errno;
+    struct stat *file = &begun->file;
+    note_write(fd);
+    begun->is_logged = in_application() && !REAL(syscall)(SYS_fstat, fd, file) && S_ISREG(file->st_mode) &&
+                       file->st_size >= LOGGED_BYTES_MIN && !file->st_mtim.tv_nsec;
+    if (begun->is_logged) {
+        begun->number = __atomic_fetch_add(&page->write_count, 1, __ATOMIC_SEQ_CST);
+        begun->is_at_position = at == AT_POSITION;
+        begun->start = begun->is_at_position ? lseek(fd, 0, SEEK_CUR) : at;
+    }
+    errno = saved;
+}
+
+/* Appended bytes need no range. Otherwise, another user of the descriptor may have moved its position. */
+static bool is_range_certain(const struct begun_write *begun, int fd, off_t end) {
+    if (!begun->is_at_position || lseek(fd, 0, SEEK_CUR) == end) return begun->start >= 0;
+    int flags = REAL(fcntl)(fd, F_GETFL);
+    return begun->start >= 0 && flags >= 0 && flags & O_APPEND;
+}
+
+/* Stamps the file, and logs that `size` bytes may have changed. The check makes a torn or an outdated entry invalid. */
+static void end_write(const struct begun_write *begun, int fd, off_t size) {
+    int saved = errno;
+    if (begun->is_logged && is_range_certain(begun, fd, begun->start + size) && in_application() &&
+        !REAL(futimens)(fd, (struct timespec[2]){begun->file.st_atim, file_time()}) &&
+        !REAL(utimensat)(AT_FDCWD, strchr(settings[1], '=') + 1, NULL, 0)) {
+        uint64_t fields[] = {begun->file.st_dev, begun->file.st_ino, begun->start, begun->start + size}, check = begun->number;
+        for (int index = 0; index < 4; index++) check = check * CHECK_FACTOR + fields[index];
+        page->writes[begun->number % LOGGED_WRITES_MAX] = (struct logged_write){fields[0], fields[1], fields[2], fields[3], check};
+        note_write(fd);
+    } else stamp(fd);
+    errno = saved;
+}
+
+/* Like STAMPED, for a function that returns how many bytes it has written at the offset `at`. */
+#define LOGGED(call, at) { \
+    struct begun_write begun; \
+    begin_write(&begun, fd, at); \
+    ssize_t result = checked(call); \
+    if (result > 0) end_write(&begun, fd, result); \
+    return result; }
+
+ssize_t write(int fd, const void *data, size_t size) LOGGED(REAL(write)(fd, data, size), AT_POSITION)
+ssize_t writev(int fd, const struct iovec *parts, int size) LOGGED(REAL(writev)(fd, parts, size), AT_POSITION)
+ssize_t pwrite(int fd, const void *data, size_t size, off_t at) LOGGED(REAL(pwrite)(fd, data, size, at), at)
+ssize_t pwritev(int fd, const struct iovec *parts, int size, off_t at) LOGGED(REAL(pwritev)(fd, parts, size, at), at)
 ssize_t pwritev2(int fd, const struct iovec *parts, int size, off_t at, int flags)
-    STAMPED(REAL(pwritev2)(fd, parts, size, at, flags), > 0)
+    LOGGED(REAL(pwritev2)(fd, parts, size, at, flags), at)
+
+/* SQLite calls this in each checkpoint. Everything beyond `size` may change, since the file may grow again. */
+int ftruncate(int fd, off_t size) {
+    struct begun_write begun;
+    begin_write(&begun, fd, size);
+    int result = checked(REAL(ftruncate)(fd, size));
+    if (!result) end_write(&begun, fd, INT64_MAX - size);
+    return result;
+}
+
 ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), > 0)
 ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
     STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), > 0)
-int ftruncate(int fd, off_t size) STAMPED(REAL(ftruncate)(fd, size), == 0)
 int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
 int posix_fallocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
 ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) ALIAS(ftruncate64, ftruncate)
