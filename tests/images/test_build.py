@@ -3,16 +3,19 @@
 import re
 import shutil
 import signal
+import subprocess
+import tarfile
 import tempfile
 import threading
 from pathlib import Path
 
 import pytest
 
-from images.build import STEP_COUNT, build
+from images.bootstrap import Workshop
+from images.build import STEP_COUNT, build, build_disk
 from images.catalog import Catalog, Image, open_image
 from images.errors import BuildFailed, BuildToolMissing, DiskFull, RecipeUnknown
-from images.progress import BuildProgress
+from images.progress import BuildProgress, ProgressLog
 from images.recipe import RECIPES
 from tests.images.conftest import BUILDER, end_build, link_layers, start_build
 
@@ -55,6 +58,19 @@ def test_a_build_from_scratch_gives_the_same_image(
     fresh_catalog.verify(rebuilt)
     _check_reports(reports)
     _check_manifest(rebuilt)
+
+
+@pytest.mark.needs("genext2fs", "tune2fs", "qemu-img")
+def test_a_disk_is_reproducible_and_can_store_fractions_of_a_second(tmp_path: Path) -> None:
+    with tarfile.open(tmp_path / "rootfs.tar", "w") as archive:
+        archive.add(RECIPES, "recipes")
+    progress = ProgressLog("disk", 1, lambda _: None, lambda: 0.0)
+    for name in ("first", "second"):
+        build_disk(tmp_path / "rootfs.tar", 64, tmp_path / name, Workshop(tmp_path, tmp_path / "log", 1, progress))
+    assert (tmp_path / "first").read_bytes() == (tmp_path / "second").read_bytes()
+    subprocess.run(["qemu-img", "convert", tmp_path / "first", tmp_path / "raw"], check=True)
+    subprocess.run(["/sbin/e2fsck", "-fn", tmp_path / "raw"], check=True)
+    assert re.search(rb"Inode size:\s+256", subprocess.check_output(["/sbin/tune2fs", "-l", tmp_path / "raw"]))
 
 
 def _check_reports(reports: list[BuildProgress]) -> None:

@@ -17,8 +17,11 @@ from random import Random
 import pytest
 
 from exec_wrapper.adapters.shim import LOGGED_WRITES_MAX, Shim
+from exec_wrapper.protocol.description import Command, Periodic, StoreSpec
+from exec_wrapper.protocol.operator_requests import JOB, OperatorRequest
 from exec_wrapper.stores.files.edits import FILE, decode_update
 from exec_wrapper.stores.store import Change
+from tests.exec_wrapper.adapters.http.conftest import USER, Sites, execute
 from tests.exec_wrapper.scrub.replicas import damage_in
 from tests.exec_wrapper.stores.file_subject import FileSubject, stamp
 from tests.exec_wrapper.stores.files import writer
@@ -313,6 +316,28 @@ def test_each_other_way_of_writing_is_found_beside_a_logged_write(replicas: Repl
         replicas.replicate()
 
 
+def test_a_mapping_cannot_write_unseen_to_a_page_that_it_has_made_dirty(replicas: Replicas) -> None:
+    replicas.add_files()
+    for seed in range(3):
+        with replicas.request() as call:
+            call("run", "write_a_kept_mapping", FILES[0], 100, 100, seed)
+            call("run", "pwrite", FILES[0], 100_000, 100, seed)
+        replicas.replicate()
+        replicas.track(FILES[0])
+
+
+def test_an_undo_does_not_hide_a_write_through_a_mapping(replicas: Replicas) -> None:
+    replicas.add_files()
+    replicas.track(FILES[0])
+    with replicas.request() as call:
+        call("run", "pwrite", FILES[0], 100_000, 100, 0)
+        undo = replicas.capture().undo
+        call("run", "write_a_kept_mapping", FILES[0], 100, 100, 0)
+        replicas.active.store.apply(undo)
+        call("run", "pwrite", FILES[0], 200_000, 100, 0)
+    replicas.replicate()
+
+
 @pytest.mark.parametrize("name", writer.LOGGED)
 def test_a_logged_write_and_its_undo_do_not_read_the_whole_file(replicas: Replicas, name: str) -> None:
     replicas.add_files()
@@ -353,6 +378,20 @@ def test_sqlite_s_writes_do_not_read_the_whole_file(replicas: Replicas, mode: st
         assert not replicas.capture().update
         assert replicas.read_bytes < 1 << 20
     assert partial_count >= 55
+
+
+def test_an_adapter_gives_its_stores_the_log(disk: Path, shim_library: str) -> None:
+    (disk / "live").mkdir()
+    (disk / "live/log").write_bytes(bytes(10 * FILE_BYTES))
+    append = Command("append", ["sh", "-c", f"echo text >> {disk}/live/log"], USER)
+    stores = [StoreSpec("files", "files", {"path": f"{disk}/live"})]
+    with closing(Sites(shim_library)) as sites:
+        options = {"commands": [append], "periodic": [Periodic("append", 60, command=["append"])]}
+        adapter = sites.start(stores=stores, state_directory=f"{disk}/state", **options)
+        for _ in range(3):
+            before = _read_bytes()
+            assert b"text" in execute(adapter, OperatorRequest(JOB, "append").encode()).update
+        assert _read_bytes() - before < 5 * FILE_BYTES
 
 
 def test_a_check_of_the_disk_reports_a_write_that_the_log_has_misplaced(replicas: Replicas) -> None:
