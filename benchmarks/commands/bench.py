@@ -21,6 +21,7 @@ from benchmarks.commands.options import (
     session_option,
     show,
 )
+from benchmarks.stores.cases import CASES
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
 from replica_manager.cli.output import console, print_json, progress, table
@@ -573,3 +574,30 @@ def sql_command(directory: Path, images: Path, output: str, **options: Any) -> i
     show(document, output, [*report_table(document), *alarms], directory)
     is_missed = any(figure["reached"] is False for figure in document["figures"])
     return ExitCode.ERROR if alarms or is_missed else ExitCode.OK
+
+
+# -- the sizes of stores ---------------------------------------------------------------------------------------
+
+
+@bench.command("stores")
+@output_option
+@directory_option("bench/stores")
+@images_option
+@choices_option(
+    "--case", "cases", tuple(CASES), f"One of {', '.join(CASES)}; repeatable.  [default: all]", metavar="NAME"
+)
+@judged_rounds_option
+@number_option("--writes", click.IntRange(1, 10_000), default=40, help="Writes of one measurement.")
+def stores_command(directory: Path, images: Path, output: str, **options: Any) -> int:
+    """Compare the CPU time of a small write and read in a store with that in one ten times as large.
+
+    Each case has two cells of child processes. Missing images are built. All cases but those of NFS need root. The exit
+    code is 1 if a target is missed.
+    """
+    from benchmarks.harness.figure import report_table
+    from benchmarks.stores.run import StoreSettings, run_store_benchmark
+
+    settings = StoreSettings(directory.absolute(), images.absolute(), **_chosen(options))
+    document = run_store_benchmark(settings, progress())
+    show(document, output, report_table(document), directory)
+    return ExitCode.ERROR if any(figure["reached"] is False for figure in document["figures"]) else ExitCode.OK
