@@ -37,6 +37,10 @@ _OBJECTS = b"""
     WHERE table_schema = DATABASE() AND table_type = 'VIEW'
     UNION ALL SELECT 'TRIGGER', trigger_name, action_order FROM information_schema.triggers
     WHERE trigger_schema = DATABASE()"""
+# Each entry ends with a comma, because the server cuts a long result. A partitioned table is not listed under its name.
+_INNODB_COUNTERS = (
+    b"SELECT GROUP_CONCAT(name, '=', autoinc, ',' SEPARATOR '') FROM information_schema.innodb_sys_tablestats"
+)
 _STRING = rb"'(?:[^'\\]|\\.|'')*'"
 _TOKEN = re.compile(rb"%s|`[^`]*`|[()]" % _STRING, re.DOTALL)
 _DEFAULT = re.compile(rb" DEFAULT (%s|\S+?(?=,?\s))" % _STRING, re.DOTALL)
@@ -196,12 +200,26 @@ class Catalog:
 
     def status(self, table: Optional[bytes] = None) -> Status:
         """Read the counters and row counts of all tables, or of one."""
-        query = b"SELECT table_name, engine, auto_increment, table_rows FROM information_schema.tables" + _HERE
-        rows = self._connection.query(query if table is None else query + b" AND table_name = " + literal(table))
-        return Status(
-            {name: counter for name, engine, counter, _ in rows if counter is not None and engine != MERGE},
-            {name: int(count or 0) for name, engine, _, count in rows if engine in _COUNTING_ENGINES},
-        )
+        return self._read_status(b"" if table is None else b" AND table_name = " + literal(table))
+
+    def current_status(self, tables: Dict[bytes, Table], known: Status) -> Status:
+        """Like `status`, if the database has exactly these tables. Only those that may differ from `known` are opened.
+
+        InnoDB lists the counters of all its open tables far faster. A table is skipped only if that list confirms it.
+        """
+        listed = set((self._connection.query(_INNODB_COUNTERS)[0][0] or b"").split(b",")[:-1])
+        directory = self._connection.directory.name.encode()
+        confirmed, others = {}, []
+        for name, table in tables.items():
+            if table.engine == INNODB and not table.counter_column:
+                continue
+            entry = b"%s/%s=%s" % (directory, table.file, known.counters.get(name, b"unknown"))
+            if table.engine == INNODB and entry in listed:
+                confirmed[name] = known.counters[name]
+            else:
+                others.append(literal(name))
+        read = self._read_status(b" AND table_name IN (%s)" % b",".join(others)) if others else Status({}, {})
+        return Status({**confirmed, **read.counters}, read.row_counts)
 
     def data_bytes(self, table: bytes) -> int:
         """Return the approximate size of the rows of a table."""
@@ -240,6 +258,14 @@ class Catalog:
         path = os.path.join(self._connection.directory, os.fsdecode(stem))
         # The server marks the names that Windows reserves, such as `con`.
         return path + ("@@@.frm" if os.path.exists(path + "@@@.frm") else ".frm")
+
+    def _read_status(self, condition: bytes) -> Status:
+        query = b"SELECT table_name, engine, auto_increment, table_rows FROM information_schema.tables" + _HERE
+        rows = self._connection.query(query + condition)
+        return Status(
+            {name: counter for name, engine, counter, _ in rows if counter is not None and engine != MERGE},
+            {name: int(count or 0) for name, engine, _, count in rows if engine in _COUNTING_ENGINES},
+        )
 
     def _read_table(self, name: bytes, definition: bytes) -> Table:
         """Read the columns and keys of a table, and repair what the server has printed with loss in `definition`."""

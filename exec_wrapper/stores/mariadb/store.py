@@ -15,7 +15,7 @@ It takes one of three forms:
    a table whose events cannot be applied. There is an undo only if no table that existed before was affected.
 
 A *counter* is a table's next AUTO_INCREMENT value. Counters move without an event (a rolled-back insert, INSERT
-IGNORE), so they are compared after every request.
+IGNORE), so they are compared after every request; see `Catalog.current_status`.
 """
 
 import hashlib
@@ -372,9 +372,10 @@ class _Tracker:
         if self._log.path != file:
             self._purge_logs()
         rows = [event for event in events if isinstance(event, Rows)]
-        before, self._status = self._status, self._catalog.status()
+        before, may_have_other_tables = self._status, len(rows) < len(events) or self._watch.has_noticed()
+        self._status = self._catalog.status() if may_have_other_tables else self._current_status()
         opaque = self._opaque_tables(rows, before)
-        if opaque or len(rows) < len(events) or self._watch.has_noticed():
+        if opaque or may_have_other_tables:
             change = self._read_schema_change(events, opaque, before, bytes_max)
             if change is not None:
                 return change
@@ -539,6 +540,9 @@ class _Tracker:
         self._status = self._catalog.status()
         self._watch.reset()
 
+    def _current_status(self) -> Status:
+        return self._catalog.current_status(self._schema.tables, self._status)
+
     def _note_events(self, events: List[Rows]) -> None:
         self._note_changed({event.table for event in events})
         parents = {event.table for event in events if may_cascade(event, self._keys)}
@@ -575,13 +579,13 @@ class _Tracker:
     def _set_counters(self, changed: Dict[bytes, bytes]) -> None:
         """Set the counters in `changed`, and reset those that the store's own statements have moved."""
         expected = {**self._status.counters, **changed}
-        self._status = self._catalog.status()
+        self._status = self._current_status()
         moved = [name for name, value in self._status.counters.items() if expected.get(name, value) != value]
         for name in moved:
             self._content.write(b"counter", [name, expected[name]])
             self._unsynced.add(name)
         if moved:
-            self._status = self._catalog.status()
+            self._status = self._current_status()
         if self._watch.has_noticed():
             self._watch.reset()
 

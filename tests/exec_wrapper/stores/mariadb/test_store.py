@@ -154,6 +154,25 @@ def test_resetting_a_counter_keeps_the_options_of_the_table(pair: Pair) -> None:
     replicate_and_undo(*pair, "INSERT INTO t VALUES ()")
 
 
+def test_a_write_opens_no_other_table_and_misses_no_counter(pair: Pair) -> None:
+    columns = "(id int AUTO_INCREMENT PRIMARY KEY)"
+    special = {"con": "", "parts": "PARTITION BY HASH (id) PARTITIONS 2", "isam": "ENGINE=MyISAM", "é.1": ""}
+    tables = {**dict.fromkeys((f"t{number}" for number in range(100)), ""), **special}
+    replicate(*pair, *(f"CREATE TABLE `{name}` {columns} {options}" for name, options in tables.items()))
+    active, passive = pair
+
+    def opened_tables() -> int:
+        rows = (row for subject in pair for row in subject.run("SHOW GLOBAL STATUS LIKE 'Table_open_cache_%s'"))
+        return sum(int(count) for name, count in rows if name.endswith(("hits", "misses")))
+
+    for name in ("t7", *special):
+        before = opened_tables()
+        active.run("BEGIN", f"INSERT INTO `{name}` VALUES ()", "ROLLBACK")
+        passive.store.apply(active.store.capture().update)
+        assert 0 < opened_tables() - before < 50
+        assert "AUTO_INCREMENT=2" in passive.run(f"SHOW CREATE TABLE `{name}`")[0][1]
+
+
 def test_reserved_values_survive_a_schema_change_on_the_replica_that_has_reserved_them(pair: Pair) -> None:
     replicate(*pair, "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, n int UNIQUE)")
     replicate(*pair, "INSERT IGNORE INTO t (n) VALUES (1), (1), (1), (1)")
