@@ -67,6 +67,13 @@ _IN_TRANSACTION = (
     " FROM pg_stat_get_activity(NULL) WHERE xact_start IS NOT NULL AND backend_type = 'client backend'"
     " AND state <> 'idle' AND pid <> pg_backend_pid()"
 )
+# The function returns NULL for a sequence that is unused, that is, whose `is_called` is false. `setval` can move such
+# a sequence. On a logged one, that takes a transaction id, which changes the snapshot. Unlogged ones are read in full.
+_POLL = """
+    SELECT EXISTS (SELECT%s), concat_ws(';',
+        array_to_string(ARRAY(SELECT pg_sequence_last_value(unnest('{%s}'::oid[]))), ';', ''),
+        pg_current_snapshot(), %s)
+"""
 # Event triggers miss ALTER DATABASE, ALTER ROLE, a table that EXPLAIN ANALYZE creates, and the invalid index that a
 # failed concurrent command leaves behind. Each of these changes the fingerprint.
 _SCHEMA_CHANGES = """
@@ -169,6 +176,8 @@ class Session:
         """Of the objects that `install` creates."""
         self._incomplete: Dict[int, str] = {}
         """The indexes that have become incomplete during the current suspension, with their tables."""
+        self._unused: List[str] = []
+        """The sequences that the prepared statement `unused` reads. It exists only if there are any."""
         self.query(_SETTINGS)
 
     @property
@@ -255,17 +264,12 @@ class Session:
     def read_catalog(self) -> None:
         """Find the tables and sequences."""
         self.catalog = read_catalog(self.query)
-        # `setval` on a logged sequence takes a transaction id, which changes the snapshot.
-        values = "".join(
-            ", (SELECT ROW(last_value, is_called)::text FROM %s)" % name
-            if sequence.is_unlogged
-            else ", pg_sequence_last_value(%d)::text" % sequence.oid
-            for name, sequence in self.catalog.sequences.items()
-        )
+        oids = ",".join(str(sequence.oid) for sequence in self.catalog.sequences.values())
+        unlogged = _sequence_values(name for name, sequence in self.catalog.sequences.items() if sequence.is_unlogged)
+        self._unused = []
         self.query(
-            "DEALLOCATE ALL; PREPARE schema_changes AS %s;" % _SCHEMA_CHANGES
-            + "PREPARE poll AS SELECT EXISTS (SELECT%s), concat(pg_current_snapshot(), ARRAY[''%s])"
-            % (_IN_TRANSACTION, values)
+            "DEALLOCATE ALL; PREPARE schema_changes AS %s; PREPARE poll AS %s"
+            % (_SCHEMA_CHANGES, _POLL % (_IN_TRANSACTION, oids, unlogged))
         )
 
     def watch_tables(self) -> None:
@@ -307,9 +311,20 @@ class Session:
     def sequences(self, names: Optional[Iterable[str]] = None) -> Dict[str, str]:
         """Return the arguments of `setval` that restore each sequence, or each of `names`."""
         names = list(self.catalog.sequences if names is None else names)
-        reads = ["(SELECT last_value || ',' || is_called FROM %s)" % name for name in names]
-        values = self.query("SELECT ARRAY[%s]::text[]" % ",".join(reads))[0][0] if names else []
+        values = self.query("SELECT " + _sequence_values(names))[0][0] if names else []
         return {name: values[index] for index, name in enumerate(names)}
+
+    def polled_sequences(self, position: str) -> Dict[str, str]:
+        """Like `sequences`, given the text of a `poll`. Planning a query of all sequences would take far longer."""
+        last_values = dict(zip(self.catalog.sequences, position.split(";")))  # noqa: B905 - needs 3.10
+        values = {name: last + ",true" for name, last in last_values.items()}
+        if unused := [name for name, last in last_values.items() if not last]:
+            if unused != self._unused:
+                former, self._unused = self._unused, []
+                self.query("DEALLOCATE unused;" * bool(former) + "PREPARE unused AS SELECT " + _sequence_values(unused))
+                self._unused = unused
+            values.update(zip(unused, self.query("EXECUTE unused")[0][0]))  # noqa: B905 - needs 3.10
+        return values
 
     def set_sequence(self, name: str, value: str) -> None:
         """Set a sequence to a value that `sequences` returned."""
@@ -641,6 +656,10 @@ class Session:
     def _literal(self, value: Any) -> str:
         with self._connection.cursor() as cursor:
             return str(cursor.mogrify("%s", (value,)).decode())
+
+
+def _sequence_values(names: Iterable[str]) -> str:
+    return "ARRAY[%s]::text[]" % ",".join("(SELECT last_value || ',' || is_called FROM %s)" % name for name in names)
 
 
 def _image(alias: str, columns: Sequence[str]) -> str:

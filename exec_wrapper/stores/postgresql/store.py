@@ -128,7 +128,7 @@ class PostgreSqlStore(BaseStore[Session]):
                 )
             if position == self._position and not is_open:
                 return Change(b"", b"")
-            self._position = position
+            self._position = self._poll()[1] if is_open else position  # That transaction may have drawn more values.
             commands = self._schema_changes(self._session)
             return self._read_schema_change(", ".join(commands[:5])) if commands else self._read_change()
 
@@ -246,7 +246,7 @@ class PostgreSqlStore(BaseStore[Session]):
 
     def _read_change(self) -> Change:
         effects = list(self._read_net_effects())
-        before, self._rows.sequences = self._rows.sequences, self._session.sequences()
+        before, self._rows.sequences = self._rows.sequences, self._session.polled_sequences(self._position)
         moved = [name for name in before if self._rows.sequences[name] != before[name]]
         self._session.discard_cached_values(moved)
         self._rows.accept(effects, before)

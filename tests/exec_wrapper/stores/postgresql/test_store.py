@@ -277,6 +277,21 @@ def test_a_request_reserves_sequence_values_like_a_new_connection(pair: Pair) ->
     assert pair.active.run("SELECT nextval('s')") == pair.passive.run("SELECT nextval('s')") == [(11,)]
 
 
+def test_a_sequence_is_followed_while_it_is_unused_and_when_that_changes(pair: Pair) -> None:
+    pair.replicate("CREATE SEQUENCE a; CREATE UNLOGGED SEQUENCE b; CREATE TABLE t (id serial)")
+    query = " UNION ALL ".join(f"SELECT last_value + is_called::int FROM {name}" for name in ("a", "b", "t_id_seq"))
+    for statement, next_values in (
+        ("SELECT setval('a', 5, false)", [5, 1, 1]),
+        ("SELECT nextval('a'), setval('b', 7, false)", [6, 7, 1]),
+        ("INSERT INTO t DEFAULT VALUES; SELECT nextval('b')", [6, 8, 2]),
+        ("SELECT setval('a', 5, false)", [5, 8, 2]),
+        ("TRUNCATE t RESTART IDENTITY", [5, 8, 1]),
+        ("SELECT nextval('a'); SELECT setval('a', 3, false)", [3, 8, 1]),
+    ):
+        pair.replicate(statement)
+        assert [value for (value,) in pair.passive.run(query)] == next_values, statement
+
+
 def test_reserved_values_are_forgotten_if_a_sequence_returns_to_its_position(pair: Pair) -> None:
     pair.replicate("CREATE SEQUENCE s CACHE 10", "SELECT nextval('s')")
     pair.active.run("SELECT setval('s', 1, false)", "SELECT nextval('s')")
