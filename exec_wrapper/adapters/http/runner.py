@@ -184,10 +184,12 @@ class Runner:
         if self._upkeep.is_restart_due:
             self._upkeep.prepare_service()
         if context is not None:
-            self._upkeep.undo_strays()
+            self._upkeep.undo_strays(self._upkeep.are_databases_quiet)
             self._upkeep.begin_request(context)
-        if context is not None or self._upkeep.strays.is_check_due():
-            self._upkeep.undo_strays()  # Also makes the stores skip the statements that they just ran themselves.
+            # This also makes the stores skip the statements that they just ran themselves.
+            self._upkeep.undo_strays(self._upkeep.are_databases_quiet)
+        elif self._upkeep.strays.is_check_due():
+            self._upkeep.undo_strays()
 
     def _plan(self, wanted: Request) -> Union[Work, http.HttpReply]:
         """Return either the work to run or, if the service is not needed, the reply."""

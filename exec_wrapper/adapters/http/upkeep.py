@@ -179,10 +179,7 @@ class Upkeep:
         if self.service.lacks_workers:
             self.lanes.expire_caches()  # Undoing a parked request may have replaced files.
             self._start_application()
-
-        # A database cannot have changed if it has had no message since the last capture.
-        are_databases_quiet = 0 != self.captured_messages == self.service.shim.database_messages
-        self.undo_strays(are_databases_quiet and not self.are_caches_stale)
+        self.undo_strays(self.are_databases_quiet)
         if not self.service.is_application_running():
             _logger.warning("a process of the service is not running; restarting the application")
             self.service.kill_application()
@@ -288,6 +285,11 @@ class Upkeep:
             # Earlier releases have served other services with such a file, which may be a log.
             if is_held and self._has_go_server:
                 raise RequestFailed(text)
+
+    @property
+    def are_databases_quiet(self) -> bool:
+        """Whether the databases cannot have changed, because they have had no message since the last capture."""
+        return 0 != self.captured_messages == self.service.shim.database_messages and not self.are_caches_stale
 
     def undo_strays(self, skips_databases: bool = False) -> None:
         """Undo the changes that no request has caused."""
