@@ -174,7 +174,7 @@ class Recorder:
         keys = [key for key in dict.fromkeys(keys) if (database, key) not in self._copied]
         if self._undo is None or not keys:
             return covered
-        write = [command[0], *command[2:]] if command[0] in _INVERTIBLE else []
+        write = command if command[0] in _INVERTIBLE else []
         limits = [b"%d" % (time_us // 1000), b"%d" % COPY_BYTES_MAX]
         saved = self.ask([b"EVAL_RO", _UNDO, b"%d" % len(keys), *keys, *limits, *write], database)
         if isinstance(saved, CommandFailed):

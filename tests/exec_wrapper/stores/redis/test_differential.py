@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.db, pytest.mark.timeout(900)]
 
 # Keys: K any, T string, L list, S set, H hash, Z sorted set, X stream, P HyperLogLog, G locations.
 # Values: M member, MM many members, FF many pairs, N small number, F float, D duration, A absolute time, V value.
+# In a list: R position, E end. Either may be invalid.
 EXACT = """
 SET $T $V; SET $K $N; SET $T $N PX $D; SET $T $V PXAT $A; SET $T $V NX EX 1; SET $T $V XX GET KEEPTTL; SETEX $T 2 $V
 SET $T 1 PXAT 1; GET $T; GETEX $T PX $D; GETEX $T PERSIST; GETDEL $T; MSET $T $N $T $V; MGET $T $K; APPEND $T $M
@@ -34,6 +35,7 @@ DEL $K $K; UNLINK $K; EXISTS $K $K; TYPE $K; RENAME $K $K; RENAMENX $K $K; COPY 
 MOVE $K 1; PEXPIRE $K $D; PEXPIRE $K $D GT; EXPIRE $K $N; PEXPIREAT $K $A; PERSIST $K; PTTL $K; TOUCH $K; TIME
 RPUSH $L $M $V; LPUSH $L $M; RPUSH $L $MM; LPOP $L; RPOP $L; LPOP $L 2; LMOVE $L $L LEFT RIGHT; LREM $L $N $M
 LTRIM $L 1 -2; LSET $L 0 $V; LINSERT $L BEFORE $M $M; LRANGE $L 0 -1; LMPOP 2 $L $L LEFT; SORT $L ALPHA LIMIT 0 9
+LTRIM $L $R $R; LSET $L $R $V; RPOPLPUSH $L $K; LMOVE $L $L $E $E; BLMOVE $L $K $E $E $N
 BLPOP $L $L 0; BRPOPLPUSH $L $L 0; BZPOPMIN $Z 0; XREAD BLOCK 0 COUNT 2 STREAMS $X 0
 SADD $S $M $N; SADD $S $N $N; SADD $S $MM; SREM $S $M $N; SMOVE $S $S $M; SCARD $S; SISMEMBER $S $M
 SINTERSTORE $S $S $S; SUNIONSTORE $S $S $S; SDIFFSTORE $S $S $S; SORT $S ALPHA DESC STORE $L; SORT $S BY t* GET #
@@ -106,6 +108,8 @@ class Generator:
         choices = {
             "M": [f"m{source.randrange(12)}", str(source.randrange(2))],
             "N": [source.randint(-2, 5)],
+            "R": [*range(-4, 5), -99, 99, "01", "1.0", "-0"],
+            "E": ["LEFT", "left", "RIGHT", "right", "left\0", "up"],
             "F": [0.1, -1.5, 3, round(source.random(), 9)],
             "D": [1, 100, 1000, 100_000],
             "A": [now_ms - 100, now_ms, now_ms + 300],
@@ -128,7 +132,7 @@ class Plain:
         replies, is_queued = [], False
         for command in commands:
             is_queued = command[0] == b"MULTI" or (is_queued and command[0] not in (b"EXEC", b"DISCARD"))
-            blocks = not is_queued and re.fullmatch(rb"B.*POP.*|XREAD", command[0])
+            blocks = not is_queued and re.fullmatch(rb"B.*POP.*|BLMOVE|XREAD", command[0])
             self.connection.send([[b"MULTI"], command, [b"EXEC"]] if blocks else [command])
             reply = [self.connection.read_encoded() for _ in range(3 if blocks else 1)][-1]
             replies.append(reply.removeprefix(b"*1\r\n") if blocks else reply)
@@ -197,3 +201,19 @@ def test_replicas_agree_with_each_other_and_with_a_plain_server(
             before = second.content()
             assert before == first.content(), f"{step} of {where}"
     assert undone > count / 4
+
+
+def test_the_undo_of_each_write_to_a_list_or_a_hash_restores_the_content(one: Instance) -> None:
+    """Most of these are reverted by an inverse, which must also be right if the write has failed."""
+    generator = Generator(1)
+    templates = [line for line in KINDS["exact"] if re.match(r"\w+ \$[LH]", line)]
+    filling = ["RPUSH l0 a b c d e", "RPUSH l1 f", "PEXPIRE l1 9000", "HSET h0 m1 1 1 a", "SET t0 a"]
+    one.run(*filling)
+    one.store.capture()
+    before = one.content()
+    with one.connect() as client:
+        for _ in range(600):
+            commands = list(map(generator._command, generator.source.choices(templates, k=2)))
+            client.exchange(commands)
+            one.store.apply(one.store.capture().undo)
+            assert one.content() == before, commands

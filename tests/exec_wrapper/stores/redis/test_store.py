@@ -190,12 +190,14 @@ def test_a_large_key_can_be_undone_only_after_a_simple_write(one: Instance) -> N
     one.store.call(NOW_US, b"RPUSH", b"queue", *(b"%0500d" % number for number in range(5000)))
     one.store.capture()
     before = one.content()
-    one.run("LPOP queue", "RPUSH queue next", "EXPIRE queue 5")
+    one.run(
+        "LPOP queue", "RPUSH queue next", "EXPIRE queue 5", "LTRIM queue 1 -2", "LSET queue 7 a", "RPOPLPUSH queue b"
+    )
     undo = one.store.capture().undo
-    assert len(undo) < 1000
+    assert len(undo) < 4000
     one.store.apply(undo)
     assert one.content() == before
-    one.run("LTRIM queue 1 -1")
+    one.run("LTRIM queue 17 -1")
     assert one.store.capture().undo is None
 
 
