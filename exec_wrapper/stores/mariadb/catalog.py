@@ -202,19 +202,26 @@ class Catalog:
         """Read the counters and row counts of all tables, or of one."""
         return self._read_status(b"" if table is None else b" AND table_name = " + literal(table))
 
-    def current_status(self, tables: Dict[bytes, Table], known: Status) -> Status:
+    def current_status(self, tables: Dict[bytes, Table], known: Status, written: Optional[Set[bytes]] = None) -> Status:
         """Like `status`, if the database has exactly these tables. Only those that may differ from `known` are opened.
 
         InnoDB lists the counters of all its open tables far faster. A table is skipped only if that list confirms it.
+        The list is not needed if the caller knows all tables that were `written`. The others have kept their counters,
+        except that a partitioned table forgets its counter when it is closed.
         """
-        listed = set((self._connection.query(_INNODB_COUNTERS)[0][0] or b"").split(b",")[:-1])
-        directory = self._connection.directory.name.encode()
+        text = self._connection.query(_INNODB_COUNTERS)[0][0] if written is None else None
+        listed, directory = set((text or b"").split(b",")[:-1]), self._connection.directory.name.encode()
         confirmed, others = {}, []
         for name, table in tables.items():
             if table.engine == INNODB and not table.counter_column:
                 continue
-            entry = b"%s/%s=%s" % (directory, table.file, known.counters.get(name, b"unknown"))
-            if table.engine == INNODB and entry in listed:
+            if table.engine != INNODB or name not in known.counters:
+                is_kept = False
+            elif written is None:
+                is_kept = b"%s/%s=%s" % (directory, table.file, known.counters[name]) in listed
+            else:
+                is_kept = name not in written and b" PARTITION BY " not in table.definition
+            if is_kept:
                 confirmed[name] = known.counters[name]
             else:
                 others.append(literal(name))

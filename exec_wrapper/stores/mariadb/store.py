@@ -298,7 +298,8 @@ class _Tracker:
             self._note_events(events)
         if replaces_tables:
             self._replace_tables(records)
-        self._set_counters({fields[0]: fields[1] for kind, *fields in records if kind == b"counter"})
+        counters = {fields[0]: fields[1] for kind, *fields in records if kind == b"counter"}
+        self._set_counters(counters, None if replaces_tables else self._unsynced | counters.keys())
 
     def reorder(self) -> None:
         if not self._unordered:
@@ -540,8 +541,8 @@ class _Tracker:
         self._status = self._catalog.status()
         self._watch.reset()
 
-    def _current_status(self) -> Status:
-        return self._catalog.current_status(self._schema.tables, self._status)
+    def _current_status(self, written: Optional[Set[bytes]] = None) -> Status:
+        return self._catalog.current_status(self._schema.tables, self._status, written)
 
     def _note_events(self, events: List[Rows]) -> None:
         self._note_changed({event.table for event in events})
@@ -576,16 +577,16 @@ class _Tracker:
             self._unsynced |= altered
             self._set_counters({})
 
-    def _set_counters(self, changed: Dict[bytes, bytes]) -> None:
+    def _set_counters(self, changed: Dict[bytes, bytes], written: Optional[Set[bytes]] = None) -> None:
         """Set the counters in `changed`, and reset those that the store's own statements have moved."""
         expected = {**self._status.counters, **changed}
-        self._status = self._current_status()
+        self._status = self._current_status(written)
         moved = [name for name, value in self._status.counters.items() if expected.get(name, value) != value]
         for name in moved:
             self._content.write(b"counter", [name, expected[name]])
             self._unsynced.add(name)
         if moved:
-            self._status = self._current_status()
+            self._status = self._current_status(written)
         if self._watch.has_noticed():
             self._watch.reset()
 

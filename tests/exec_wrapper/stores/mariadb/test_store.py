@@ -160,6 +160,7 @@ def test_a_write_opens_no_other_table_and_misses_no_counter(pair: Pair) -> None:
     tables = {**dict.fromkeys((f"t{number}" for number in range(100)), ""), **special}
     replicate(*pair, *(f"CREATE TABLE `{name}` {columns} {options}" for name, options in tables.items()))
     active, passive = pair
+    passive.store.flush()
 
     def opened_tables() -> int:
         rows = (row for subject in pair for row in subject.run("SHOW GLOBAL STATUS LIKE 'Table_open_cache_%s'"))
