@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -15,16 +16,20 @@ from benchmarks.harness import cell as harness
 from benchmarks.nfs import servers
 from benchmarks.nfs.servers import ReplicatedServer, replicated
 from exec_wrapper.protocol import checked_requests as checked
+from images.programs import add_program
+from images.services.front_key import public_half
+from images.services.secrets import create_secret
 from replica_manager.client.failover_core import OFFER_MS
 from replica_manager.client.nfs_client import NfsClient, RpcError, over_tcp
 from replica_manager.deploy.machine.cell import kill_and_wait
 from replica_manager.protocol.version import CHECKED_REQUESTS_SINCE
 from replica_manager.server.storage.clean_stop import LOG
+from tests.operations.live_cell import REPOSITORY
 from tests.upgrade.recordings import unpack_program
 from tests.vm.vm_cell import require_equal_states, run_spare
-from tests.waiting import until
+from tests.waiting import BOOT_TIMEOUT_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 PATIENT = {"stall_start_ms": 20_000}
 ALARMS = ("vote_diverged", "read_disputed", "domain_suspected", "internal_error", "client_rejected")
 _numbers = count()
@@ -71,6 +76,17 @@ def stop_and_count(server: ReplicatedServer) -> tuple[int, int]:
     return int(summary.split()[0]), int(unsigned[1]) if unsigned else 0
 
 
+def require_refusal(server: ReplicatedServer) -> None:
+    """Restart the proxy, whose key is now a wrong one."""
+    server.restart_front()
+    for _ in range(3):
+        with pytest.raises(RpcError):
+            write_and_read(server)
+        time.sleep(OFFER_MS / 1000)
+    assert "the cell refuses this proxy" in server.log.read_text()
+    assert stop_and_count(server)[1] == 0
+
+
 def test_the_proxy_stops_signing_and_its_writes_survive_a_crash_and_a_restart(tmp_path: Path) -> None:
     with replicated(tmp_path, "spare", **PATIENT) as server:
         cell = server.cell
@@ -102,13 +118,7 @@ def test_n2_a_proxy_with_another_front_key_is_refused(tmp_path: Path) -> None:
     with replicated(tmp_path, "spare", **PATIENT) as server:
         until(lambda: writes_unsigned(server), "the proxy no longer signs")
         (tmp_path / "secrets/front_key").write_text("another key\n")
-        server.restart_front()
-        for _ in range(3):
-            with pytest.raises(RpcError):
-                write_and_read(server)
-            time.sleep(OFFER_MS / 1000)
-        assert "the cell refuses this proxy" in server.log.read_text()
-        assert stop_and_count(server)[1] == 0
+        require_refusal(server)
 
 
 @pytest.mark.long
@@ -148,3 +158,51 @@ def test_n4_a_strict_cell_with_an_archive_signs_its_writes(tmp_path: Path, monke
         use_for_a_while(server)
         assert not writes_unsigned(server)
         assert stop_and_count(server)[1] > 0, "its reads need no signature"
+
+
+@pytest.mark.long
+def test_n3_roll_outs_to_an_older_release_and_to_a_new_key_fail_no_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The images are programs: a release's wrapper, and the public key."""
+    catalog, secret = tmp_path / "images", tmp_path / "cell/secrets/front_key"
+    older = unpack_program(CHECKED_REQUESTS_SINCE - 1, tmp_path / "release")
+
+    def add_image(release: Path) -> None:
+        shutil.rmtree(source := tmp_path / "source", ignore_errors=True)
+        shutil.copytree(release / "exec_wrapper", source / "exec_wrapper", ignore=shutil.ignore_patterns("__pycache__"))
+        (source / "front_key.pub").write_bytes(public_half(secret.read_bytes()))
+        add_program(catalog, "files", source)
+
+    def with_images(text: str) -> str:
+        text = text.replace(str(tmp_path / "cell/front_key.pub"), "{program}/front_key.pub")
+        text = text.replace("command = [", 'image = "files"\ncommand = ["env", "PYTHONPATH={program}", ')
+        return text.replace("[hypervisor]\n", f'[recovery]\nproving_votes = 5\n[hypervisor]\nimage_dir = "{catalog}"\n')
+
+    def roll_out(release: Path) -> None:
+        add_image(release)
+        rolling = thread.submit(run_spare, server.cell, "image", "roll", "--yes")
+        until(lambda: write_and_read(server) and rolling.done(), "the roll-out has ended", BOOT_TIMEOUT_S)
+        rolling.result()
+
+    catalog.mkdir()
+    create_secret(secret.parent, secret.name)
+    former = secret.read_bytes()
+    add_image(REPOSITORY)
+    with_cell_file(monkeypatch, with_images)
+    with replicated(tmp_path / "cell", "spare", **PATIENT) as server, ThreadPoolExecutor(1) as thread:
+        until(lambda: writes_unsigned(server), "the proxy no longer signs")
+        roll_out(older)
+        use_for_a_while(server)
+        assert not writes_unsigned(server)
+        run_spare(server.cell, "keys", "front", "rotate")
+        server.restart_front()
+        roll_out(REPOSITORY)
+        until(lambda: writes_unsigned(server), "the proxy no longer signs with both keys")
+        run_spare(server.cell, "keys", "front", "finish", "--yes")
+        server.restart_front()
+        until(lambda: writes_unsigned(server), "the proxy no longer signs with the new key")
+        require_equal_states(server.cell)
+        assert server.cell.events(*ALARMS) == []
+        secret.write_bytes(former)
+        require_refusal(server)
