@@ -115,7 +115,7 @@ def test_every_outcome_reaches_the_client_as_it_is(outcome: Outcome) -> None:
         ((REQUEST_BYTES_MAX + HEADER_BYTES_MAX + 1).to_bytes(4), "bytes exceeds the limit of"),
         (b"\x00\x00\x00\x00", "truncated"),
         (b"\x00\x00\x00\x01\xc1", ""),
-        (b"\x00\x00\x00\x02\x91\x09", "Invalid value 9"),
+        (b"\x00\x00\x00\x02\x91\x63", "Invalid value 99"),
         (encode(ClientOpened(1, b"")), "Invalid value 3"),
     ],
 )

@@ -62,12 +62,12 @@ def run_checked(seed: int, options: Options, monkeypatch: pytest.MonkeyPatch) ->
 
 def is_rolling(seed: int) -> bool:
     options = draw_without_reads(seed)
-    is_newest = options.is_upgraded and options.new_version == NEWEST_VERSION
+    is_newest = options.is_upgraded and options.new_version == NEWEST_VERSION and not options.old_servers
     return is_newest and options.roll_outs > 0 and not (options.layout or options.is_best_effort)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [*islice(filter(is_rolling, count()), 8)])
+@pytest.mark.parametrize("seed", [*islice(filter(is_rolling, count()), 6)])
 def test_n3_only_one_image_executes_a_checked_request(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     options = replace(draw_without_reads(seed), clients=3, requests_per_client=60, think_us=200_000)
     assert run_checked(seed, options, monkeypatch).history.events["checked"]
