@@ -14,8 +14,9 @@ _TABLES = """
     GRANT ALL ON items, pairs, items_serial_seq TO PUBLIC
 """
 _NOISY = "CREATE FUNCTION noisy(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RAISE INFO ''''; RETURN $1; END'"
+_BY_KEY = "SELECT * FROM items WHERE id = $1"
+_MAY_FAIL = "INSERT INTO items (id, day) VALUES ($1, date '2020-01-01' + 6 / ($2 % 2)) RETURNING serial"
 _STATEMENTS = [
-    *["SELECT * FROM items WHERE id = $1"] * 3,
     "SELECT n FROM items WHERE id = $1 FOR UPDATE",
     "SELECT name, 6 / $2::int FROM items WHERE id = $1 ORDER BY name LIMIT $3",
     "SELECT CASE WHEN $2::int = 0 THEN 0 ELSE 6 / $2::int END FROM items WHERE id = $1",
@@ -31,7 +32,7 @@ _STATEMENTS = [
     "UPDATE items SET n = 6 / n + $2 WHERE id = $1",
     "UPDATE pairs SET n = $3::int * 15000 WHERE b = $2 AND a = $1",
     "DELETE FROM items WHERE id = $1 RETURNING serial",
-    *["INSERT INTO items (id, day) VALUES ($1, date '2020-01-01' + 6 / $2) RETURNING serial"] * 2,
+    "INSERT INTO items (id, name) VALUES ($1, $2) RETURNING serial",
 ]
 _OF_SESSION = [
     "SET search_path = @_one, @_two",
@@ -54,8 +55,8 @@ _OF_SESSION = [
 _OF_SCHEMA = [
     "ALTER TABLE items DROP CONSTRAINT items_pkey; INSERT INTO items (id, n) VALUES (1, 1)",
     "DELETE FROM items; ALTER TABLE items ADD PRIMARY KEY (id); INSERT INTO items (id, n) VALUES (0, 0), (1, 1)",
-    "ALTER TABLE items DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id)",
-    "CREATE TABLE heirs () INHERITS (items); INSERT INTO heirs (id, n, serial) VALUES (1, 3, 0)",
+    *["ALTER TABLE items DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id)"] * 2,
+    *["CREATE TABLE heirs () INHERITS (items); INSERT INTO heirs (id, n, serial) VALUES (1, 3, 0)"] * 2,
     "DROP TABLE heirs",
     "ALTER TABLE items ENABLE ROW LEVEL SECURITY; CREATE POLICY odd ON items USING (id % 2 = 1)",
     "DROP POLICY odd ON items; ALTER TABLE items DISABLE ROW LEVEL SECURITY",
@@ -93,13 +94,14 @@ class Prepared:
         sessions = [stage.connect(name, alone_options="-c plan_cache_mode=force_custom_plan") for name in "AB"]
         for session in sessions:
             self._change(session, _OF_SESSION[0])
-        texts = [_STATEMENTS[0], *stage.random.sample(_STATEMENTS, 5)]
+        texts = [_BY_KEY, _MAY_FAIL, *stage.random.sample(_STATEMENTS, 5)]
         for _ in range(count):
             self._transaction(self._choose(sessions), texts)
         for session in sessions:
             session.must("DISCARD ALL")
         for table in ("@_one.items", "@_one.pairs", "@_two.items", "@_two.pairs"):
             owner.must(self._filled(f"SELECT t::text FROM {table} t ORDER BY 1"))
+        owner.must(self._filled("SELECT nextval('@_one.items_serial_seq'), nextval('@_two.items_serial_seq')"))
         owner.must(self._filled("DROP SCHEMA @_one, @_two CASCADE; REVOKE @_a FROM CURRENT_USER"))
         stage.subject.use_limits()
 
@@ -108,11 +110,13 @@ class Prepared:
 
     def _transaction(self, session: Twin, texts: list[str]) -> None:
         stage = self._stage
-        if is_block := stage.random.random() < 0.4:
+        if is_block := stage.random.random() < 0.5:
             session.must("BEGIN; SAVEPOINT s")
         for _ in range(stage.random.randrange(2, 7)):
             if (chance := stage.random.random()) < 0.2:
+                session.run(_BY_KEY, "extended", values=[b"1"])
                 self._change(session, self._choose(_OF_SESSION if chance < 0.1 else _OF_SCHEMA))
+                session.run(_BY_KEY, "extended", values=[b"1"])
             else:
                 text = self._choose(texts)
                 values = [self._choose(_VALUES) for number in "123" if f"${number}" in text]
