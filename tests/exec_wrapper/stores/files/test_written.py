@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -30,6 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 SEEDS = range(*map(int, os.environ.get("SPARE_WRITTEN_SEEDS", "0:1").split(":")))
 FILE_BYTES, BLOCK_BYTES = 300_000, 4096
+MOMENTS = ("before the entries", "after the entries", "before the count", "after the count")
 FILES = ("live/one/plain", "live/two/database")
 
 
@@ -64,24 +66,24 @@ class Writer:
 
 
 class InterruptedLog:
-    """Lets the service write just before and just after the store reads the events."""
+    """Lets the service write just before or just after the store looks at the log."""
 
     def __init__(self, shim: Shim) -> None:
         self._shim, self.touched_path = shim, shim.touched_path
-        self.before: list[Callable[[], None]] = []
-        self.after: list[Callable[[], None]] = []
+        self.interruptions: dict[str, Callable[[], None]] = {}
 
     @property
     def write_count(self) -> int:
-        while self.after:
-            self.after.pop()()
-        return self._shim.write_count
+        return self._around("the count", lambda: self._shim.write_count)
 
     def logged_writes(self, first: int) -> list:
-        writes = self._shim.logged_writes(first)
-        while self.before:
-            self.before.pop()()
-        return writes
+        return self._around("the entries", lambda: self._shim.logged_writes(first))
+
+    def _around(self, name: str, look: Callable[[], Any]) -> Any:
+        self.interruptions.pop(f"before {name}", lambda: None)()
+        seen = look()
+        self.interruptions.pop(f"after {name}", lambda: None)()
+        return seen
 
 
 class Replicas:
@@ -279,8 +281,8 @@ class History:
     def _interrupted(self, path: str) -> None:
         """A whole logged write falls between the steps of a capture."""
         replicas = self._replicas
-        moment = self._source.choice([replicas.log.before, replicas.log.after])
-        moment.append(lambda: self._call("run", "pwrite", *self._write(path)))
+        moment = self._source.choice(MOMENTS)
+        replicas.log.interruptions[moment] = lambda: self._call("run", "pwrite", *self._write(path))
         self._bypass(path) if self._source.random() < 0.5 else self._logged(path)
         replicas.passive.store.apply(replicas.capture().update)
         self._bypass(path)
@@ -314,6 +316,18 @@ def test_each_other_way_of_writing_is_found_beside_a_logged_write(replicas: Repl
             for one, offset in [(name, 100_001), ("pwrite_to_a_kept_descriptor", 20_000)][:: -1 if is_last else 1]:
                 call("run", one, path, offset, 100, seed)
         replicas.replicate()
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_a_write_during_a_capture_does_not_explain_the_events_of_a_later_one(replicas: Replicas, moment: str) -> None:
+    replicas.add_files()
+    replicas.track(FILES[0])
+    with replicas.request() as call:
+        replicas.log.interruptions[moment] = lambda: call("run", "pwrite", FILES[0], 100_000, 100, 0)
+        replicas.passive.store.apply(replicas.capture().update)
+        call("run", "write_with_syscall", FILES[0], 200_000, 100, 0)
+    os.utime(replicas.top / FILES[0], (7, 7))
+    replicas.replicate()
 
 
 def test_a_mapping_cannot_write_unseen_to_a_page_that_it_has_made_dirty(replicas: Replicas) -> None:
