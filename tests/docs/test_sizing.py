@@ -1,19 +1,20 @@
 """The figures of the sizing page follow from the code."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from benchmarks.evaluation.growth_model import Batching, Shape, network_bytes
+from benchmarks.recovery.disk import KINDS
 from replica_manager.config.schema import LimitsSection, UpdatesSection
 from replica_manager.core.admission.admission import REPLY_BYTES_MAX
 from replica_manager.hypervisor.console import CONSOLE_BYTES_MAX
 from replica_manager.intake.arrival import HELD_BYTES_MAX
 from replica_manager.intake.unread_replies import UNREAD_BYTES_MAX
 from replica_manager.records.events.file import FILE_BYTES_MAX
+from tests.docs.pages import DOCS
 
-PAGE = (Path(__file__).parents[2] / "docs/reference/sizing.md").read_text()
+PAGE = (DOCS / "reference/sizing.md").read_text()
 
 
 def test_the_tables_have_the_default_limits() -> None:
@@ -30,6 +31,15 @@ def test_the_tables_have_the_default_limits() -> None:
     assert [int(mib) << 20 for mib in rows] == [*memory, *disk]
     assert sum(memory) + HELD_BYTES_MAX + UNREAD_BYTES_MAX < 2 << 30, "with two ports"
     assert sum(disk) < 6 << 30
+
+
+def test_the_factors_of_the_disk_formula_are_those_that_the_benchmark_checks() -> None:
+    rows = re.findall(r"(?m)^\| (.*) \| (\d) \| (\d) \| (\d+) \|$", (DOCS / "install.md").read_text())
+    stated = {title.partition(",")[0]: tuple(map(int, factors)) for title, *factors in rows}
+    assert stated == {kind.title: (kind.peak, kind.fresh, kind.host) for kind in KINDS.values()}
+    limits = (DOCS / "reference/limits.md").read_text()
+    assert f"`{KINDS['mariadb'].host} × size of a database" in limits  # noqa: RUF001
+    assert f"For files, the factor is {KINDS['state'].host}, and for Redis {KINDS['redis'].host}." in limits
 
 
 @pytest.mark.parametrize("f", [1, 2, 3])
