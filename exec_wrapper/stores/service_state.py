@@ -538,7 +538,8 @@ class ServiceState:
         """
         journal = self._open_journal
         is_long = journal.update_bytes + self._extra_bytes > max(journal.snapshot_bytes, self._compaction_bytes_min)
-        is_due = self.may_compact and (is_long or self._has_migrated)
+        # The disk has room for either a kept copy or a second snapshot; see docs/install.md#disk.
+        is_due = self.may_compact and not self._copies.has_kept and (is_long or self._has_migrated)
         try:
             if is_due and self._next_journal is None and not self._unknown and not self._rejected:
                 self._has_migrated = False
@@ -701,6 +702,7 @@ class ServiceState:
         if not self._unknown:
             return
         journal = self._open_journal
+        self._drop_next_journal()  # Makes room for the kept copies.
         for name in sorted(self._unknown):
             if isinstance(self.stores[name], DatabaseStore) and self._copies.is_exposed(name):
                 raise RestartNeeded("the database of the store %s must be rebuilt" % name)

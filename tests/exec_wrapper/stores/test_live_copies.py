@@ -36,17 +36,21 @@ class DefectiveStore(FileStore):
 
 
 class Replica:
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, compaction_bytes_min: int) -> None:
         self.live, self._directory = root / "live", root / "state"
         self.kept = kept_directory(self._directory, "pages")
         self.store = DefectiveStore("pages", self.live, root / "shadow")
-        self.state = ServiceState(self._directory, [self.store], nullcontext, live_directories={"pages": self.live})
+        self._compaction_bytes_min = compaction_bytes_min
+        self._open()
+
+    def _open(self) -> None:
+        live = {"pages": self.live}
+        self.state = ServiceState(self._directory, [self.store], nullcontext, self._compaction_bytes_min, live)
         self.state.open()
 
     def restart(self) -> None:
         self.state.close()
-        self.state = ServiceState(self._directory, [self.store], nullcontext, live_directories={"pages": self.live})
-        self.state.open()
+        self._open()
 
     def write(self, name: str) -> SequencedUpdate:
         (self.live / name).write_text(name)
@@ -64,8 +68,8 @@ class Replica:
 def start(tmp_path: Path) -> Iterator[Callable[..., Replica]]:
     with ExitStack() as stack:
 
-        def make(name: str = "first") -> Replica:
-            replica = Replica(tmp_path / name)
+        def make(name: str = "first", compaction_bytes_min: int = 1 << 20) -> Replica:
+            replica = Replica(tmp_path / name, compaction_bytes_min)
             stack.callback(lambda: replica.state.close())
             return replica
 
@@ -112,6 +116,33 @@ def test_a_change_that_the_cell_has_voided_is_not_kept(start) -> None:
     replica.state.sync()
     assert not replica.kept.exists()
     assert replica.last_resort == (3, ["early"])
+
+
+def test_a_compaction_waits_until_the_kept_copy_is_deleted(start, tmp_path: Path) -> None:
+    replica, journal = start(compaction_bytes_min=0), tmp_path / "first/state/journal"
+    long, late = replica.write("long" * 50), replica.write("late")
+    replica.restart()
+    first = journal.stat().st_ino
+    replica.state.apply_updates([long], 1)
+    replica.state.sync()
+    assert (replica.kept.exists(), journal.stat().st_ino) == (True, first)
+    replica.state.apply_updates([late], 2)
+    replica.state.sync()
+    assert (replica.kept.exists(), journal.stat().st_ino == first) == (False, False)
+
+
+def test_a_rebuild_deletes_a_snapshot_that_is_not_installed_yet(start, tmp_path: Path) -> None:
+    replica, following = start(compaction_bytes_min=0), tmp_path / "first/state/journal.next"
+    for name in ("long" * 50, "tentative"):
+        replica.write(name)
+    replica.state.sync_before(2)
+    assert following.exists()
+    replica.write("void")
+    replica.state.rewind(3)
+    assert not following.exists()
+    replica.state.sync()
+    replica.restart()
+    assert replica.last_resort[1] == ["long" * 50, "tentative"]
 
 
 def test_a_rebuild_for_a_rewind_keeps_the_live_content_too(start) -> None:
