@@ -101,7 +101,7 @@ KINDS: Final = {
     "postgresql": _POSTGRESQL,
     "sql": _POSTGRESQL,
     "state": Kind("Files", 5, 3, "/var/lib/site/", [], ["create {piece}", _WRITE], _WRITE),
-    "redis": Kind("Redis", 6, 3, r"\.base\.rdb$", [], [_SET], _SET),
+    "redis": Kind("Redis", 7, 3, r"\.base\.rdb$", [], [_SET], _SET),
     "nfs": Kind("The record store", 3, 1, r"/records-\d+\.db$", [], ["create {piece}", _WRITE], _WRITE),
 }
 
