@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from exec_wrapper.protocol.buckets import ANSWERED
+from exec_wrapper.protocol.nfs.payloads import REFUSED, payload_decoder
 from exec_wrapper.protocol.wire import SEED_BYTES
 from replica_manager.config.schema import Config
 from replica_manager.records.archive.segment import Kind, Record
@@ -84,7 +86,7 @@ def replay(
     with OpenStateFile(base) as file, fresh_instance(config, state := file.verify(), image) as wrapper:
         report("loading it into a fresh instance")
         require_loads(wrapper, state)
-        _apply(wrapper, itertools.chain([first], rest))
+        _apply(wrapper, itertools.chain([first], rest), report)
         report(f"applied {counted(changes.count, 'update')} from the archive")
         point = plan.point if changes.excluded is None else min(plan.point, changes.excluded.sequence)
         time_us = (changes.last or first).time_us
@@ -100,14 +102,20 @@ def replay(
     return Replayed(path, writer.content_digest.hex(), changes.count, changes.last, changes.excluded)
 
 
-def _apply(wrapper: WrapperClient, records: Iterable[Record]) -> None:
+def _apply(wrapper: WrapperClient, records: Iterable[Record], report: Reporter) -> None:
     batch, size = list[tuple[int, bytes]](), 0
     for kind, sequence, time_us, _, data in records:
         if batch and (kind is Kind.REQUEST or len(batch) >= BATCH_UPDATES or size + len(data) > BATCH_BYTES):
             wrapper.apply(batch)
             batch, size = [], 0
         if kind is Kind.REQUEST:
-            wrapper.execute(data[SEED_BYTES:], time_us, data[:SEED_BYTES], sequence)
+            request = data[SEED_BYTES:]
+            executed = wrapper.execute(request, time_us, data[:SEED_BYTES], sequence)
+            if executed.reply == bytes([ANSWERED]) + REFUSED and payload_decoder(None)(request):
+                report(
+                    f"warning: this image refuses the archived NFS request {sequence}, so its change is missing; "
+                    "if front_key was replaced since then, restore with an image that has the former key"
+                )
         else:
             batch.append((sequence, data))
             size += len(data)
