@@ -28,7 +28,7 @@ from replica_manager.system.processes import wait_for
 FILE, TEXT, FALSE_TEXT = "invoice.txt", "Pay 250 to Alice", "Pay 999 to Oscar"
 _FALSIFY = f"""
 import glob, sqlite3
-with sqlite3.connect(*glob.glob("{DATA_DIRECTORY}/records-*.db")) as database:
+with sqlite3.connect(*glob.glob("{DATA_DIRECTORY}/records-*[0-9].db")) as database:
     print(database.execute("UPDATE records SET value = ? WHERE value = ?", (b"{FALSE_TEXT}", b"{TEXT}")).rowcount)
 """  # noqa: S608 - constants
 

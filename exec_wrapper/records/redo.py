@@ -16,7 +16,8 @@ import zlib
 from pathlib import Path
 from typing import Iterator, List, Tuple
 
-REDO_SUFFIX = "-redo"
+REDO_SUFFIX = "-redo.db"
+"""A dump by release 0.4.0 takes this file for the newest database, and fails instead of missing its updates."""
 UPDATES_MAX = 256
 BYTES_MAX = 2 << 20
 """A commit is due at either limit. They bound the memory for updates, and the time to apply them again."""

@@ -59,7 +59,7 @@ _FREED_BYTES = 64 << 10
 _DIRECT_ROWS_MAX = 64
 """A range of up to this many rows is freed at once."""
 _HEAD = struct.Struct(">QQ%dq" % (2 * BUCKET_COUNT))
-_FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm|%s)?" % REDO_SUFFIX)
+_FILE_NAME = re.compile(r"records-(\d+)\.db(-wal|-shm|%s)?" % re.escape(REDO_SUFFIX))
 _UNFINISHED = "records.new"
 
 

@@ -153,7 +153,7 @@ def test_a_dump_warns_after_a_crash_with_selective_execution(
 
 def falsify(cell: LiveCell, domain: str) -> None:
     """Change a block, but not its checksum."""
-    (file,) = (one for one in cell.paths.state_dir.rglob("records-*.db") if domain in str(one))
+    (file,) = (one for one in cell.paths.state_dir.rglob("records-*[0-9].db") if domain in str(one))
     with closing(sqlite3.connect(file, timeout=60)) as database, database:
         assert database.execute("UPDATE records SET value = ? WHERE value = ?", (b"pay 999", b"pay 250")).rowcount == 1
 

@@ -71,7 +71,7 @@ def test_the_disks_of_a_stopped_cell_have_the_last_write(make_cell: Callable[...
     cell.wait("the delivery", lambda: len({one["delivered"] for one in cell.statuses()}) == 1)
     cell.down()
     values = []
-    for path in sorted(cell.paths.state_dir.rglob("records-*.db")):
+    for path in sorted(cell.paths.state_dir.rglob("records-*[0-9].db")):
         with closing(Table(path.parent)) as table:
             values.append(table.get(b"a"))
     assert values == [b"last"] * 4

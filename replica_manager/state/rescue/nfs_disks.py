@@ -77,7 +77,7 @@ def _copy_store(config: Config, disk: Path, target: Path) -> Path | None:
         return None
     if any(path.is_symlink() for path in copied.iterdir()):  # The store would open a file of this host.
         raise Damage("its store contains a symbolic link")
-    newest = max(copied.glob("records-*.db"), key=lambda path: (len(path.name), path.name), default=None)
+    newest = max(copied.glob("records-*[0-9].db"), key=lambda path: (len(path.name), path.name), default=None)
     if newest is not None:
         with closing(Table(copied, _open)) as table:
             if table.path != newest:

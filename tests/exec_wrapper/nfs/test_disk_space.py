@@ -30,7 +30,7 @@ def test_a_full_store_takes_at_most_four_times_its_quota(start, name_bytes, size
     while fill(nfs, name_bytes, size, kept):
         pass
     nfs.adapter.sync()
-    database = connect(*nfs.directory.glob("*.db"))
+    database = connect(*nfs.directory.glob("*[0-9].db"))
     ((used,),) = database.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
     database.close()
     replies_bytes = sum(len(key) + len(value) for key, value in nfs.rows(b"rqp").items())

@@ -15,7 +15,7 @@ from exec_wrapper.records.table import connect, read_head
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.records.scripted_store import Store
 
-DATABASE, REDO = "records-1.db", "records-1.db-redo"
+DATABASE, REDO = "records-1.db", "records-1.db-redo.db"
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_an_entry_that_a_restart_has_not_reached_never_counts(tmp_path: Path) ->
 def test_a_value_that_looks_like_the_next_entry_does_not_count(tmp_path: Path) -> None:
     with closing(RedoFile(tmp_path / "other")) as other:
         other.append(4, 5, encode_update(Update([], [(b"x", b"")])))
-    entry = (tmp_path / "other-redo").read_bytes()[4:]
+    entry = (tmp_path / "other-redo.db").read_bytes()[4:]
     with closing(Store(tmp_path)) as store:
         put(store, b"a")  # Only the first update has the quota.
         store.sync()

@@ -167,7 +167,7 @@ def leave_in_redo_file(disk: Path, content: bytes) -> None:
     rows = dict(entry(b"file", 300, FileType.REGULAR, content))
     with closing(Store(disk)) as store:
         store.run(lambda changed: [changed.put(*row) for row in rows.items()])
-    assert content in (disk / "records-1.db-redo").read_bytes()
+    assert content in (disk / "records-1.db-redo.db").read_bytes()
 
 
 def test_a_dump_has_the_writes_that_are_only_in_the_redo_file(tmp_path: Path) -> None:
@@ -177,9 +177,13 @@ def test_a_dump_has_the_writes_that_are_only_in_the_redo_file(tmp_path: Path) ->
     assert "s1 has the writes before request 10" in run(tmp_path, "dump", tmp_path / "dump", *disks).output
     assert (tmp_path / "dump/files/file").read_bytes() == b"acknowledged"
     assert archive_of(tmp_path / "s1") == before
+    # Release 0.4.0 chooses the database like this. It must fail, because it would miss that write.
+    chosen = max((tmp_path / "s1").glob("records-*.db"), key=lambda path: (len(path.name), path.name))
+    with closing(sqlite3.connect(chosen)) as database, pytest.raises(sqlite3.DatabaseError):
+        database.execute("SELECT value FROM head")
 
 
-@pytest.mark.parametrize("name", ["records-1.db-redo", "records.new"])
+@pytest.mark.parametrize("name", ["records-1.db-redo.db", "records.new"])
 def test_a_dump_changes_no_file_that_a_disk_links_to(tmp_path: Path, name: str) -> None:
     option = make_disk(tmp_path / "disk", 9, b"content")
     (tmp_path / "of-the-host").write_text("kept")
