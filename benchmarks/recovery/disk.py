@@ -52,8 +52,9 @@ PIECES_PER_MIB: Final = 4
 """A request writes one piece."""
 PASS_S: Final = 60.0
 """The time in which the client overwrites all data."""
-RECENT_S: Final = 300.0
-"""A database's files may grow by the writes of this time: dead rows, and the tables that capture changes."""
+RECENT_S: Final = 600.0
+"""A database's files may grow by the writes of this time. In PostgreSQL, a changed row leaves a dead one and four
+records in the tables that capture changes, and autovacuum may take two minutes to remove them."""
 SAMPLE_S: Final = 0.1
 _LOGS: Final = re.compile(r"/pg_wal/|/binlog\.\d+$|/ib_logfile|/spare/state/#\d+ \(deleted\)$|^/memfd:|^/dev/shm/")
 """A database's log, the changes since the last sync, and shared memory."""
