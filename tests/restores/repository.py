@@ -33,6 +33,7 @@ class RepositoryRun:
         self._numbers = itertools.count()
         self.cell, self._new_machine = cell, self._site("new")
         self._timelines, self._timeline = dict[str, History](), ""
+        self._drills: set[str] = set()
         self._copies: list[tuple[Path, History]] = []
         self._is_damaged = self._has_wrong_times = False
 
@@ -90,7 +91,8 @@ class RepositoryRun:
         ]
         # A write that only a copy of the files had may be missing from the timeline that was current at its time.
         if not any(write in one.writes[one.archived_count :] for _, one in self._copies):
-            cases.append((before, "--until", write.moment))
+            # A drill's timeline begins with its backup. An earlier time means the real cell, which was stopped.
+            cases.append(([history.state(0)] if timeline in self._drills else before, "--until", write.moment))
         self._expect(*self._draw.choice(cases))
 
     def check_verify(self) -> None:
@@ -171,7 +173,7 @@ class RepositoryRun:
             stack.callback(drill.down, purge=True)
             drill.must("restore", "--timeline", self._timeline, "-y")
             self._write(drill)
-            self._store(drill)
+            self._drills.add(self._store(drill))
         self._upload()
         self._expect([self.cell.history.state()])
 
