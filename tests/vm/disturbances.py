@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from replica_manager.byzantine.recovery import OUTVOTED
 from replica_manager.deploy.machine.cell import LocalCell
 from tests.vm.vm_cell import require_equal_states, run_spare
 from tests.waiting import BOOT_TIMEOUT_S
@@ -13,6 +14,15 @@ _VISIT_INTERVAL_S = 5
 def drill_lie(cell: LocalCell) -> str:
     run_spare(cell, "drill", "lie", "s1.g1", "--yes")
     return "s1.g1"
+
+
+def _recover(cell: LocalCell) -> None:
+    """With `pbft` and `rebft`, a server replaces an outvoted domain when the clock gives it its turn."""
+    done = run_spare(cell, "recover", codes=(0, 1))
+    if done.returncode:
+        assert f"is replacing its domain already, because {OUTVOTED}" in done.stderr + done.stdout, done
+        cell.wait_until_whole(BOOT_TIMEOUT_S)
+        run_spare(cell, "recover")
 
 
 def survive_disturbances(
@@ -30,7 +40,7 @@ def survive_disturbances(
     visit()
     cell.wait_until_whole(BOOT_TIMEOUT_S)
     with ThreadPoolExecutor() as pool:
-        recovery = pool.submit(run_spare, cell, "recover")
+        recovery = pool.submit(_recover, cell)
         while not wait([recovery], _VISIT_INTERVAL_S).done:
             visit()
         recovery.result()
