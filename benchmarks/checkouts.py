@@ -201,8 +201,9 @@ def _session(sides: Mapping[str, Side], session_s: float, number: int, name: str
     by_role = grouped(meter.uses(), lambda use: use.role)
     cpu_ms = {role: round(1000 * sum(use.cpu_s for use in uses) / count, 4) for role, uses in by_role.items()}
     log_line(f"round {number + 1}: {name}, {system}: {count} requests; CPU ms: {cpu_ms}")
-    disk_kib = sum(use.write_bytes for use in meter.uses()) / 1024 / count
-    return {"requests": count, "cpu_ms": sum(cpu_ms.values()), "cpu_ms_by_role": cpu_ms, "disk_kib": disk_kib}
+    disk_kib = {role: sum(use.write_bytes for use in uses) / 1024 / count for role, uses in by_role.items()}
+    sums = {"cpu_ms": sum(cpu_ms.values()), "disk_kib": sum(disk_kib.values())}
+    return {"requests": count, **sums, "cpu_ms_by_role": cpu_ms, "disk_kib_by_role": disk_kib}
 
 
 def checkout_figures(samples: list[tuple[str, str, dict[str, Any]]]) -> Iterator[Figure]:
