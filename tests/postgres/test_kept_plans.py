@@ -87,6 +87,12 @@ def test_a_replica_with_a_kept_plan_agrees_with_one_without(replicas, db, is_pla
     assert (len(times), len(notices)) == (8, 16)
 
 
+def test_a_table_with_a_statistics_object_keeps_no_plan(db, is_planned):
+    assert [is_planned(BY_KEY, 1) for _ in range(2)] == [True, False]
+    db.execute("CREATE STATISTICS s ON (n + 1) FROM t")
+    assert [is_planned(BY_KEY, 1) for _ in range(2)] == [True, True]
+
+
 def test_a_plan_ends_with_a_change_of_its_table_even_within_a_transaction(db, is_planned):
     with db.transaction():
         assert rows(db, BY_KEY, 1) == [(1,)]
@@ -94,6 +100,16 @@ def test_a_plan_ends_with_a_change_of_its_table_even_within_a_transaction(db, is
         assert rows(db, BY_KEY, 1) == [(1,), (7,)]
         db.execute("ROLLBACK TO s")
         assert rows(db, BY_KEY, 1) == [(1,)]
+
+
+def test_an_insert_obeys_a_new_constraint_on_the_domain_of_an_omitted_column(db):
+    db.execute("CREATE DOMAIN d AS int; CREATE TABLE t (id int PRIMARY KEY, omitted d)")
+    db.execute("BEGIN")
+    db.execute("INSERT INTO t (id) VALUES (%s)", [1])
+    db.execute("DELETE FROM t; ALTER DOMAIN d SET NOT NULL")
+    with pytest.raises(psycopg.errors.NotNullViolation):
+        db.execute("INSERT INTO t (id) VALUES (%s)", [1])
+    db.execute("ROLLBACK")
 
 
 def test_explain_shows_the_plan_for_the_values(db, is_planned):

@@ -88,13 +88,20 @@ static bool names_one_row(const char *where, uint32_t table) {
     }
 }
 
+/* The planner computes the constant parts of their expressions each time, which may call a client's function. */
+static bool has_statistics_objects(uint32_t table) {
+    void *relation = SERVER(void *(*)(uint32_t), "RelationIdGetRelation")(table);
+    bool has_any = SERVER(void *(*)(void *), "RelationGetStatExtList")(relation);
+    return SERVER(void (*)(void *), "RelationClose")(relation), has_any;
+}
+
 /* Returns the table of a statement that qualifies, or 0. */
 static uint32_t table_of_single_row(const char *query) {
     const char *entry = tree_field(query, "rtable") + 1;
     if (strlen(query) > KEPT_TREE_BYTES_MAX || *entry != '{' || *tree_skip(entry) == '{') return 0;
     uint32_t table = tree_number(entry, "relid");
     if (table < FIRST_AGREED_OID || *tree_field(entry, "relkind") != 'r' || tree_has(entry, "securityQuals") ||
-        tree_has(query, "havingQual") || SERVER(bool (*)(uint32_t), "has_subclass")(table)) return 0;
+        tree_has(query, "havingQual") || SERVER(bool (*)(uint32_t), "has_subclass")(table) || has_statistics_objects(table)) return 0;
     const char *where = tree_field(tree_field(query, "jointree"), "quals"), *end = query + strlen(query);
     if (tree_number(query, "commandType") == CMD_INSERT) return *where != '{' && has_only_plain_nodes(query, end) ? table : 0;
     if (!names_one_row(where, table) || !has_only_plain_nodes(query, where) || !has_only_plain_nodes(tree_skip(where), end)) return 0;
@@ -177,7 +184,16 @@ static struct kept_plan *begin_kept_plan(void *tree, const char *query, const ch
     return compute_constants(kept, given), kept;
 }
 
+/* A plan may become outdated without a change of its table. It relies on the domain of an omitted column to have no
+ * constraint, and it ignores an index that is too new for the snapshot. */
+static bool depends_only_on_table(void *plan) {
+    char *text = tree_text(plan);
+    bool has_others = tree_has(text, "invalItems") || tree_has(text, "transientPlan");
+    return SERVER(void (*)(void *), "pfree")(text), !has_others;
+}
+
 static void keep_plan(struct kept_plan *kept, void *plan) {
+    if (!depends_only_on_table(plan)) return;
     void **current = SERVER(void **, "CurrentMemoryContext"), *former = *current;
     *current = kept->memory, kept->plan = copy_of(plan), *current = former;
 }
