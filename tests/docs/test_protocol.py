@@ -83,6 +83,8 @@ def test_a_citation_gives_a_rule_the_name_that_it_has_in_the_page() -> None:
 
 def functions_of(path: str) -> set[str]:
     """Return the functions that a file defines, with its methods in the form `Class.method`."""
+    if path.endswith(".c"):
+        return set(re.findall(r"^\w[\w *]*?(\w+)\(.*\) \{", (PROJECT / path).read_text(), re.MULTILINE))
     found = set()
     for node in ast.parse((PROJECT / path).read_text()).body:
         prefix, members = (f"{node.name}.", node.body) if isinstance(node, ast.ClassDef) else ("", [node])
@@ -95,7 +97,7 @@ def test_every_rule_names_functions_and_tests_that_exist() -> None:
     """Each rule ends with lines such as "- Code: `Class.method`, `function` in `path.py`", and the same for tests."""
     missing = []
     for rule, text in rules().items():
-        references = re.findall(r"^- (Code|Test): (`.+`) in `(\S+\.py)`$", text, re.MULTILINE)
+        references = re.findall(r"^- (Code|Test): (`.+`) in `(\S+\.(?:py|c))`$", text, re.MULTILINE)
         assert len(references) == len(re.findall(r"^- (Code|Test):", text, re.MULTILINE)), f"{rule} has a bad line"
         assert {kind for kind, _, _ in references} == {"Code", "Test"}, f"{rule} lacks its code or its test"
         for _, names, path in references:
