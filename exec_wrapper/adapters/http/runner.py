@@ -186,7 +186,7 @@ class Runner:
         if context is not None:
             self._upkeep.undo_strays(self._upkeep.are_databases_quiet)
             self._upkeep.begin_request(context)
-            # This also makes the stores skip the statements that they just ran themselves.
+            # Unless they are quiet, this also makes the databases skip the statements that the stores just ran.
             self._upkeep.undo_strays(self._upkeep.are_databases_quiet)
         elif self._upkeep.strays.is_check_due():
             self._upkeep.undo_strays()

@@ -3,6 +3,7 @@
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
@@ -55,6 +56,12 @@ def run(adapter: GenericAdapter, statements: str, command: str = "sql") -> Outco
     return adapter.execute(OperatorRequest(COMMAND, command, [statements]).encode(), make_context(adapter.cursor()))
 
 
+def run_without_request(adapter: GenericAdapter, statements: str) -> None:
+    subprocess.run(
+        [*adapter._description.commands[0].command, statements], user="www-data", cwd="/", env={}, check=True
+    )
+
+
 def test_random_numbers_and_the_time_follow_the_request(adapter: GenericAdapter) -> None:
     statements = f"INSERT INTO t (r, at) VALUES ({RANDOM[adapter.service]}, now()); SELECT r, at FROM t"
     sequence = adapter.cursor()
@@ -98,8 +105,42 @@ def test_a_statement_that_outlives_its_request_never_commits(adapter: GenericAda
 def test_a_row_that_is_written_between_requests_is_undone_before_the_next_one(adapter: GenericAdapter) -> None:
     for _ in range(2):  # The second time, the adapter knows that the database has been quiet.
         before = run(adapter, "SELECT count(*) FROM t")
-    client = adapter._description.commands[0].command
-    subprocess.run([*client, "INSERT INTO t (r) VALUES (5)"], user="www-data", cwd="/", env={}, check=True)
+    run_without_request(adapter, "INSERT INTO t (r) VALUES (5)")
     after = run(adapter, "SELECT count(*) FROM t")
     assert (after.reply.split()[-1], after.update) == (before.reply.split()[-1], b"")
     assert any(kind == STRAY_CHANGE and "t, row" in text for kind, text in adapter.take_notices())
+
+
+@pytest.mark.parametrize("is_quiet", [True, False])
+def test_idle_time_after_a_write_examines_a_database_unless_it_is_quiet(
+    adapter: GenericAdapter, is_quiet: bool
+) -> None:
+    assert run(adapter, "INSERT INTO t (r) VALUES (6)").update
+    adapter.take_notices()
+    if not is_quiet:
+        run_without_request(adapter, "INSERT INTO t (r) VALUES (7)")
+    store = adapter._state.stores[adapter.service]
+    with patch.object(store, "capture", wraps=store.capture) as capture:
+        adapter.prepare_next_request()
+    is_undone = any(kind == STRAY_CHANGE and "t, row" in text for kind, text in adapter.take_notices())
+    assert (capture.called, is_undone) == (not is_quiet, not is_quiet)
+
+
+@pytest.mark.parametrize("statement", ["SELECT n FROM heap", "DELETE FROM heap WHERE n = 2; SELECT n FROM heap"])
+def test_rows_that_are_sorted_in_idle_time_are_no_change_of_the_next_request(
+    adapter: GenericAdapter, statement: str
+) -> None:
+    """Only some replicas have idle time, and they do not examine a quiet database after they have sorted it."""
+    run(adapter, "CREATE TABLE IF NOT EXISTS heap (n int); DELETE FROM heap")
+    adapter.take_notices()
+    sequence, outcomes = adapter.cursor(), []
+    for is_idle in (True, False):
+        adapter.rewind(sequence)
+        run(adapter, "INSERT INTO heap VALUES (3), (1), (2)")
+        if is_idle:
+            adapter.prepare_next_request()
+        outcomes.append(run(adapter, statement))
+    assert outcomes[0] == outcomes[1]
+    assert bool(outcomes[0].update) == ("DELETE" in statement)
+    assert outcomes[0].reply.endswith(b"1\n3\n" if outcomes[0].update else b"1\n2\n3\n")
+    assert not any(kind == STRAY_CHANGE for kind, _ in adapter.take_notices())
