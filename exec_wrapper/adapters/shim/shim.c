@@ -19,6 +19,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <link.h>
+#include <linux/aio_abi.h>
 #include <linux/futex.h>
 #include <netdb.h>
 #include <netinet/in.h>

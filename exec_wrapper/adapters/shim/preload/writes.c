@@ -93,6 +93,8 @@ int ftruncate(int fd, off_t size) {
 ssize_t sendfile(int fd, int from, off_t *at, size_t size) STAMPED(REAL(sendfile)(fd, from, at, size), > 0)
 ssize_t copy_file_range(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
     STAMPED(REAL(copy_file_range)(from, from_at, fd, at, size, flags), > 0)
+ssize_t splice(int from, off64_t *from_at, int fd, off64_t *at, size_t size, unsigned flags)
+    STAMPED(REAL(splice)(from, from_at, fd, at, size, flags), > 0)
 int fallocate(int fd, int mode, off_t at, off_t size) STAMPED(REAL(fallocate)(fd, mode, at, size), == 0)
 int posix_fallocate(int fd, off_t at, off_t size) STAMPED(REAL(posix_fallocate)(fd, at, size), == 0)
 ALIAS(pwrite64, pwrite) ALIAS(pwritev64, pwritev) ALIAS(sendfile64, sendfile) ALIAS(ftruncate64, ftruncate)

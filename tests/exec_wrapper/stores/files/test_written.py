@@ -318,6 +318,16 @@ def test_each_other_way_of_writing_is_found_beside_a_logged_write(replicas: Repl
         replicas.replicate()
 
 
+@pytest.mark.parametrize("name", ["libaio", "splice_through_the_shim"])
+def test_the_shim_reports_a_write_to_an_open_file_that_the_kernel_may_not(replicas: Replicas, name: str) -> None:
+    replicas.add_files()
+    replicas.track(FILES[0])
+    with replicas.request() as call:
+        call("run", name, FILES[0], 100_000, 100, 0)
+    replicas.replicate()
+    assert (replicas.top / FILES[0]).stat().st_mtime == 1_700_000_000
+
+
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_write_during_a_capture_does_not_explain_the_events_of_a_later_one(replicas: Replicas, moment: str) -> None:
     replicas.add_files()

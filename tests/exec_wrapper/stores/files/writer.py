@@ -266,11 +266,17 @@ def write_a_mapping_and_set_the_time_through_a_link(path, offset, data):
 
 
 @route(SILENT)
-def splice(path, offset, data):
+def splice(path, offset, data, library=LIBC):
     reader, writer = os.pipe()
     os.write(writer, data)
-    os.splice(reader, kept(path)[0], len(data), offset_dst=offset)
+    at, size = ctypes.c_long(offset), ctypes.c_size_t(len(data))
+    assert library.splice(reader, None, kept(path)[0], ctypes.byref(at), size, 0) == len(data)
     os.close(reader), os.close(writer)
+
+
+@route(UNLOGGED)
+def splice_through_the_shim(path, offset, data):
+    splice(path, offset, data, SHIMMED)
 
 
 @cache
@@ -281,11 +287,16 @@ def _aio_context():
 
 
 @route(SILENT)
-def linux_aio(path, offset, data):
+def linux_aio(path, offset, data, library=LIBC):
     block = struct.pack("QIIHhIQQqQII", 0, 0, 0, 1, 0, kept(path)[0], address_of(data), len(data), offset, 0, 0, 0)
-    system_call(IO_SUBMIT, _aio_context(), 1, struct.pack("Q", address_of(block)))
+    system_call(IO_SUBMIT, _aio_context(), 1, struct.pack("Q", address_of(block)), library=library)
     system_call(IO_GETEVENTS, _aio_context(), 1, 1, event := ctypes.create_string_buffer(32), None)
     assert struct.unpack_from("q", event, 16) == (len(data),)
+
+
+@route(UNLOGGED)
+def libaio(path, offset, data):
+    linux_aio(path, offset, data, SHIMMED)
 
 
 @route(SILENT)
