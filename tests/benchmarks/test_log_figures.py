@@ -147,13 +147,13 @@ def test_a_put_is_what_protobuf_says() -> None:
     assert put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
 
 
-def test_a_cell_must_be_ahead_of_etcd_with_64_clients_and_the_clients_share_is_reported() -> None:
+def test_the_ratio_to_etcd_and_the_clients_share_are_reported_without_a_verdict() -> None:
     rounds = [{"round": number, "outstanding": clients} for number in range(7) for clients in (1, 64)]
     samples = [sample("sync", "cell", **where, throughput_rps=40.0) for where in rounds]
     samples += [sample("sync", "etcd", **where, client_cpu_us=30.0) for where in rounds]
     found = {one.figure: (one.value, one.reached) for one in etcd_figures(samples)}
-    assert found["1 clients, 64 bytes: throughput, cell / etcd"] == (0.8, False)
-    assert found["64 clients, 64 bytes: throughput, cell / etcd"] == (0.8, False)
+    assert found["1 clients, 64 bytes: throughput, cell / etcd"] == (0.8, None)
+    assert found["64 clients, 64 bytes: throughput, cell / etcd"] == (0.8, None)
     assert found["64 clients, 64 bytes: clients' share of CPU time, etcd"] == (0.25, None)
 
 

@@ -28,6 +28,7 @@ NAMES = [
     "http",
     "framed-requests",
     "framed-answers",
+    "session-openings",
     "service-requests",
     "peer-frames",
     "peer-hello",

@@ -7,7 +7,7 @@ import msgspec
 
 from benchmarks.evaluation.matrix import LoadWork, plan
 from benchmarks.evaluation.profile import QUICK, Profile
-from benchmarks.evaluation.samples import ComponentUse, LoadSample, Refresh
+from benchmarks.evaluation.samples import IDLE_RECOVERY, ComponentUse, LoadSample, Refresh
 
 PROFILE = replace(QUICK, parts=("load", "scaling", "updates"))
 CPU = {"alone": 1.0, "crash": 2.0, "appbft": 3.0, "spare": 2.02}
@@ -48,6 +48,8 @@ def samples_of(profile: Profile) -> dict[str, Any]:
             if isinstance(point.work, LoadWork):
                 drift = 1.0 + point.work.round
                 found[point.key] = msgspec.to_builtins(sample_of(point.work, drift))
+            elif point.key.startswith(IDLE_RECOVERY):
+                found[point.key] = {"duration_s": 42.0}
             else:
                 found[point.key] = {"batch": 100, "request_ms": 8.0, "single_update_ms": 1.0, "batch_update_ms": 0.2}
     return found

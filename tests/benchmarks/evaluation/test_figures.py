@@ -64,9 +64,11 @@ def test_each_data_set_has_its_own_figures() -> None:
     profile = replace(PROFILE, parts=("load",), data_sets=("tiny", "small"))
     samples = samples_of(profile)
     for key, sample in samples.items():
-        sample["throughput_rps"] /= 2 if key.startswith("spare-rubis-small") else 1
+        if key.startswith("spare-rubis-small"):
+            sample["throughput_rps"] /= 2
     found, name = by_name(figures(profile, samples)), "throughput at saturation, SPARE / CRASH"
     assert (found[name].value, found[f"{name}, data set small"].value) == (0.98, 0.49)
+    assert found["proactive recovery of the idle cell spare-rubis-small-f1-u100, s"].value == 42
 
 
 def test_a_refresh_counts_without_the_databases_own_time_and_small_ones_do_not_count() -> None:
