@@ -84,7 +84,7 @@ _EVERY_MEMBER = (
 _SERVER = (
     *_EVERY_MEMBER,
     *(f"exec_wrapper.{name}" for name in ("errors", "import_aliases")),
-    *(f"exec_wrapper.protocol.{name}" for name in ("framing", "identity", "wire")),
+    *(f"exec_wrapper.protocol.{name}" for name in ("checked_requests", "framing", "identity", "wire")),
     *(f"exec_wrapper.protocol.{name}" for name in ("description", "groups", "http_messages", "operator_requests")),
     *(f"images.{name}" for name in ("catalog", "container_root")),
     *_of_manager("core", "hypervisor", "intake", "records", "server"),

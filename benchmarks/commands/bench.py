@@ -21,7 +21,6 @@ from benchmarks.commands.options import (
     session_option,
     show,
 )
-from benchmarks.stores.cases import CASES
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import choice_option, driver_option, number_option, output_option
 from replica_manager.cli.output import console, print_json, progress, table
@@ -578,13 +577,19 @@ def sql_command(directory: Path, images: Path, output: str, **options: Any) -> i
 
 # -- the sizes of stores ---------------------------------------------------------------------------------------
 
+STORE_CASES = (
+    "state-files", "state-directories", "state-file-size", "state-sqlite", "mariadb-rows", "mariadb-tables",
+    "postgresql-rows", "postgresql-tables", "redis-keys", "redis-hash", "redis-list", "nfs-files",
+    "nfs-directories", "nfs-file-size", "sql-rows", "sql-tables", "shop",
+)  # fmt: skip
+
 
 @bench.command("stores")
 @output_option
 @directory_option("bench/stores")
 @images_option
 @choices_option(
-    "--case", "cases", tuple(CASES), f"One of {', '.join(CASES)}; repeatable.  [default: all]", metavar="NAME"
+    "--case", "cases", STORE_CASES, f"One of {', '.join(STORE_CASES)}; repeatable.  [default: all]", metavar="NAME"
 )
 @judged_rounds_option
 @number_option("--writes", click.IntRange(1, 10_000), default=40, help="Writes of one measurement.")

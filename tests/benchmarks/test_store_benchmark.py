@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.commands.bench import STORE_CASES
 from benchmarks.stores.cases import CASES, VALUE_BYTES
 from benchmarks.stores.run import StoreSettings, case_figures, run_store_benchmark
 from images.overlay import PROJECT_ROOT
@@ -49,3 +50,7 @@ def test_both_sizes_are_measured(monkeypatch: pytest.MonkeyPatch, name: str) -> 
         settings = StoreSettings(Path(directory), PROJECT_ROOT / "var" / "images", (name,), rounds=1)
         figures = run_store_benchmark(settings, lambda _: None)["figures"]
     assert [figure["value"] > 0 for figure in figures] == [True] * (3 if name == "shop" else 6)
+
+
+def test_the_command_offers_every_case():
+    assert tuple(CASES) == STORE_CASES

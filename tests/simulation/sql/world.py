@@ -54,7 +54,8 @@ def simulate(scenario: Coroutine) -> None:
             for module in _modules_of_proxy():
                 if hasattr(module, name):
                     patch.setattr(module, name, fake)
-        patch.setattr(cell, "Signer", lambda _key: SimpleNamespace(encode=lambda request: (request, "")))
+        signer = SimpleNamespace(encode=lambda request: (request, ""), encode_unsigned=lambda request: request)
+        patch.setattr(cell, "Signer", lambda _key: signer)
         errors: list[BaseException] = []
 
         def note(_loop, context: dict) -> None:
