@@ -35,7 +35,7 @@ class RedoFile:
 
     def __init__(self, database: Path) -> None:
         """Open or create the file that belongs to `database`."""
-        self._file = os.fdopen(os.open(str(database) + REDO_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644), "r+b", 0)
+        self._descriptor = os.open(str(database) + REDO_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
         self._salt = os.urandom(_SALT_BYTES)
         """Part of each checksum. Old values follow the last entry, and a client could make one look like the next."""
         self._offset = 0
@@ -44,7 +44,7 @@ class RedoFile:
 
     def read(self, cursor: int) -> Iterator[Tuple[int, bytes]]:
         """Yield the updates that continue from `cursor`, each with the cursor that follows it."""
-        data, offset = os.pread(self._file.fileno(), BYTES_MAX, 0), _SALT_BYTES
+        data, offset = os.pread(self._descriptor, BYTES_MAX, 0), _SALT_BYTES
         while (start := offset + _CHECKSUM.size) + _ENTRY.size <= len(data):
             before, after, size = _ENTRY.unpack_from(data, start)
             entry = data[start : start + _ENTRY.size + size]
@@ -55,9 +55,9 @@ class RedoFile:
 
     def erase(self) -> None:
         """Empty the file durably. An entry that `read` has not reached must not count when the cursor gets there."""
-        if os.fstat(self._file.fileno()).st_size:
-            self._file.truncate(0)
-            os.fsync(self._file.fileno())
+        if os.fstat(self._descriptor).st_size:
+            os.ftruncate(self._descriptor, 0)
+            os.fsync(self._descriptor)
 
     def has_room(self, update: bytes) -> bool:
         """Return whether `update` may be appended. If not, a commit is due."""
@@ -69,7 +69,7 @@ class RedoFile:
         entry = _ENTRY.pack(before, after, len(update)) + update
         data, offset = (b"" if self._offset else self._salt) + _checksum(self._salt, entry) + entry, self._offset
         while data:
-            written = os.pwrite(self._file.fileno(), data, offset)
+            written = os.pwrite(self._descriptor, data, offset)
             data, offset = data[written:], offset + written
         self._offset = offset
         self.updates.append(update)
@@ -79,8 +79,10 @@ class RedoFile:
         self._offset, self.updates = 0, []
 
     def close(self) -> None:
-        """Close the file."""
-        self._file.close()
+        """Close the file, unless it is closed."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
 
 
 def _checksum(salt: bytes, entry: bytes) -> bytes:
