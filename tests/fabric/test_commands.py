@@ -87,6 +87,17 @@ def test_a_quota_must_fit_the_running_and_the_named_image(
         capacity.require_room_for_quota(config, (quota_mib + 1) << 20, pytest.fail)
 
 
+def test_a_quota_that_does_not_rise_gets_only_a_warning_about_the_named_image(tmp_path, monkeypatch) -> None:
+    config, _, ids = orderer_images(tmp_path)
+    cell, warnings = SimpleNamespace(quota=lambda *_: {"quota_bytes": 2000 << 20}), []
+    monkeypatch.setattr(capacity, "confirmed_images", lambda _config: [ids[1]])
+    monkeypatch.setattr(capacity, "operations_of", lambda _config: cell)
+    capacity.require_room_for_quota(config, 2000 << 20, warnings.append)
+    assert ["lost its disk" in line for line in warnings] == [True]
+    with pytest.raises(ServiceError, match="lost its disk"):
+        capacity.require_room_for_quota(config, 2001 << 20, pytest.fail)
+
+
 def test_a_state_must_fit_the_disk(tmp_path) -> None:
     config, _, _ = orderer_images(tmp_path)
     adapter = open_adapter(tmp_path, 1, Limits())

@@ -28,7 +28,8 @@ def require_room_for_quota(config: Config, quota_bytes: int, report: Reporter) -
     """Raise `ServiceError` unless the quota fits each image that the cell runs, and each that its file names.
 
     A server that has lost its disk boots the latter, whatever the others run. For those, a quota that does not rise
-    adds no risk, and gets only a warning.
+    adds no risk, and gets only a warning. So does any quota of an NFS site, because scripts for 0.4.0 raise it
+    without changing the cell file.
     """
     if runs_command(config):
         return
@@ -42,7 +43,7 @@ def require_room_for_quota(config: Config, quota_bytes: int, report: Reporter) -
                 f"{_shortage(image, quota_bytes, 'A quota')} A server that has lost its disk would boot that image."
             )
             hint = f"Let the cell file name the running image, or another with at least {needed_mib} MiB."
-            if quota_bytes > operations_of(config).quota(config, 0)["quota_bytes"]:
+            if is_orderer(image.manifest) and quota_bytes > operations_of(config).quota(config, 0)["quota_bytes"]:
                 raise ServiceError(message, hint)
             report(f"warning: {message} {hint}")
 

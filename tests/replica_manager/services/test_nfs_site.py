@@ -1,7 +1,6 @@
 """The site that `spare init --service nfs` creates."""
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -142,21 +141,17 @@ def test_a_roll_out_may_only_enlarge_the_disk(tmp_path: Path, old: str, new: str
     assert f"spare service {command}" in refusal.value.hint
 
 
-def test_an_image_that_is_only_named_keeps_the_quota_from_rising(tmp_path: Path, monkeypatch) -> None:
+def test_an_image_that_is_only_named_gets_a_warning(tmp_path: Path, monkeypatch) -> None:
     file, config = edited(tmp_path, "= 5120", "= 9000"), load(tmp_path / "spare.toml")
     catalog, warnings = Catalog(Path(config.hypervisor.image_dir)), []
     running = image_of(file, catalog)
     file.write_text(file.read_text().replace("= 9000", "= 5120"))
     config = replace(config, server=[replace(one, image=image_of(file, catalog)) for one in config.server[:1]])
-    cell = SimpleNamespace(quota=lambda *_: {"quota_bytes": 1000 << 20})
     monkeypatch.setattr(capacity, "confirmed_images", lambda _config: [running])
-    monkeypatch.setattr(capacity, "operations_of", lambda _config: cell)
     for quota_mib in (512, 513, 1000):
         capacity.require_room_for_quota(config, quota_mib << 20, warnings.append)
     assert [line.partition(" MiB")[0] for line in warnings] == [f"warning: A quota of {mib}" for mib in (513, 1000)]
-    with pytest.raises(ServiceError, match="lost its disk") as refusal:
-        capacity.require_room_for_quota(config, 1001 << 20, pytest.fail)
-    assert "cell file" in refusal.value.hint
+    assert all("lost its disk" in line and "cell file" in line for line in warnings)
 
 
 def test_a_state_is_refused_if_its_quota_could_fill_the_disk(tmp_path: Path) -> None:
