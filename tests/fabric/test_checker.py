@@ -15,6 +15,7 @@ from tests.tiers import long
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("count", [4, long(500)])
 def test_all_proxies_deliver_one_chain_with_every_accepted_envelope(count: int) -> None:
     seen = Counter(event for seed in range(count) for event in run_seed(seed)["events"])
