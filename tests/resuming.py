@@ -5,6 +5,8 @@ selected tests have all passed. Other files run whole, because their tests may b
 
 pytest reports the failed teardown of a shared fixture for the last test before it, whichever test is at fault. A failed
 teardown therefore cancels what its worker has passed in this run.
+
+A run takes hours, so each failure is also appended at once to FILE with the suffix `.failures`.
 """
 
 import json
@@ -46,6 +48,9 @@ class Results:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         called = self._called_by_worker[getattr(report, "worker_id", "")]
+        if report.failed and not self._is_worker:
+            with self._path.with_suffix(".failures").open("a") as file:
+                print(report.nodeid, report.longreprtext, report.capstdout, report.capstderr, sep="\n", file=file)
         if report.passed and report.when == "call":
             called.add(report.nodeid)
         elif report.passed and report.when == "teardown" and report.nodeid in called:

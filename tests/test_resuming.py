@@ -42,6 +42,7 @@ def test_only_files_with_a_test_that_has_not_passed_run_again(tmp_path: Path, wo
     for fault in faults:
         fault.touch()
     assert run() == (1, "abcd")
+    assert (tmp_path / "results.failures").read_text().count("::test_second\n") == len(faults)
     for fault in faults:
         fault.unlink()
     assert run() == (0, "abc")
