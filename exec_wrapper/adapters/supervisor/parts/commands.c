@@ -10,7 +10,6 @@ enum state { IDLE, BEFORE_POINT, BEFORE_POLL, ENDED };
 
 static struct { int64_t operation, number, value, second; } command = {HALT};
 static int control;
-static int64_t busy_since_ns;
 
 static void reply(enum state state, pid_t process) {
     int64_t words[] = {command.number, state, now_ns, next_due(process).at_ns, point_count, failed_status};

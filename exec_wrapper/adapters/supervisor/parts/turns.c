@@ -13,6 +13,7 @@ static pid_t turn, last_turn;
 static bool has_sent;
 static char **store_paths;
 static int64_t point_count, point_limit = NEVER;
+static int64_t busy_since_ns; /* the real time of the last progress; see `while_busy` */
 static enum { NO_POINT, AT_POINT, AT_POLL } stopped_at;
 
 static void resume(struct thread *one) {
@@ -93,6 +94,7 @@ static uint64_t mark_of(struct thread *one) {
 static bool stops_at_point(struct thread *one) {
     uint64_t mark = mark_of(one);
     if (!mark) return false;
+    busy_since_ns = real_ns(); /* A loop with points is cut by their count, which does not depend on the load. */
     if (one->has_slept) one->poll_mark = mark, one->has_slept = false;
     if (++point_count > point_limit) stopped_at = mark == one->poll_mark && mark > 1 ? AT_POLL : AT_POINT;
     return one->is_cut = stopped_at;

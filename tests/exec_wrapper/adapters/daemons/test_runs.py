@@ -385,6 +385,27 @@ def test_a_cache_outside_the_stores_does_not_move_the_cut(cell: DaemonCell, tmp_
     assert (len(cell.wait_for(200)), cell.void_count) == (200, 0)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("step", "keeps_turn"), [("fcntl.lockf(file, fcntl.LOCK_EX)", True), ("pass", False)])
+def test_a_slow_thread_keeps_its_turn_unless_it_only_spins(cell: DaemonCell, step: str, keeps_turn: bool) -> None:
+    """Otherwise the order of threads would depend on the load of each server."""
+    script = f"""if True:
+        import fcntl, tempfile, threading
+        real_s = lambda: float(open("/proc/uptime").read().split()[0])
+        ready, file = threading.Event(), tempfile.TemporaryFile()
+        threading.Thread(target=lambda: ready.wait() and push("ticks", "other")).start()
+        ready.set()
+        for end_s in [real_s() + number / 2 for number in range(16)]:
+            while real_s() < end_s: pass
+            {step}
+        push("ticks", "slow")
+    """
+    cell.begin(count=1)
+    cell.queue(f"exec({script!r}, {{'push': push}})")
+    assert cell.wait_for(1) == ["None"]
+    assert cell.rows("ticks") == (["slow", "other"] if keeps_turn else ["other", "slow"])
+
+
 def test_the_first_thread_gets_the_stop_signal_although_others_have_their_turns(cell: DaemonCell) -> None:
     script = """if True:
         import fcntl, signal, tempfile, threading, time
