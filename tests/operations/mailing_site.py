@@ -19,7 +19,8 @@ START = """\
 cd "$2"
 mkdir -p shop
 sed "s|@DISK@|$2|g; s|@HERE@|$1|g" "$1/service.json" > service.json
-[ -e state ] || SHOP_DATABASE=shop/shop.db "$3" "$1/shop.py"
+# All domains must begin with the same state, which includes the times of files.
+[ -e state ] || { SHOP_DATABASE=shop/shop.db "$3" "$1/shop.py"; touch -d @1000000000 shop shop/shop.db; }
 ip link set lo up
 exec "$3" -P -m "$4" --description service.json serve --link "unix:$5"
 """

@@ -45,7 +45,7 @@ DOMAIN = """\
 cd "$1"
 mkdir -p shop
 sed "s|@DISK@|$1|g" "$2/service.json" > service.json
-[ -e state ] || SHOP_DATABASE=shop/shop.db python3 "$2/shop.py"
+[ -e state ] || { SHOP_DATABASE=shop/shop.db python3 "$2/shop.py"; touch -d @1000000000 shop shop/shop.db; }
 ip link set lo up
 mount --bind "$2/hosts" /etc/hosts
 shift 2
