@@ -151,6 +151,16 @@ def test_a_mark_is_valid_until_the_definitions_change(replicas, db, is_of_0_3_0)
     replicas.reset()
 
 
+@pytest.mark.long
+def test_a_table_that_fires_no_event_gets_agreed_versions(replicas, db):
+    """This needs a release of PostgreSQL that writes such versions; see test_debian13.py."""
+    replicas.reload()
+    db.execute("DO $$ BEGIN EXECUTE 'EXPLAIN ANALYZE CREATE TABLE t AS SELECT 7 n'; END $$")
+    db.execute("CREATE TABLE u AS SELECT t FROM t")
+    assert rows(db, "SELECT (t).n FROM u") == [(7,)]
+    replicas.assert_equal()
+
+
 def test_a_new_column_gets_an_agreed_version(replicas, db):
     """Only some releases of PostgreSQL write such versions, so the test does it for them."""
     db.execute("CREATE TABLE t (n int)")

@@ -33,6 +33,12 @@ from exec_wrapper.stores.sql_records import spooled
 from exec_wrapper.stores.store import StoreError
 
 _IS_FILE_UNUSED = "SELECT pg_filenode_relation(0, %d) IS NULL"
+_OWN_VERSION = "pg_attver=[0-9]{7,}"
+_AGREE_ON_VERSIONS = (
+    "UPDATE pg_attribute SET attoptions = regexp_replace(attoptions::text, $2, 'pg_attver=1')::text[]"
+    " WHERE attrelid = ANY ($1) AND attoptions::text ~ $2"
+)
+"""`agree_on_versions` in normalize.sql misses a table that EXPLAIN ANALYZE creates in a function."""
 _CATALOGS_OF_RELATIONS = (
     *("pg_attrdef", "pg_attribute", "pg_class", "pg_constraint", "pg_depend", "pg_description", "pg_index"),
     *("pg_sequence", "pg_shdepend", "pg_trigger", "pg_type"),
@@ -149,9 +155,13 @@ class Schema:
         added = session.mirror.pending_additions()
         adds_only_plain_indexes = added and session.dependents.are_plain_indexes(added)
         if not adds_only_plain_indexes:  # Those change no trigger and no hint.
-            described = list(session.dependents.described(session.mirror.pending_rows()))
+            pending = session.mirror.pending_rows()
+            described = list(session.dependents.described(pending))
             unwatched = session.unwatched_tables(described)
-            if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0]:
+            has_own_versions = any(name == "pg_attribute" and re.search(_OWN_VERSION, row) for name, row in pending)
+            if has_own_versions:
+                session.look_up(_AGREE_ON_VERSIONS, described, _OWN_VERSION)
+            if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0] or has_own_versions:
                 session.mirror.refresh()
         self.save_next_oid()
         return self._follow(session.mirror.take()), unwatched
