@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import tomllib
+import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,7 +40,8 @@ def compose_cell(
     (site / "var").mkdir(parents=True)
     (site / "var/images").symlink_to(catalog.directory)
     with registry(directory / "registry") as served:
-        own = {"image": served.push(image, "application:1"), "volumes": ["data:/data"]}
+        # The catalog remembers what a name stood for, and an earlier registry may have had the same port.
+        own = {"image": served.push(image, f"application:{uuid.uuid4().hex}"), "volumes": ["data:/data"]}
         described = {name: one if "image" in one else {**own, **one} for name, one in services.items()}
         (directory / "compose.yaml").write_text(json.dumps({"services": described, "volumes": {"data": {}}}))
         spare(directory, "service", "new", site.name, "--from", "compose.yaml")
