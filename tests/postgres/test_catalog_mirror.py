@@ -161,6 +161,23 @@ def test_a_table_that_fires_no_event_gets_agreed_versions(replicas, db):
     replicas.assert_equal()
 
 
+@pytest.mark.long
+def test_a_column_from_0_4_0_keeps_its_version_when_another_column_changes(replicas, db):
+    db.execute("CREATE TABLE t (n int, m int)")
+    db.execute("INSERT INTO t VALUES (1, 2)")
+    planting = "UPDATE pg_attribute SET attoptions = '{pg_attver=123456789}' WHERE attrelid = 'public.t'::regclass"
+    for adapter in replicas.adapters:
+        replicas.do(adapter._store._session.query, planting + " AND attnum > 0")
+        replicas.do(adapter._store.schema.read_definitions)
+
+    db.execute("ALTER TABLE t RENAME m TO k")
+
+    reading = "SELECT attoptions[1] FROM pg_attribute WHERE attrelid = 'public.t'::regclass AND attnum = 1"
+    for adapter in replicas.adapters:
+        assert replicas.do(adapter._store._session.query, reading) == [("pg_attver=123456789",)]
+    replicas.reset()
+
+
 def test_a_new_column_gets_an_agreed_version(replicas, db):
     """Only some releases of PostgreSQL write such versions, so the test does it for them."""
     db.execute("CREATE TABLE t (n int)")

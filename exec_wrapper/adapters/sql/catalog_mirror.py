@@ -6,9 +6,17 @@ preload/catalogs.c. It remembers that look in the server's process, so a mirror 
 
 import hashlib
 from collections import Counter
-from typing import Dict, Iterable, List, NamedTuple, Optional, Tuple
+from typing import Dict, Iterable, List, NamedTuple, Optional, Set, Tuple
 
-from exec_wrapper.adapters.sql.definitions import REQUIRED, Catalogs, Definitions, Entry, Rows, may_be_requirement
+from exec_wrapper.adapters.sql.definitions import (
+    REQUIRED,
+    Catalogs,
+    Definitions,
+    Entry,
+    Rows,
+    created,
+    may_be_requirement,
+)
 from exec_wrapper.stores.store import StoreError
 
 FINGERPRINT_PREFIX = "sum:"
@@ -74,6 +82,10 @@ class CatalogMirror:
     def pending_additions(self) -> Rows:
         """Return the rows that were added since `take`, or none if any row was also removed or rewritten."""
         return +self._rows if all(count > 0 for count in self._rows.values()) else Counter()
+
+    def pending_relations(self) -> Set[int]:
+        """Return the relations that were created since `take`."""
+        return created(-self._rows, +self._rows)
 
     def take(self) -> Difference:
         """Return the net change since the previous call."""

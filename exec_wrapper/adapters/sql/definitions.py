@@ -258,6 +258,11 @@ def narrowed(old: Rows, new: Rows) -> Set[int]:
     return {int(column[0]) for column in columns if column[2] == "0"}
 
 
+def created(old: Rows, new: Rows) -> Set[int]:
+    """Return the relations that only the new rows have."""
+    return _relations(new) - _relations(old)
+
+
 def require(found: Rows, wanted: Rows) -> None:
     """Raise `StoreError` unless the database has the wanted definitions."""
     for name, row in wanted - found:

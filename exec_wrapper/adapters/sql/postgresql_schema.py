@@ -38,7 +38,10 @@ _AGREE_ON_VERSIONS = (
     "UPDATE pg_attribute SET attoptions = regexp_replace(attoptions::text, $2, 'pg_attver=1')::text[]"
     " WHERE attrelid = ANY ($1) AND attoptions::text ~ $2"
 )
-"""`agree_on_versions` in normalize.sql misses a table that EXPLAIN ANALYZE creates in a function."""
+"""`agree_on_versions` in normalize.sql misses a table that EXPLAIN ANALYZE creates in a function.
+
+Only new tables may be renumbered, because stored values of a table's row type repeat its versions.
+"""
 _CATALOGS_OF_RELATIONS = (
     *("pg_attrdef", "pg_attribute", "pg_class", "pg_constraint", "pg_depend", "pg_description", "pg_index"),
     *("pg_sequence", "pg_shdepend", "pg_trigger", "pg_type"),
@@ -160,7 +163,7 @@ class Schema:
             unwatched = session.unwatched_tables(described)
             has_own_versions = any(name == "pg_attribute" and re.search(_OWN_VERSION, row) for name, row in pending)
             if has_own_versions:
-                session.look_up(_AGREE_ON_VERSIONS, described, _OWN_VERSION)
+                session.look_up(_AGREE_ON_VERSIONS, list(session.mirror.pending_relations()), _OWN_VERSION)
             if session.look_up("SELECT spare_capture.normalize($1)", described)[0][0] or has_own_versions:
                 session.mirror.refresh()
         self.save_next_oid()
