@@ -101,7 +101,8 @@ def test_a_schedule_in_memory_fires_once_for_each_period_beside_writes(cell: Dae
     assert not cell.void_count
 
 
-@pytest.mark.parametrize("backend", ["sqlite", long("redis"), long("postgresql")])
+@pytest.mark.long
+@pytest.mark.parametrize("backend", ["sqlite", "redis", "postgresql"])
 def test_each_of_a_hundred_jobs_makes_its_call_once(cell: DaemonCell, backend: str) -> None:
     cell.begin(backend)
     cell.queue(*(f"call({PAY!r}, '{number}')" for number in range(100)), f"(smtp(), call({HOOK!r}, 'x'))[0]")

@@ -47,7 +47,7 @@ def body(reply: bytes) -> str:
     ("minor", "options", "cgo"),
     [
         *sample(((minor, (), False) for minor in RELEASES), keep=[(NEWEST, (), False)]),
-        (NEWEST, ("-buildmode=pie",), False),
+        long(NEWEST, ("-buildmode=pie",), False),
         long(NEWEST, ("-buildmode=pie", "-ldflags=-s -linkmode=external"), True),
         long(NEWEST, ("-tags=netgo", "-ldflags=-s -linkmode=external -extldflags=-static"), True),
         long(RELEASES[0], ("-gcflags=all=-N -l",), True),
