@@ -68,6 +68,8 @@ class KeptDaemon:
         stores = upkeep.state.stores.values()
         self._databases = [store for store in stores if isinstance(store, SessionStore)]
         self._redis = next((store for store in stores if isinstance(store, RedisStore)), None)
+        if self._redis:
+            self._redis.forget_scripts(number)
         self._tag = process_table.new_tag()
         root = upkeep.description.container.root if upkeep.description.container else ""
         paths = [store.path.removeprefix(root) for store in selections(upkeep.description)]

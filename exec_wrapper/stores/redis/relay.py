@@ -17,7 +17,7 @@ from exec_wrapper.adapters.shim import LANES_MAX, NO_DATABASE, READ_WRITE, LaneP
 from exec_wrapper.stores.redis.protocol import OK, Command, CommandFailed, encode, parse_command
 from exec_wrapper.stores.redis.recorder import Recorder
 from exec_wrapper.stores.redis.server import CONTROL_SOCKET, PORT
-from exec_wrapper.stores.redis.session import Session
+from exec_wrapper.stores.redis.session import ScriptCaches, Session
 from exec_wrapper.stores.store import StoreError
 
 CONNECTIONS_MAX = 256
@@ -37,6 +37,7 @@ class _OwnRequest(NamedTuple):
 
     time_us: int
     access: int = READ_WRITE
+    daemon: int = 0
 
     def draw(self) -> bytes:
         return hashlib.sha256(b"%d" % self.time_us).digest()
@@ -75,7 +76,7 @@ class Relay:
         """Listen. The control socket comes last, because it shows that the relay is ready."""
         self._recorder = Recorder(socket_directory, data_directory)
         self._run_directory = run_directory
-        self._scripts: Dict[bytes, bytes] = {}
+        self._scripts: ScriptCaches = {}
         self._pages: Dict[int, LanePage] = {}
         self._peers: List[_Peer] = []
         self._selector = selectors.DefaultSelector()
@@ -238,6 +239,8 @@ class Relay:
             return encode(sum(peer.has_open_transaction() for peer in self._peers))
         if name == b"FLUSH":
             self._recorder.flush()
+        elif name == b"FORGET":
+            self._scripts.pop(int(command[1]), None)
         elif name == b"DISCONNECT":
             for peer in [peer for peer in self._peers if peer.session and b"%d" % peer.socket.fileno() not in command]:
                 self._close(peer)

@@ -52,6 +52,14 @@ _INFO = (
 )
 
 
+ScriptCaches = Dict[int, Dict[bytes, bytes]]
+"""By `Lane.daemon`, the text of each script by its SHA-1.
+
+Replicas have cached different scripts, and a miss costs further commands. A daemon's run is cut by their count, so each
+daemon has a cache of its own, which is empty when it starts.
+"""
+
+
 class Lane(Protocol):
     """The request that a connection works for; see `shim.LanePage`."""
 
@@ -63,6 +71,10 @@ class Lane(Protocol):
     def time_us(self) -> int:
         """Its agreed time."""
 
+    @property
+    def daemon(self) -> int:
+        """The number of the daemon that runs in it, or 0."""
+
     def draw(self) -> bytes:
         """Return its next random bytes."""
 
@@ -73,9 +85,9 @@ class Lane(Protocol):
 class Session:
     """The state of one connection. A method `_on_NAME` answers the command of that name."""
 
-    def __init__(self, recorder: Recorder, scripts: Dict[bytes, bytes], lane: Lane, database: int = 0) -> None:
-        """All sessions share `scripts`, the text of each script by its SHA-1."""
-        self._recorder, self._scripts, self._lane, self._database = recorder, scripts, lane, database
+    def __init__(self, recorder: Recorder, scripts: ScriptCaches, lane: Lane, database: int = 0) -> None:
+        """All sessions share `scripts`."""
+        self._recorder, self._caches, self._lane, self._database = recorder, scripts, lane, database
         self._protocol = 2
         self._name: Optional[bytes] = None
         self._queue: Optional[List[Command]] = None
@@ -216,6 +228,10 @@ class Session:
         command = [name, _with_prelude(script), count, *arguments, self._seed()]
         reply: bytes = self._run(command, command, self._protocol)
         return reply
+
+    @property
+    def _scripts(self) -> Dict[bytes, bytes]:
+        return self._caches.setdefault(self._lane.daemon, {})
 
     def _on_evalsha(self, name: bytes, digest: bytes, *arguments: bytes) -> bytes:
         if digest.lower() not in self._scripts:

@@ -141,6 +141,10 @@ class RedisStore:
         """See `SessionStore`. A `WATCH` of a daemon counts too, because `capture` would forget it."""
         return bool(self._control(b"OPEN"))
 
+    def forget_scripts(self, daemon: int) -> None:
+        """Empty the script cache of the daemon with this number."""
+        self._control(b"FORGET", b"%d" % daemon)
+
     def wake(self) -> Tuple[int, int]:
         """Answer those blocking commands of the running daemon that can end now.
 

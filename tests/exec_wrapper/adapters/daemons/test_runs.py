@@ -1,5 +1,6 @@
 """A daemon sees nothing that it could not see on an ordinary server that is sometimes restarted."""
 
+import hashlib
 import os
 import random
 import sqlite3
@@ -272,6 +273,22 @@ def test_timers_are_punctual_while_clients_write(cell: DaemonCell) -> None:
         cell.now_us += 100_000  # The gateway is late.
         cell.wait(0.05)
     assert cell.rows() == ["10.0"]
+
+
+@pytest.mark.needs("module:redis")
+def test_a_daemon_finds_only_the_scripts_that_it_has_loaded_since_its_start(cell: DaemonCell) -> None:
+    """Each further command would move the cut of a run on one replica."""
+    load = "db().script_load('return 1') and 'loaded'"
+    look = f"db().script_exists({hashlib.sha1(b'return 1').hexdigest()!r})"
+    cell.begin("redis")
+    assert cell.ask(f"[{load}]") == ["loaded"]
+    cell.queue(look, load, look)
+    assert cell.wait_for(3) == ["[False]", "loaded", "[True]"]
+
+    cell.replace_replica(is_planned=True)
+
+    cell.queue(look)
+    assert (cell.wait_for(4, 20)[3:], cell.void_count) == (["[False]"], 0)
 
 
 @pytest.mark.needs("module:redis")
