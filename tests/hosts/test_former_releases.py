@@ -68,6 +68,9 @@ def test_a_cell_of_release_0_1_0_that_was_installed_by_hand_is_adopted(bed: Bed,
 def test_a_cell_of_release_0_2_0_is_upgraded_under_load(bed: Bed, package: Path, tmp_path: Path) -> None:
     hosts = bed.start("alpha", "beta", "gamma", layers=precompiled(CURRENT) + installed("0.2.0"))
     cell = Cell(start_desk(bed), "shop", hosts)
+    document = tomlkit.parse(cell.desk.run("cat shop/spare.toml"))
+    del document["resources"]  # `spare init` of that release does not write it.
+    cell.desk.write("shop/spare.toml", tomlkit.dumps(document))
     cell.spare(f"deploy --package {bed.share(package_of('0.2.0'))}")
     cell.start_proxy()
     with cell.under_load(tmp_path):
