@@ -1,5 +1,8 @@
 """`spare deploy` runs a gateway and its standby on real hosts, and keeps their secrets from everyone else."""
 
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -26,12 +29,26 @@ def send_mail(gateway: Guest, recipient: str) -> None:
     gateway.run("python3", f"import urllib.request as web; web.urlopen({request})")
 
 
-def mailing_site(bed: Bed, directory: Path, shim_library: str, mode: str) -> tuple[Site, list[Guest]]:
+def use_adapter_of(code: Path, domain: Path) -> None:
+    """Like an image, the domain then keeps the adapter and the shim of one release, which share a memory layout."""
+    shutil.copytree(code / "exec_wrapper", domain / "exec_wrapper")
+    build = (
+        "from exec_wrapper.adapters import shim; import subprocess as s; s.check_call(shim.compile_command('shim.so'))"
+    )
+    subprocess.run([sys.executable, "-c", build], cwd=domain, check=True)
+
+
+def mailing_site(
+    bed: Bed, directory: Path, shim_library: str, mode: str, former_code: Path | None = None
+) -> tuple[Site, list[Guest]]:
     """Return a site without a relay, which is not deployed yet, and the hosts of its two gateways."""
     site = token_site(bed, directory, mode)
     create_mailing_site(directory, shim_library, PYTHON)
     set_rules(directory, f'[mail]\nsenders = ["{SENDER}"]\n')
-    command = domain_command(bed.share(directory / "domain"), PYTHON)
+    if former_code:
+        use_adapter_of(former_code, directory / "domain")
+    domain = bed.share(directory / "domain")
+    command = ["env", f"PYTHONPATH={domain}", *domain_command(domain, PYTHON)]
     with site.editing() as document:
         document["service"] = {"command": command, "listen": "http", "determinism": "best-effort"}
         document["timeouts"] = {"stall_start_ms": 5000}
@@ -100,7 +117,7 @@ def test_gateways_of_release_0_3_0_keep_their_files_and_the_waiting_mail(
     user, kept = f"$(ps -o uid= -p $({SHOW} MainPID))", "/var/lib/spare-gateway/shop/kept"
     with monkeypatch.context() as patch:
         patch.setitem(ENVIRONMENT, "PYTHONPATH", str(former_code))
-        site, gateways = mailing_site(bed, tmp_path, shim_library, mode)
+        site, gateways = mailing_site(bed, tmp_path, shim_library, mode, former_code)
         assert "0.3.0" in site.run("--version")
         site.use_version("0.3.0")
         site.run("deploy")
