@@ -158,3 +158,14 @@ def test_a_stop_by_the_container_is_reported(begin: Begin) -> None:
     cell.ask("[__import__('os').kill(int(Path('/tmp/pid').read_text()), 15)]")
     cell.wait(2)
     assert "has stopped daemon poller" in cell.notices(BACKGROUND_SKIPPED)[0]
+
+
+@pytest.mark.long
+def test_a_daemon_that_waits_for_its_log_is_not_idle(begin: Begin) -> None:
+    """The output fills the pipe many times. A run that ended there would end elsewhere on each replica."""
+    talker = POLLER.replace("        job.with", "        print('.' * 20_000_000, flush=True)\n        job.with")
+    cell = begin(STARTS["shell"][0], {"app/poller.py": talker}, PYTHON)
+    cell.wait(1)
+    cell.ask("Path('/data/0.job').touch() or 0")
+    cell.wait(2)
+    assert cell.ask("Path('/data/0.done').exists()")
