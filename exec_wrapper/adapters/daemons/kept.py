@@ -126,9 +126,7 @@ class KeptDaemon:
             RequestFailed: the daemon must be killed, and its changes undone.
         """
         supervisor, timeout_ns = self._supervisor, self._upkeep.description.request_timeout_ms * 1_000_000
-        service = self._upkeep.service
-        # A daemon that waits for room in the pipe of its output is not idle while that is being read.
-        supervisor.watch(service.database_servers() + ([service.container.output_reader] if service.container else []))
+        supervisor.watch(self._upkeep.service.awaited_processes())
         end_ns = supervisor.now_ns + (last_us - self.time_us) * 1000
         # Beyond `limit`, the run is cut at the next poll. Beyond `last_limit`, it is cut at any point.
         limit = self._point_count + (1 if stops and self.signal_us is None else self.budget)

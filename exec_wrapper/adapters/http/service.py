@@ -123,7 +123,7 @@ class Service:
             self.container = first.container if first else RunningContainer(description)
         self.launcher = Launcher(description, self.shim, self.container)
         is_settled = description.settle_ms is not None and (serves or first is not None)
-        self.settling = Settling(description, self.shim, self.database_servers) if is_settled else None
+        self.settling = Settling(description, self.shim, self.awaited_processes) if is_settled else None
         databases = [ServiceProcess(spec, self.launcher) for spec in description.processes if spec.is_database]
         self._databases: List[ServiceProcess] = databases if first is None else first._databases
         application = [spec for spec in description.processes if not spec.is_database]
@@ -505,6 +505,10 @@ class Service:
     def database_servers(self) -> List[int]:
         """Return the ids of the databases' first processes."""
         return [server.process_id for server in self._databases]
+
+    def awaited_processes(self) -> List[int]:
+        """Return the processes that a blocked thread may wait for: the databases, and the reader of its output."""
+        return self.database_servers() + ([self.container.output_reader] if self.container else [])
 
     def _is_working(self) -> bool:
         return is_working(self.tag, self._database_ids(), self.shim.asked_threads())

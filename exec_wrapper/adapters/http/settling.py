@@ -22,7 +22,7 @@ class Settling:
     """The clock of one copy of the application."""
 
     def __init__(self, description: Description, shim: Shim, databases: Callable[[], Sequence[int]]) -> None:
-        """`databases` returns the ids of the database servers."""
+        """`databases` returns the ids of the database servers, and of other processes that must be idle too."""
         assert description.settle_ms is not None
         self._horizon_ns = description.settle_ms * 1_000_000
         self._timeout_ns = description.request_timeout_ms * 1_000_000
