@@ -99,7 +99,7 @@ class RunningContainer:
         with open(os.open(console, os.O_RDONLY | os.O_NONBLOCK), "rb") as source:
             os.set_blocking(source.fileno(), True)
             output = os.open(console, os.O_WRONLY)
-            self.output_reader = resources.enter_context(subprocess.Popen(["/bin/cat"], stdin=source, stdout=2)).pid
+            self.output_reader_id = resources.enter_context(subprocess.Popen(["/bin/cat"], stdin=source, stdout=2)).pid
         resources.callback(os.close, output)
         return output
 

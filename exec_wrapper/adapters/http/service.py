@@ -508,7 +508,7 @@ class Service:
 
     def awaited_processes(self) -> List[int]:
         """Return the processes that a blocked thread may wait for: the databases, and the reader of its output."""
-        return self.database_servers() + ([self.container.output_reader] if self.container else [])
+        return self.database_servers() + ([self.container.output_reader_id] if self.container else [])
 
     def _is_working(self) -> bool:
         return is_working(self.tag, self._database_ids(), self.shim.asked_threads())

@@ -21,12 +21,12 @@ _DATABASE_PAUSE_S = 0.001
 class Settling:
     """The clock of one copy of the application."""
 
-    def __init__(self, description: Description, shim: Shim, databases: Callable[[], Sequence[int]]) -> None:
-        """`databases` returns the ids of the database servers, and of other processes that must be idle too."""
+    def __init__(self, description: Description, shim: Shim, awaited: Callable[[], Sequence[int]]) -> None:
+        """`awaited` returns the ids of the processes that must be idle too, such as the database servers."""
         assert description.settle_ms is not None
         self._horizon_ns = description.settle_ms * 1_000_000
         self._timeout_ns = description.request_timeout_ms * 1_000_000
-        self._program, self._shim, self._databases = path_beside(description.shim_path), shim, databases
+        self._program, self._shim, self._awaited = path_beside(description.shim_path), shim, awaited
         self._supervisor: Optional[Supervisor] = None
 
     @property
@@ -48,7 +48,7 @@ class Settling:
     def paced(self) -> Iterator[None]:
         """Let time pass during the block. The wall clock starts at the request's time, or else at the real time."""
         supervisor = self.supervisor
-        supervisor.watch(self._databases())
+        supervisor.watch(self._awaited())
         if supervisor.now_ns % SECOND_NS:  # Only after a failure.
             supervisor.skip_to(supervisor.now_ns + -supervisor.now_ns % SECOND_NS)
             supervisor.halt()
