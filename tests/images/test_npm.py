@@ -4,6 +4,7 @@ import base64
 import hashlib
 import io
 import json
+import socket
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -46,6 +47,18 @@ def test_a_package_is_unpacked_at_its_place(registry: Path) -> None:
     assert fetch_packages(lock_of(publish(registry)), "/srv") == (
         OverlayFile("/srv/node_modules/@scope/tool/bin/run", b"code", 0o755),
     )
+
+
+def test_a_download_outlasts_a_failed_name_lookup(registry: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = socket.getaddrinfo
+
+    def fail_once(*_: object) -> None:
+        monkeypatch.setattr(socket, "getaddrinfo", look_up)
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail_once)
+    assert [file.content for file in fetch_packages(lock_of(publish(registry)), "/srv")] == [b"code"]
+    assert socket.getaddrinfo is look_up
 
 
 @pytest.mark.parametrize(
