@@ -20,11 +20,12 @@ Never: guesses the meaning of a newer version.
 | 5 | 0.4.0 | the entries with tags from 80 on |
 | 5 | 0.4.0 | scrubs; a damaged replica does not count as a copy |
 | 5 | 0.4.0 | ordered requests pass detached reads; an unordered read may have 64 KiB |
-| 6 | unreleased | the entries with tags from 100 on |
-| 6 | unreleased | checked requests, which the log refuses while the cell has several images |
-| 6 | unreleased | proxies can continue an NFS listing that has an end |
+| 6 | 0.5.0 | the entries with tags from 100 on |
+| 6 | 0.5.0 | checked requests, which the log refuses while the cell has several images |
+| 6 | 0.5.0 | proxies can continue an NFS listing that has an end |
+| 7 | unreleased | the entries with tags from 120 on |
 
-Version 6 may change until it is released. A released version never changes, and is recorded in
+Version 7 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
 
 See docs/internals/decisions.md, 0026.
@@ -34,7 +35,7 @@ from typing import NamedTuple
 
 OLDEST_VERSION = 1
 """The oldest version that this release can use and read."""
-NEWEST_VERSION = 6
+NEWEST_VERSION = 7
 """The newest version that this release supports."""
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 DISTRIBUTION = "spare-replication"
-__version__ = "0.5.0.dev0"
+__version__ = "0.6.0.dev0"
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
     "libvirt": ("libvirt",),

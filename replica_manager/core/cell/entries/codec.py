@@ -91,7 +91,7 @@ CellEntry = (
     | Resuming
 )
 
-NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59, 4: 79, 5: 99, 6: 119}
+NEWEST_TAG_OF_VERSION = {1: 26, 2: 28, 3: 59, 4: 79, 5: 99, 6: 119, 7: 127}
 """The highest tag that may be proposed at each protocol version. A server cannot continue past an unknown entry."""
 
 TAG_BYTE = 1
