@@ -58,6 +58,8 @@ class HttpFramer:
         # How far the buffer has been searched for the end of the head. Searching from the start each time would take
         # quadratic time for a head that arrives in small pieces.
         self._head_searched = 0
+        self._empty_bytes = 0
+        """The bytes of the empty lines that were dropped since the last request."""
         self.wants_continue = False
         """Whether the client is waiting for `100 Continue`. The caller clears this when it sends that reply."""
         self.is_verbatim = True
@@ -75,8 +77,13 @@ class HttpFramer:
 
     @property
     def pending_bytes(self) -> int:
-        """The bytes received but not yet returned as a request."""
-        return len(self._buffer) + (0 if self._request is None else self._request.taken_bytes)
+        """The bytes received but not yet returned as a request.
+
+        One empty line does not count: some clients send it after a body, and it begins no request.
+        """
+        if self._request is not None:
+            return len(self._buffer) + self._request.taken_bytes
+        return len(self._buffer) + (self._empty_bytes if self._empty_bytes > 2 else 0)
 
     @property
     def spooled_bytes(self) -> int:
@@ -119,6 +126,9 @@ class HttpFramer:
         """Consume and parse the next request's head. Return None if it is incomplete."""
         buffer = self._buffer
         if (empty := _EMPTY_LINES.match(buffer)) is not None:  # RFC 9112 section 2.2: ignored before a request line
+            self._empty_bytes += empty.end()
+            if self._empty_bytes > self._limits.head_bytes_max:
+                raise HttpRejected(431, f"more than {self._limits.head_bytes_max} bytes of empty lines")
             del buffer[: empty.end()]
             self._head_searched = 0
             self.is_verbatim = False
@@ -128,7 +138,7 @@ class HttpFramer:
             self._refuse_hopeless_head(begin)
             self._head_searched = len(buffer)
             return None
-        self._head_searched = 0
+        self._head_searched = self._empty_bytes = 0
         head = read_head(bytes(buffer[:end]), self.edit, self._limits)
         self.is_verbatim &= buffer.startswith(head.raw)
         del buffer[: end + 4]

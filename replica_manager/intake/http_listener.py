@@ -189,6 +189,11 @@ class HttpConnection(Connection):
                 self._writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
                 self._arrival.restart_clock(self._listener.now_ms())
             return
+        if self._listener.is_submitting:
+            # A port has replied from within `submit`, as one that refuses does. To go on here would nest a call for
+            # each pipelined request, and keep the event loop from everything else.
+            asyncio.get_running_loop().call_soon(self._maybe_submit)
+            return
         self._current = self._waiting.popleft()
         if self._listener.observer is not None:
             self._listener.observer.on_begun(self._current.raw)
@@ -196,7 +201,11 @@ class HttpConnection(Connection):
         self._is_retried = False
         if self._is_paused:
             self._resume_reading()
-        self._submit_current()
+        self._listener.is_submitting = True
+        try:
+            self._submit_current()
+        finally:
+            self._listener.is_submitting = False
 
     def _resume_reading(self) -> None:
         """Parse buffered requests now that the pipeline has space, and resume reading if it still has."""
@@ -379,6 +388,8 @@ class HttpListener(ClientListener[HttpConnection]):
         """See `ClientListener`. `reuses_clients` is for a port that does not tie an id to its connection."""
         super().__init__(port, request_bytes_max, connections_max, on_rejected, now_ms, door)
         self.observer: RequestObserver | None = None
+        self.is_submitting = False
+        """Whether a connection is within a call to the port, which may reply to any connection."""
         self.idle_clients: deque[tuple[ClientId, int]] = deque(maxlen=IDLE_CLIENTS_MAX if reuses_clients else 0)
         """Unused ids with their last request numbers. The newest is taken first, because the cell evicts it last."""
 

@@ -15,6 +15,8 @@ class IntakePort(Protocol):
     def submit(self, sink: ReplySink, submission: Submission) -> None:
         """Submit a request. `sink.replied(…)` is called exactly once, unless `forget(sink)` is called first.
 
+        That call may come before this one returns. A sink must not submit its next request from within it.
+
         If the same request is submitted again while it is pending, only the newest submission's sink gets the reply.
         """
 

@@ -77,6 +77,51 @@ def test_thousands_of_tiny_requests_are_not_looked_at_at_once(monkeypatch: pytes
     serve(HttpListener, scenario)
 
 
+@LOOPS
+def test_pipelined_requests_that_are_refused_within_submit_take_a_turn_of_the_loop_each(run):
+    async def scenario(served):
+        unfinished = []
+
+        def refuse(sink, submission):
+            assert not unfinished
+            unfinished.append(submission)
+            asyncio.get_running_loop().call_soon(unfinished.clear)
+            sink.replied(submission.client, submission.number, Outcome.UNAVAILABLE, b"")
+
+        client = await served.connect()
+        client.send(GET)
+        assert (await client.reply())[0] == 200
+        served.port.submit = refuse
+        client.send(GET * 500)
+        assert [(await client.reply())[0] for _ in range(500)] == [503] * 500
+
+    serve(HttpListener, scenario, run=run)
+
+
+def test_empty_lines_before_a_request_are_limited_in_size():
+    async def scenario(served):
+        client = await served.connect()
+        lines = b"\r\n" * (HEAD_BYTES_MAX // 2)
+        client.send(2 * (lines + GET) + lines + b"\r\n" + GET)
+        assert [(await client.reply())[0] for _ in range(3)] == [200, 200, 431]
+
+    serve(HttpListener, scenario)
+
+
+@pytest.mark.parametrize(("count", "status"), [(1, 200), (2, 408)])
+def test_more_than_one_empty_line_starts_the_clock_of_a_request(count, status):
+    async def scenario(served):
+        client = await served.connect()
+        client.send(GET + count * b"\r\n")
+        assert (await client.reply())[0] == 200
+        served.listener.door = FrontDoor(client_timeout_ms=1000)
+        served.sweep_after(1001)
+        client.send(GET)
+        assert (await client.reply())[0] == status
+
+    serve(HttpListener, scenario)
+
+
 def test_a_client_that_expects_100_continue_gets_it() -> None:
     """RFC 9110 section 10.1.1."""
 
