@@ -5,10 +5,10 @@ import os
 import pwd
 import signal
 import subprocess
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable, Dict, Optional, Sequence, Union
+from typing import Any, Callable, Dict, Iterator, Optional, Sequence, Union
 
 from exec_wrapper.adapters.container.privileges import become, stay_out_of_reach
 from exec_wrapper.adapters.container.runtime import RunningContainer
@@ -24,6 +24,7 @@ from exec_wrapper.protocol.description import Command, Description, Directory, P
 Spec = Union[Process, Command, Step]
 _PR_SET_PDEATHSIG = 1
 _ADDR_NO_RANDOMIZE = 0x40000
+_READ_PERSONALITY = 0xFFFFFFFF
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _GUEST_ENVIRONMENT = {"PATH": _PATH, "LANG": "C.UTF-8", "TZ": "UTC"}
 _CONTAINER_ENVIRONMENT = {"PATH": _PATH, "HOSTNAME": "localhost"}
@@ -101,7 +102,7 @@ class Launcher:
             options: `stdin`, `stdout` and `stderr` of `subprocess.Popen`; by default no input, and our standard error.
 
         Raises:
-            StartFailed: the user, the program or the directory does not exist.
+            StartFailed: the user, the program or the directory does not exist, or the host forbids fixed addresses.
         """
         container, environment = self._container_of(spec), self.environment(spec, preload)
         options["supervisor"] = supervisor
@@ -181,8 +182,7 @@ def _start(
     root: Optional[Tree] = None,
     **options: Any,
 ) -> "subprocess.Popen[bytes]":
-    libc = ctypes.CDLL(None)
-    prctl, personality = libc.prctl, libc.personality
+    prctl = ctypes.CDLL(None).prctl
 
     def prepare() -> None:
         if supervisor and supervisor.takes_turns:
@@ -192,19 +192,34 @@ def _start(
         if enter:
             enter()
         prctl(_PR_SET_PDEATHSIG, int(orphan_signal), 0, 0, 0)
-        if options["env"].get(FIXED_ADDRESSES_VARIABLE):
-            personality(_ADDR_NO_RANDOMIZE)
         if tag:
             set_tag(tag)
 
     options = {"stdin": subprocess.DEVNULL, "stdout": 2, **options}
+    addresses = _fixed_addresses(command[0]) if options["env"].get(FIXED_ADDRESSES_VARIABLE) else nullcontext()
     try:
-        with supervisor.namespace() if supervisor else nullcontext():
+        with supervisor.namespace() if supervisor else nullcontext(), addresses:
             return subprocess.Popen(command, umask=0o022, preexec_fn=prepare, **options)
     except subprocess.SubprocessError as error:
         raise StartFailed(
             "cannot confine %s; a container needs Linux 5.12, and root with all capabilities" % command[0]
         ) from error
+
+
+@contextmanager
+def _fixed_addresses(program: str) -> Iterator[None]:
+    """Switch address randomization off for what this thread starts. A child could not say why that has failed."""
+    personality = ctypes.CDLL(None, use_errno=True).personality
+    former = personality(_READ_PERSONALITY)
+    if former < 0 or personality(former | _ADDR_NO_RANDOMIZE) < 0:
+        raise StartFailed(
+            "cannot start %s with fixed_addresses: %s; allow the system call personality, which LockPersonality= and "
+            "seccomp profiles forbid" % (program, os.strerror(ctypes.get_errno()))
+        )
+    try:
+        yield
+    finally:
+        personality(former)
 
 
 def _account(user: str) -> Account:
