@@ -5,6 +5,7 @@ Python libraries have the same versions as here. The checkout is read-only, and 
 """
 
 import hashlib
+import os
 import shlex
 import subprocess
 import sys
@@ -64,6 +65,7 @@ def run(*command: str, output: Path | None = None) -> int:
         unshare = ("unshare", "--mount", "--net", "--ipc", "--pid", "--kill-child", "bash", "-ec", "\n".join(script))
         environment = {"PATH": "/usr/sbin:/usr/bin", "LANG": "C.UTF-8", "PYTHONPYCACHEPREFIX": "/var/cache/python"}
         environment |= {"PYTEST_ADDOPTS": "-p no:cacheprovider", "HYPOTHESIS_STORAGE_DIRECTORY": "/tmp/hypothesis"}
+        environment["CFLAGS"] = os.environ.get("CFLAGS", "")
         return subprocess.run(unshare, cwd=scratch, env=environment, check=False).returncode
 
 

@@ -1,4 +1,4 @@
-"""The root file system of a fresh Debian 12 host, and an apt repository for it. Both are built once and cached."""
+"""The root file system of a fresh Debian host, and an apt repository for it. Both are built once and cached."""
 
 import hashlib
 import subprocess
@@ -32,9 +32,9 @@ chroot "$1" systemctl mask apt-daily.timer apt-daily-upgrade.timer fstrim.timer 
 """
 
 
-def guest_root() -> Path:
+def guest_root(release: str = RELEASE) -> Path:
     """Return the cached root file system, after building it if necessary. Guests must not write to it."""
-    return cached_root(RELEASE, INSTALLED, _CUSTOMIZE)
+    return cached_root(release, INSTALLED, _CUSTOMIZE)
 
 
 def cached_root(release: str, packages: tuple[str, ...], customize: str) -> Path:

@@ -68,8 +68,10 @@ http.server.HTTPServer(("127.0.0.1", 8000), Handler).serve_forever()
 class Guestbook(Site):
     """A site whose second version reads the tokens from another file."""
 
-    def __init__(self, bed: Bed, directory: Path, mode: str = "spare") -> None:
-        super().__init__(bed, directory, mode, images=data_directory().absolute() / "images")
+    description = DESCRIPTION
+
+    def __init__(self, bed: Bed, directory: Path, mode: str = "spare", driver: str = "subprocess") -> None:
+        super().__init__(bed, directory, mode, images=data_directory().absolute() / "images", driver=driver)
         self.init("key-value")
         with self.editing() as document:
             add_framed_addresses(document)
@@ -78,13 +80,13 @@ class Guestbook(Site):
         # New secrets would require a new image.
         secrets = cached("guestbook-secrets", lambda directory: ensure_secrets(directory, []))
         shutil.copytree(secrets, self.directory / "secrets")
-        image = self.use("first")
+        self.image = self.use("first")
         for host in self.hosts[: len(document["server"])]:
-            host.add_image(image)
+            host.add_image(self.image)
 
     def use(self, file: str) -> Path:
         """Name the image of one version in the cell file, and return its directory."""
-        (self.directory / "service.toml").write_text(DESCRIPTION.replace("{file}", file))
+        (self.directory / "service.toml").write_text(self.description.replace("{file}", file))
         image = open_site(self.directory, Catalog(self.images)).build(Catalog(self.images))
         with self.editing() as document:
             document["service"] = {"image": image.image_id, "listen": "http"}

@@ -16,7 +16,9 @@ import tempfile
 from importlib import metadata
 from pathlib import Path
 
-from tests.hosts.guest_root import cache_directory, cached, guest_root
+from images.wheels import GUEST_PYTHON
+from tests.hosts import debian13
+from tests.hosts.guest_root import RELEASE, cache_directory, cached, guest_root
 from tests.hosts.package import build_package
 
 CHECKOUT = Path(__file__).parents[2]
@@ -32,46 +34,50 @@ _DEPENDENCIES = f"""
 apt-get update
 apt-get install --yes --no-install-recommends python3-libvirt haproxy keepalived curl ansible-core
 systemctl disable haproxy
-cat > /etc/python3.11/sitecustomize.py << 'END'
+cat > /etc/pythonX.Y/sitecustomize.py << 'END'
 {Path(__file__).with_name("guest_sitecustomize.py").read_text()}
 END
 """
 
 
-def package_of(version: str) -> Path:
+def package_of(version: str, release: str = RELEASE) -> Path:
     """Return the package file of `CURRENT`, `NEXT` or one of `RELEASED`."""
-    make = _build_release if version in RELEASED else build_package
-    (file,) = cached(f"{_generation()}/package-{version}", lambda directory: make(directory, version)).glob("*.deb")
+    build = debian13.build_package if release == debian13.RELEASE else build_package
+    make = _build_release if version in RELEASED else build
+    name = f"{_generation()}/package-{version}-{release}"
+    (file,) = cached(name, lambda directory: make(directory, version)).glob("*.deb")
     return file
 
 
-def with_dependencies() -> list[Path]:
+def with_dependencies(release: str = RELEASE) -> list[Path]:
     """Return the layers of a host with Debian's packages for SPARE, a front and a workstation, the uppermost first."""
-    name = f"dependencies-{hashlib.sha256((guest_root().name + _DEPENDENCIES).encode()).hexdigest()[:12]}"
-    return [cached(name, lambda layer: _record(layer, [], _DEPENDENCIES))]
+    root, script = guest_root(release), _DEPENDENCIES.replace("X.Y", GUEST_PYTHON[release])
+    name = f"dependencies-{hashlib.sha256((root.name + script).encode()).hexdigest()[:12]}"
+    return [cached(name, lambda layer: _record(layer, [root], script))]
 
 
-def installed(version: str) -> list[Path]:
+def installed(version: str, release: str = RELEASE) -> list[Path]:
     """Return the layers of a host on which this version is installed."""
-    below, packages = with_dependencies(), package_of(version).parent
+    below, packages = with_dependencies(release), package_of(version, release).parent
     name = f"{_generation()}/installed-{version}-{below[0].name}"
-    return [cached(name, lambda layer: _record(layer, below, "dpkg --install /mnt/*.deb", packages)), *below]
+    lower = [*below, guest_root(release)]
+    return [cached(name, lambda layer: _record(layer, lower, "dpkg --install /mnt/*.deb", packages)), *below]
 
 
-def precompiled(version: str) -> list[Path]:
+def precompiled(version: str, release: str = RELEASE) -> list[Path]:
     """Return a layer with only the byte-compiled release. Installing this version then skips its slowest step."""
 
     def link(layer: Path) -> None:
         subprocess.run(
-            ["cp", "-al", "--parents", "usr/lib/spare/releases", layer], cwd=installed(version)[0], check=True
+            ["cp", "-al", "--parents", "usr/lib/spare/releases", layer], cwd=installed(version, release)[0], check=True
         )
 
-    return [cached(f"{_generation()}/precompiled-{version}", link)]
+    return [cached(f"{_generation()}/precompiled-{version}-{release}", link)]
 
 
 def _record(layer: Path, below: list[Path], script: str, shared: Path | None = None) -> None:
     """Run `script` in a guest's file system, with `shared` as /mnt, and leave what it changes in `layer`."""
-    lower = ":".join(map(str, [*below, guest_root()]))
+    lower = ":".join(map(str, below))
     commands = [
         ["mkdir", "work", "root"],
         ["mount", "-t", "overlay", "-o", f"lowerdir={lower},upperdir={layer},workdir=work,volatile", "overlay", "root"],

@@ -1,4 +1,4 @@
-"""Fresh Debian 12 guests with systemd as PID 1 and sshd, on a bridge without a route to anywhere else.
+"""Fresh Debian guests with systemd as PID 1 and sshd, on a bridge without a route to anywhere else.
 
 `python -m tests.hosts.testbed alpha beta gamma` keeps guests running until Ctrl-C, for work by hand. With
 `--containers`, they can run domains of the driver `lxc`.
@@ -25,7 +25,7 @@ from typing import TypeVar
 
 from replica_manager.deploy.machine.network import namespaces
 from tests.hosts import containers
-from tests.hosts.guest_root import guest_root
+from tests.hosts.guest_root import RELEASE, guest_root
 from tests.needs import need
 from tests.waiting import until
 
@@ -74,6 +74,8 @@ class Guest:
         self._bed = bed
         self._layers = [*layers, bed.root]
         self._directory = bed.directory / name
+        self.state = self._directory / "state"
+        """Where this machine sees the guest's /var/lib/spare."""
         self._process: subprocess.Popen[bytes] | None = None
         self._controllers: list[Path] = []
         self._create_disk()
@@ -232,7 +234,7 @@ class Guest:
 
     def add_image(self, image: Path) -> None:
         """Put an image into the guest's catalog, which is much faster than a deployment's transfer."""
-        (catalog := self._directory / "state/images").mkdir(exist_ok=True)
+        (catalog := self.state / "images").mkdir(exist_ok=True)
         can_link = image.stat().st_dev == catalog.stat().st_dev
         shutil.copytree(image, catalog / image.name, copy_function=os.link if can_link else shutil.copy2)
 
@@ -246,10 +248,11 @@ class Guest:
 class Bed:
     """A bridge and its guests; see `open_bed`."""
 
-    def __init__(self, directory: Path, holder: int, cgroups: list[Path], root: Path) -> None:
+    def __init__(self, directory: Path, holder: int, cgroups: list[Path], release: str) -> None:
         self.directory = directory
         self.cgroups = cgroups
-        self.root = root
+        self.release = release
+        self.root = guest_root(release)
         self.layers: Sequence[Path] = ()
         """What new guests have on top of a fresh Debian; see `tests.hosts.layers`."""
         self.guests: dict[str, Guest] = {}
@@ -311,10 +314,9 @@ class Bed:
 
 
 @contextlib.contextmanager
-def open_bed() -> Iterator[Bed]:
+def open_bed(release: str = RELEASE) -> Iterator[Bed]:
     """Give an empty test bed, and remove it with all its guests afterwards. Needs root."""
     need("mounts", "networks", "systemd-nspawn", "ssh")
-    root = guest_root()
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spare-hosts-")))
         cgroups = [hierarchy / directory.name for hierarchy in _HIERARCHIES]
@@ -326,7 +328,7 @@ def open_bed() -> Iterator[Bed]:
             subprocess.Popen(unshare, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
         )
         assert holder.stdout.readline() == b"ready\n", "the test bed needs root"
-        bed = Bed(directory, child_of(holder.pid), cgroups, root)
+        bed = Bed(directory, child_of(holder.pid), cgroups, release)
         try:
             yield bed
         finally:
