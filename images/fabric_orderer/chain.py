@@ -14,6 +14,7 @@ from fabric_protos.common import common_pb2
 from exec_wrapper.records import Rows
 from images.fabric_orderer.blocks import Header, genesis_header
 from images.fabric_orderer.configuration import CREATOR_BYTES_MAX, Configuration
+from images.fabric_orderer.confirmations import CELL_ID_BYTES, Confirmation, awaited, envelope_digest
 from images.fabric_orderer.identities import Identity
 from images.fabric_orderer.messages import (
     CONFIG,
@@ -41,7 +42,7 @@ from images.fabric_orderer.requests import (
 from images.fabric_orderer.updates import check_config_envelope
 
 Fields = list[bytes | int]
-_HEAD, _BLOCK, _DATA = b"h", b"b", b"d"
+_HEAD, _BLOCK, _DATA, _CONFIRMATION = b"h", b"b", b"d", b"c"
 CACHED_CONFIGURATIONS = 32
 _configurations: dict[bytes, Configuration] = {}
 """By the hash of their envelopes, so no reply depends on what is cached."""
@@ -188,6 +189,22 @@ class Chain:
         if head.sealed != former:
             self._save()
         return []
+
+    def confirm(self, cell_id: bytes, has_moved: bytes, creator: bytes, signature: bytes) -> Fields:
+        """Store a confirmation, if it is signed. Return the height, the open block's digests, and who is awaited."""
+        if len(cell_id) != CELL_ID_BYTES:
+            raise Refused("the request is malformed")
+        head, own = self._head, Confirmation(cell_id, any(has_moved))
+        configuration = self._configuration(head.last_config)
+        keys = {name: self._key(_CONFIRMATION) + sha256(name.encode()).digest() for name in configuration.block_signers}
+        if signature:
+            signer = configuration.signer(creator, own.signed_bytes(self._id), signature)
+            if signer.msp_id in keys and configuration.signs_blocks(signer):
+                self._rows.put(keys[signer.msp_id], own.cell_id + bytes([own.has_moved]), is_exempt=True)
+        rows = {name: self._rows.get(key) for name, key in keys.items()}
+        given = {name: Confirmation(row[:-1], bool(row[-1])) for name, row in rows.items() if row}
+        names = awaited(configuration, own, given, is_new=head.height == 1 and not head.open_count)
+        return [head.height, b"".join(map(envelope_digest, unpack(self._data(head.height)))), *map(str.encode, names)]
 
     # -- reads -------------------------------------------------------------------------------------------------
 

@@ -112,6 +112,9 @@ class Configuration:
         """The number of organizations that could forge a block together."""
         self._block_signers = {part for part in parts_of(self.block_policy) if isinstance(part, Principal)}
         self._check_block_policy()
+        orderers = {msp.id for path, msp in self.organizations.items() if path[:1] == ORDERER}
+        self.block_signers = sorted(orderers & {part.msp_id for part in self._block_signers})
+        """The organizations whose proxies sign blocks."""
         self.identity = lru_cache(CACHED_IDENTITIES)(self._identity)
 
     @classmethod

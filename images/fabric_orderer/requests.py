@@ -9,7 +9,7 @@ from fabric_protos.common import common_pb2
 from images.fabric_orderer.blocks import Header
 from images.fabric_orderer.messages import Refused, Status, encode, parse
 
-JOIN, APPEND, CUT, SIGN, CONFIGURE, STATUS, BLOCK = (bytes([letter]) for letter in b"jacsuHB")
+JOIN, APPEND, CUT, SIGN, CONFIGURE, CONFIRM, STATUS, BLOCK = (bytes([letter]) for letter in b"jacsukHB")
 READS = (STATUS, BLOCK)
 ITEMS_MAX = 256
 """The envelopes of one `APPEND`, and the blocks of one `SIGN`."""

@@ -160,6 +160,15 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     "--fabric-genesis", type=_FILE, multiple=True, help="Serve this genesis block's channel. May be repeated."
 )
 @click.option(
+    "--fabric-accept-loss",
+    metavar="CELL_ID",
+    default="",
+    help=(
+        "In this cell, which the log names, do not wait for the other organizations to confirm a restore. What only "
+        "they have signed or accepted is lost, and the chain forks if a peer has such a block."
+    ),
+)
+@click.option(
     "--outside",
     metavar="SERVICE",
     help=(
@@ -229,6 +238,7 @@ def proxy(
     fabric_listen: str | None = None,
     fabric_msp: Path | None = None,
     fabric_genesis: tuple[Path, ...] = (),
+    fabric_accept_loss: str = "",
     **http_options: Any,
 ) -> None:
     """Serve HTTP, PostgreSQL, NFS or Fabric clients, and fail over between servers.
@@ -276,7 +286,11 @@ def proxy(
         drain_s=drain_s,
         progress=progress,
         fabric=_fabric_options(
-            config, _parsed(fabric_listen, "--fabric-listen", *addresses), fabric_msp, fabric_genesis
+            config,
+            _parsed(fabric_listen, "--fabric-listen", *addresses),
+            fabric_msp,
+            fabric_genesis,
+            fabric_accept_loss,
         ),
     )
     if inside and not config.cell.has_namespaces:
@@ -455,9 +469,9 @@ def _nfs_options(
 
 
 def _fabric_options(
-    config: Config, address: Address | None, msp: Path | None, genesis_blocks: Sequence[Path]
+    config: Config, address: Address | None, msp: Path | None, genesis_blocks: Sequence[Path], accepted_cell: str
 ) -> FabricOptions | None:
-    if address is None and msp is None and not genesis_blocks:
+    if address is None and msp is None and not genesis_blocks and not accepted_cell:
         return None
     if address is None or msp is None or not genesis_blocks:
         raise click.UsageError("use --fabric-listen, --fabric-msp and --fabric-genesis together")
@@ -470,7 +484,7 @@ def _fabric_options(
         raise click.UsageError(f'--fabric-listen needs mode = "pbft" or "rebft", not "{config.cell.mode}"')
     if not config.http.tls_certificate:
         raise click.UsageError("--fabric-listen needs --tls-certificate and --tls-key, from the organization's TLS CA")
-    return FabricOptions(address, msp, genesis_blocks)
+    return FabricOptions(address, msp, genesis_blocks, accepted_cell)
 
 
 def _check_networks(networks: Sequence[str], option: str) -> None:

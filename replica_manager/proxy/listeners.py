@@ -99,8 +99,12 @@ class BaseProxy:
         context = Context(
             self.port, self.port, self._door, request_bytes_max, share, self._monitor, self._log_limited, self._fail
         )
+        context = replace(context, mark_for=mark_for, cell_id=self._cell_id)
         for kind, settings in chosen:
-            self._parts.append(kind.create(settings, replace(context, entrance=self._entrance, mark_for=mark_for)))
+            self._parts.append(kind.create(settings, replace(context, entrance=self._entrance)))
+
+    def _cell_id(self) -> bytes:
+        return b""
 
     @property
     def listener(self) -> HttpListener:

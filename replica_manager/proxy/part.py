@@ -66,6 +66,8 @@ class Context:
     """Ends the process with this reason."""
     mark_for: MarkFor = no_mark
     """For a part whose requests go to `port`, and that has the front key."""
+    cell_id: Callable[[], bytes] = bytes
+    """With untrusted hosts, returns the id of the cell that gets the requests now."""
 
     def on_rejected(self, reason: str) -> None:
         """Log that a client was refused."""

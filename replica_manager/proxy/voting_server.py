@@ -84,6 +84,9 @@ class VotingProxy(BaseProxy):
         self._cells = {self._client: (config, settings.keys)}
         return self._client
 
+    def _cell_id(self) -> bytes:
+        return self._client.membership.cell_id
+
     def _read_counts(self) -> dict[str, int]:
         reads = self._client.core.reads
         return {"answered": reads.answered_count, "ordered": reads.ordered_count}

@@ -35,6 +35,7 @@ class FabricOptions(NamedTuple):
     address: Address
     msp: Path
     genesis_blocks: Sequence[Path]
+    accepted_cell: str = ""
 
 
 class StandbyOptions(NamedTuple):

@@ -138,20 +138,30 @@ class Run:
             self.world.execute(bytes(request[: self.random.randrange(len(request))]))
 
     async def _restore(self, *, forgets: bool) -> None:
-        """Lose delivered blocks, and send other envelopes. A proxy that has lost its record is within the bound."""
-        world = self.world
-        backup = world.backup()
-        assert (await world.proxies[0].broadcast(ORG1.client.envelope(CHANNEL, b"lost")))[0].status == 200
-        await world.settle()
-        world.restore(backup)
+        """Lose an accepted envelope, in a signed block or not. Nothing may be accepted until a restore has it again."""
+        world, draw = self.world, self.random.choice
+        older, lost, is_signed = world.backup(), ORG1.client.envelope(CHANNEL, b"lost"), forgets or draw([False, True])
+        absent = draw([(), (1,), (2,)])
+        for index in absent:
+            world.proxies[index].stop()
+        assert (await world.proxies[0].broadcast(lost))[0].status == 200
+        if is_signed:
+            await asyncio.sleep(5)
+            await world.fetch()
+        newer = world.backup()
+        world.restore(older)
+        faulty = draw(range(4)) if is_signed else None  # It loses its record, which is within the bound.
         for index in range(3):
-            if index == 0 or forgets or self.random.random() < 0.5:
-                world.restart(index, forgets=forgets or index == 0)
+            if forgets or index in (faulty, *absent) or draw([False, True]):
+                world.restart(index, forgets=forgets or index == faulty)
         for _ in range(3):
             responses = [await one.broadcast(ORG1.client.envelope(CHANNEL, b"other")) for one in world.proxies]
             await asyncio.sleep(1)
             statuses = [await world.fetch(index) for index in range(3)]
-            assert [one[0].status for one in responses[1:]] == statuses[1:] == [503, 503]
+            assert [one[0].status for one in responses] == statuses == [503] * 3
+        world.restore(newer)
+        await world.settle()
+        assert world.ledger.envelopes[-1] == lost
         self.events["restore refused"] += 1
 
     async def go(self, *, forgets: bool = False) -> dict:

@@ -6,7 +6,7 @@ import pytest
 from cryptography.exceptions import InvalidSignature
 
 from images.fabric_orderer import chain
-from replica_manager.proxy.fabric import broadcast, files
+from replica_manager.proxy.fabric import broadcast, channel, record
 from tests.agreement.pbft.removed_rules import edit
 from tests.fabric.checker import EVENTS, run_seed
 from tests.fabric.ledger import Fork
@@ -31,7 +31,9 @@ def test_a_fork_is_found_if_all_proxies_forget_their_last_block_at_a_restore() -
     ("owner", "name", "old", "new"),
     [
         (chain.Chain, "require", 'raise Refused(f"the cell has lost', 'Refused(f"the cell has lost'),
-        (files.LastBlock, "advance", "replace_file(", "print("),
+        (record.LastBlock, "_write", "replace_file(", "print("),
+        (channel.Channel, "_require_envelopes", "if lost:", "if False:"),
+        (channel.Channel, "_enter", "if awaited and", "if False and"),
         (chain.Chain, "append", "require_transaction(configuration, envelope)", "pass"),
         (chain.Chain, "sign", "configuration.signer(", "max(b'', "),
         (chain.Chain, "_put_block", "is_exempt=True", "is_exempt=False"),

@@ -12,9 +12,10 @@ from benchmarks.fabric.organizations import issue
 from images.fabric_orderer.blocks import Header
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.fabric.channel import STALL_S, Channel
-from replica_manager.proxy.fabric.files import LastBlock, Signer, read_genesis
+from replica_manager.proxy.fabric.channel import STALL_S, Cell, Channel
+from replica_manager.proxy.fabric.files import Signer, read_genesis
 from replica_manager.proxy.fabric.reach import watch_reach
+from replica_manager.proxy.fabric.record import LastBlock
 from replica_manager.records.events.rate import EventRate
 from tests.fabric.ledger import difference, edited, setting, signed_update
 from tests.fabric.world import ORDERERS, ORG1, each, simulate
@@ -26,6 +27,7 @@ FIRST, SECOND, THIRD = (ORG1.client.envelope(CHANNEL, data) for data in (b"first
 def test_a_channel_that_lacks_signatures_is_reported_and_refuses_until_they_come() -> None:
     async def scenario(world) -> None:
         alone = world.proxies[0]
+        await world.settle()
         for task in (*world.proxies[1].tasks, *world.proxies[2].tasks):
             task.cancel()
         await asyncio.sleep(STALL_S + 1)
@@ -36,7 +38,7 @@ def test_a_channel_that_lacks_signatures_is_reported_and_refuses_until_they_come
         await asyncio.sleep(3)
         assert [one.status for one in waiting.result()] == [0, 503]
         (response,) = await alone.broadcast(SECOND)
-        for text in (response.info, alone.channel.trouble, alone.lines[1]):
+        for text in (response.info, alone.channel.trouble, alone.lines[-1]):
             assert "block 1 has lacked signatures" in text
         assert (response.status, await world.fetch()) == (503, 200)
         world.restart(1)
@@ -93,9 +95,10 @@ def test_a_block_whose_signatures_the_cell_has_lost_is_not_delivered_without_the
             task.cancel()
         world.restore(unsealed)  # As the promotion of a standby does, between two blocks of one call
         assert [ab_pb2.DeliverResponse.FromString(one).status async for one in responses] == [503]
+        world.restart(1)
         world.restart(2)
-        await asyncio.sleep(1)
-        assert (await world.fetch(), world.ledger.envelopes) == (200, [FIRST])
+        await world.settle()
+        assert world.ledger.envelopes == [FIRST]
 
     simulate(scenario)
 
@@ -150,7 +153,7 @@ def test_the_limit_on_log_lines_hides_no_channel(tmp_path) -> None:
             (tmp_path / "block").write_bytes(genesis_block(world.ledger.config, name).SerializeToString())
             genesis = read_genesis(tmp_path / "block", 1, 1 << 20)
             with closing(LastBlock(tmp_path, genesis)) as last:
-                channel = Channel(genesis, Signer(member.certificate, member.key), last, unavailable, log)
+                channel = Channel(genesis, Signer(member.certificate, member.key), last, Cell(unavailable, bytes), log)
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(channel.follow(), 1)
                 channel.problem = ""

@@ -28,7 +28,8 @@ from images.fabric_orderer.messages import Refused, encode, open_envelope
 from images.fabric_orderer.policies import Principal, Threshold, is_satisfied
 from images.fabric_orderer.updates import check_config_envelope, config_payload, updated
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.proxy.fabric.files import LastBlock, Signer, read_genesis
+from replica_manager.proxy.fabric.files import Signer, read_genesis
+from replica_manager.proxy.fabric.record import LastBlock
 from tests.fabric.ledger import difference, edited, element, setting, signed_update
 from tests.fabric.world import ADMINS, ORDERERS, ORG1, ORG2, organization, simulate
 

@@ -22,7 +22,8 @@ from images.fabric_orderer.service import open_adapter
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.fabric import files
 from replica_manager.proxy.fabric.broadcast import Broadcasts
-from replica_manager.proxy.fabric.channel import Channel
+from replica_manager.proxy.fabric.channel import Cell, Channel
+from replica_manager.proxy.fabric.record import LastBlock
 from replica_manager.proxy.fabric.streams import AtomicBroadcast
 from tests.fabric.ledger import Ledger
 from tests.simulation.virtual_loop import VirtualLoop
@@ -48,18 +49,22 @@ async def each(messages):
 class Proxy:
     """One run of an organization's proxy."""
 
-    def __init__(self, world: "World", index: int) -> None:
-        member, self.lines = ORDERERS[index].orderer, []
+    def __init__(self, world: "World", index: int, accepted_id: str = "") -> None:
+        member, self.lines = world.orderers[index].orderer, []
         genesis = files.read_genesis(world.directory / "genesis", 1, REQUEST_BYTES_MAX)
-        self.last = files.LastBlock(world.directory / f"proxy{index}", genesis)
+        self.last = LastBlock(world.directory / f"proxy{index}", genesis)
         signer = files.Signer(member.certificate, member.key)
-        self.channel = Channel(genesis, signer, self.last, world.send, lambda _, line: self.lines.append(line))
+        cell = Cell(world.send, lambda: world.cell_id, accepted_id)
+        self.channel = Channel(genesis, signer, self.last, cell, lambda _, line: self.lines.append(line))
         broadcasts = Broadcasts(self.channel, REQUEST_BYTES_MAX)
         self.service = AtomicBroadcast({CHANNEL: broadcasts}, self.lines.append)
         self.tasks = {asyncio.create_task(job) for job in (self.channel.follow(), broadcasts.work())}
 
     def kill(self) -> None:
         self.last.close()
+        self.stop()
+
+    def stop(self) -> None:
         for task in self.tasks:
             task.cancel()
 
@@ -85,7 +90,7 @@ class Proxy:
 
 
 class World:
-    """A cell with one active and one passive replica, and three proxies."""
+    """A cell with one active and one passive replica, and a proxy for each orderer organization."""
 
     def __init__(self, directory: Path, config, limits: Limits, seed: int) -> None:
         self.directory, self.random, self.loss, self.seen = directory, random.Random(seed), 0.0, Counter()
@@ -93,8 +98,10 @@ class World:
         self._sequences, self.clock_offset_s = itertools.count(1), 0
         genesis = genesis_block(config)
         (directory / "genesis").write_bytes(genesis.SerializeToString())
-        self.ledger = Ledger(genesis, ORDERERS)
-        self.proxies = [Proxy(self, index) for index in range(3)]
+        self.cell_id = self.random.randbytes(32)
+        self.orderers = [organization(name) for name in sorted(config.channel_group.groups["Orderer"].groups)]
+        self.ledger = Ledger(genesis, self.orderers)
+        self.proxies = [Proxy(self, index) for index in range(len(self.orderers))]
 
     def execute(self, request: bytes) -> bytes:
         time_us = int((asyncio.get_running_loop().time() + 10**9 + self.clock_offset_s) * 1e6)
@@ -123,14 +130,15 @@ class World:
         return list((adapter or self.active).take_state(self.active.cursor(), 1, 1 << 20))
 
     def restore(self, backup: list[bytes]) -> None:
+        self.cell_id = self.random.randbytes(32)
         for adapter in (self.active, self.passive):
             adapter.set_state(self.active.cursor(), 1, iter(backup))
 
-    def restart(self, index: int, *, forgets: bool = False) -> None:
+    def restart(self, index: int, *, forgets: bool = False, accepts_loss: bool = False) -> None:
         self.proxies[index].kill()
         if forgets:
             self.proxies[index].last.path.unlink(missing_ok=True)
-        self.proxies[index] = Proxy(self, index)
+        self.proxies[index] = Proxy(self, index, self.cell_id.hex()[:16] * accepts_loss)
 
     async def fetch(self, index: int = 0, start: int = 0) -> int:
         """Add the blocks that a proxy has now to the ledger, and return the status."""

@@ -5,13 +5,12 @@ from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from images.fabric_orderer import requests
 from images.fabric_orderer.chain import require_size, require_transaction
 from images.fabric_orderer.configuration import Configuration
 from images.fabric_orderer.identities import Identity
 from images.fabric_orderer.messages import CONFIG_UPDATE, Envelope, Refused, Status, shown
 from images.fabric_orderer.policies import is_satisfied
-from images.fabric_orderer.requests import ITEMS_MAX, number_of
+from images.fabric_orderer.requests import ITEMS_MAX
 from replica_manager.proxy.fabric.channel import Channel
 
 BATCH_BYTES = 256 << 10
@@ -139,11 +138,7 @@ class Broadcasts:
             if envelopes and is_update:
                 await channel.configure(envelopes[0])
             elif envelopes:
-                fields = await channel.call(requests.APPEND, [channel.config_number, *map(Envelope.encode, envelopes)])
-                height, sealed = map(number_of, fields)
-                self._unsealed_count = height - sealed
-                if height > channel.sealed:
-                    channel.wake()
+                self._unsealed_count = await channel.append([envelope.encode() for envelope in envelopes])
         except Refused as error:
             if error.status is Status.OUTDATED:
                 return False

@@ -4,18 +4,20 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 from images.fabric_orderer import requests
 from images.fabric_orderer.blocks import Header
 from images.fabric_orderer.configuration import Configuration
+from images.fabric_orderer.confirmations import DIGEST_BYTES, Confirmation, envelope_digest
 from images.fabric_orderer.messages import Envelope, Refused, Status, encode, open_envelope
 from images.fabric_orderer.requests import decode_reply, encode_request, header_of, number_of, unpack
 from images.fabric_orderer.updates import config_payload, updated
 from replica_manager.protocol.requests import Outcome
-from replica_manager.proxy.fabric.files import Genesis, LastBlock, Signer, signature_header
+from replica_manager.proxy.fabric.files import Genesis, Signer, signature_header
+from replica_manager.proxy.fabric.record import Batch, LastBlock
 
-Send = Callable[[bytes], Awaitable[tuple[Outcome, bytes]]]
 Block = tuple[Header, list[bytes], bytes]
 """The header, the signatures and the data."""
 POLL_S_MIN, POLL_S_MAX = 0.02, 0.25
@@ -25,13 +27,23 @@ STALL_S = 30
 """A channel is stalled if its oldest unsealed block stays the same for this long while the cell answers."""
 
 
+class Cell(NamedTuple):
+    """How a channel reaches the cell that serves now."""
+
+    send: Callable[[bytes], Awaitable[tuple[Outcome, bytes]]]
+    id: Callable[[], bytes]
+    """A restore changes it, and so does the promotion of a standby."""
+    accepted_id: str = ""
+    """From `--fabric-accept-loss`: the cell in which this proxy waits for no other organization."""
+
+
 class Channel:
     """One proxy's view of a channel. `follow` keeps it current."""
 
     def __init__(
-        self, genesis: Genesis, signer: Signer, last: LastBlock, send: Send, log: Callable[[str, str], None]
+        self, genesis: Genesis, signer: Signer, last: LastBlock, cell: Cell, log: Callable[[str, str], None]
     ) -> None:
-        self._genesis, self._signer, self._last, self._send, self._log = genesis, signer, last, send, log
+        self._genesis, self._signer, self._last, self._cell, self._log = genesis, signer, last, cell, log
         self.name = genesis.configuration.channel
         self.sealed = 0
         """The number of blocks that peers can get."""
@@ -45,13 +57,16 @@ class Channel:
         """Set at the end of the next look that ends, and of the next one that begins."""
         self._blocks: dict[int, asyncio.Future[Block]] = {}
         self._recording: asyncio.Future[None] | None = None
-        """The write of the last block's record, until a look has seen its result."""
+        """The write of the record, until its result has been seen."""
+        self._recorder = asyncio.Lock()
+        self._complete_id = b""
+        """The cell that was found to have all envelopes in the record."""
         self._creator = b""
         self._adopt(0, genesis.configuration)
 
     async def call(self, kind: bytes, fields: Iterable[bytes | int]) -> list[bytes]:
         """Have the cell execute a request on the chain that this proxy knows. Raises `Refused`."""
-        outcome, reply = await self._send(encode_request(kind, self._last.anchor, fields))
+        outcome, reply = await self._cell.send(encode_request(kind, self._last.anchor, fields))
         if outcome is Outcome.TOO_LARGE:
             raise Refused("the request exceeds the cell's request_bytes_max")
         if outcome is not Outcome.ANSWERED:
@@ -118,7 +133,9 @@ class Channel:
 
     async def _look(self) -> float:
         """Do what is due, and return when to look again at the latest."""
-        await self._finish_recording(0)
+        async with self._recorder:
+            await self._finish_recording(0)
+        cell_id = self._cell.id()
         try:
             sealed, wait_us, *headers = await self.call(requests.STATUS, [self._creator])
         except Refused as error:
@@ -128,12 +145,14 @@ class Channel:
             sealed, wait_us, *headers = await self.call(requests.STATUS, [self._creator])
         newest, *unsigned = map(header_of, headers)
         creator = self._creator
-        if newest.number > self._last.anchor.number:
-            self._recording = asyncio.ensure_future(asyncio.to_thread(self._last.advance, newest))
-            await self._finish_recording(STALL_S)
         if newest.last_config != self.config_number:
             _, _, data = await self._read(newest.last_config, must_be_sealed=False)
             self._adopt(newest.last_config, Configuration.of(open_envelope(unpack(data)[0])))
+        if cell_id != self._last.cell_id:
+            await self._enter(cell_id)
+        self._require_cell(cell_id)
+        if newest.number > self._last.anchor.number:
+            await self._record(self._last.advance, newest)
         self._note_progress(number_of(sealed), newest.number + 1)
         if unsigned:
             own = signature_header(creator)
@@ -142,6 +161,55 @@ class Channel:
         if is_due := number_of(wait_us) == 0:
             await self.call(requests.CUT, [newest.number + 1])
         return 0 if unsigned else POLL_S_MIN if is_due else number_of(wait_us) / 1e6
+
+    async def _enter(self, cell_id: bytes) -> None:
+        """Confirm a cell that has everything in the record. Raises `Refused` until the others have done so too."""
+        own, name = Confirmation(cell_id, bool(self._last.cell_id)), cell_id.hex()[:16]
+        try:
+            if self._complete_id != cell_id:
+                height, digests, *_ = await self.call(requests.CONFIRM, [*own, b"", b""])
+                await self._require_envelopes(number_of(height), digests)
+                self._complete_id = cell_id
+            signature = (
+                b"" if self.signing_problem else self._signer.sign(own.signed_bytes(self._last.anchor.channel_id))
+            )
+            _, _, *awaited = await self.call(requests.CONFIRM, [*own, self._creator, signature])
+        except Refused as error:
+            if error.status is not Status.BAD_REQUEST:
+                raise
+            if own.has_moved and name != self._cell.accepted_id:
+                reason = "the cell's image is too old to check that a restore has lost nothing; restore with a new one"
+                raise Refused(f"{reason}, or add --fabric-accept-loss {name}", Status.SERVICE_UNAVAILABLE) from None
+            awaited = []
+        if awaited and name != self._cell.accepted_id:
+            raise Refused(
+                f"waiting for {b', '.join(awaited).decode()} to confirm that the cell has lost nothing; start their "
+                f"proxies and read their logs, or go on without them with --fabric-accept-loss {name}",
+                Status.SERVICE_UNAVAILABLE,
+            )
+        self._require_cell(cell_id)
+        await self._record(self._last.enter, cell_id)
+
+    async def _require_envelopes(self, height: int, open_digests: bytes) -> None:
+        """Raise `Refused` unless each envelope in the record is in a block, or in the open one."""
+        batches = self._last.batches
+        lost = _split(b"".join(batch.digests for batch in batches)) - _split(open_digests)
+        for number in sorted({one for batch in batches for one in range(batch.first, min(batch.last + 1, height))}):
+            _, _, data = await self._read(number, must_be_sealed=False)
+            lost.difference_update(map(envelope_digest, unpack(data)))
+        if lost:
+            reason = f"the cell has lost {len(lost)} of the accepted envelopes in {self._last.path}"
+            raise Refused(reason, Status.SERVICE_UNAVAILABLE)
+
+    def _require_cell(self, cell_id: bytes) -> None:
+        if cell_id != self._cell.id():
+            raise Refused("another cell has taken over; the request may have been executed", Status.SERVICE_UNAVAILABLE)
+
+    async def _record(self, write: Callable[[Any], None], value: object) -> None:
+        async with self._recorder:
+            await self._finish_recording(0)
+            self._recording = asyncio.ensure_future(asyncio.to_thread(write, value))
+            await self._finish_recording(STALL_S)
 
     async def _finish_recording(self, timeout_s: float) -> None:
         """Raise `OSError` if the write fails or hangs. It cannot be stopped, so no look continues before its end."""
@@ -195,6 +263,26 @@ class Channel:
             if sum(map(len, pages)) >= number_of(size):
                 return header_of(header), signatures, b"".join(pages)
 
+    # -- envelopes ---------------------------------------------------------------------------------------------
+
+    async def append(self, envelopes: Sequence[bytes]) -> int:
+        """Have envelopes stored and recorded. Return the number of unsealed blocks. Raises `Refused`."""
+        cell_id, first = self._last.cell_id, self._last.anchor.number + 1
+        self._require_cell(cell_id)
+        height, sealed = map(number_of, await self.call(requests.APPEND, [self.config_number, *envelopes]))
+        if height > self.sealed:
+            self.wake()
+        await self._accept(cell_id, Batch(first, height, b"".join(map(envelope_digest, envelopes))))
+        return height - sealed
+
+    async def _accept(self, cell_id: bytes, batch: Batch) -> None:
+        try:
+            await self._record(self._last.accept, batch)
+        except OSError as error:
+            reason = f"the proxy cannot write its record: {error.strerror}; the request may have been executed"
+            raise Refused(reason, Status.SERVICE_UNAVAILABLE) from None
+        self._require_cell(cell_id)  # Otherwise the next cell may have been confirmed without this batch.
+
     async def configure(self, request: Envelope) -> None:
         """Apply an update to the configuration that this proxy knows. Raises `Refused`."""
         number, result = self.config_number, updated(self.configuration, request)
@@ -202,5 +290,11 @@ class Channel:
             raise Refused(self.signing_problem, Status.SERVICE_UNAVAILABLE)
         payload = encode(config_payload(result, request, signature_header(self._creator), int(time.time())))
         envelope = request._replace(payload=payload, signature=self._signer.sign(payload))
+        cell_id = self._last.cell_id
         await self.call(requests.CONFIGURE, [number, envelope.encode()])
-        self.wake()
+        await self.refresh()  # It records the new block.
+        self._require_cell(cell_id)
+
+
+def _split(digests: bytes) -> set[bytes]:
+    return {digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES)}

@@ -1,11 +1,8 @@
-"""The files of an orderer organization's proxy: its genesis blocks, its key, and the last block of each channel."""
+"""The files of an orderer organization's proxy: its genesis blocks and its key."""
 
-import fcntl
 import os
-import re
 import stat
 from collections.abc import Callable
-from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -21,12 +18,9 @@ from images.fabric_orderer.blocks import Header, genesis_header
 from images.fabric_orderer.certificates import ECDSA, ORDER, p256_key
 from images.fabric_orderer.configuration import ORDERER, Configuration
 from images.fabric_orderer.messages import Refused, encode, open_envelope, parse
-from images.fabric_orderer.requests import Anchor
 from replica_manager.protocol.control_errors import ProcessError
-from replica_manager.system.durable_files import replace_file, sync_directory
 
 NONCE_BYTES = 24
-_RECORD = re.compile(rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})\n")
 _Loaded = TypeVar("_Loaded")
 
 
@@ -44,7 +38,7 @@ def read_genesis(path: Path, f: int, bytes_max: int) -> Genesis:
         "only for a new channel, write one with `configtxgen -outputBlock`"
     )
     try:
-        block = parse(common_pb2.Block, _read(path))
+        block = parse(common_pb2.Block, read_file(path))
         if block.header.number:
             raise Refused(f"it is block {block.header.number} of a channel, not block 0")
         envelope = block.data.data[0] if len(block.data.data) == 1 else b""
@@ -121,50 +115,8 @@ def signature_header(creator: bytes) -> bytes:
     return encode(common_pb2.SignatureHeader(creator=creator, nonce=os.urandom(NONCE_BYTES)))
 
 
-class LastBlock:
-    """The newest block that this proxy has seen in a channel. It is on disk before the proxy signs it.
-
-    The file's name depends only on the channel's name, which is all that clients and peers ask for. A restore changes
-    the cell, a renewal the certificate, and each run of `configtxgen` the genesis block.
-    """
-
-    def __init__(self, directory: Path, genesis: Genesis) -> None:
-        """Lock and read the file. Raises `ProcessError`."""
-        name, channel_id = genesis.configuration.channel, genesis_header(genesis.envelope).hash()
-        self.path = directory / "fabric" / f"{name[:100]}.{sha256(name.encode()).hexdigest()[:16]}"
-        self.anchor = Anchor(channel_id, 0, channel_id)
-        try:
-            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            sync_directory(directory)
-            self._lock = os.open(f"{self.path}.lock", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            reason = "another proxy uses it" if isinstance(error, BlockingIOError) else error.strerror
-            raise ProcessError(
-                f"{self.path} cannot be locked: {reason}", "give each proxy its own --state-dir"
-            ) from error
-        if os.path.lexists(self.path):
-            if (found := _RECORD.fullmatch(_read(self.path))) is None:
-                hint = "remove it, unless the cell was restored; see docs/serve/fabric.md#restore"
-                raise ProcessError(f"{self.path} is damaged", hint)
-            if found[3].decode() != channel_id.hex():
-                raise ProcessError(
-                    f"this proxy has served the channel {name} from another genesis block, and would fork it",
-                    f"name the block with which the peers have joined; if it is this one, delete {self.path}",
-                )
-            self.anchor = Anchor(channel_id, int(found[1]), bytes.fromhex(found[2].decode()))
-
-    def advance(self, header: Header) -> None:
-        """Record a successor of `anchor`. Raises `OSError`."""
-        replace_file(self.path, f"{header.number} {header.hash().hex()} {self.anchor.channel_id.hex()}\n".encode())
-        self.anchor = Anchor(self.anchor.channel_id, header.number, header.hash())
-
-    def close(self) -> None:
-        """Release the lock."""
-        os.close(self._lock)
-
-
-def _read(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
+    """Raises `ProcessError`."""
     try:
         return path.read_bytes()
     except OSError as error:

@@ -20,6 +20,7 @@ class FabricSettings:
     listening: socket.socket
     msp: Path
     genesis_blocks: Sequence[Path]
+    accepted_cell: str
     state_dir: Path
     f: int
 
@@ -30,14 +31,16 @@ class FabricPart(Part):
     def __init__(self, settings: FabricSettings, context: Context) -> None:
         """Raises `ProcessError` if a file cannot be used."""
         from replica_manager.proxy.fabric.broadcast import REQUEST_OVERHEAD_BYTES, Broadcasts
-        from replica_manager.proxy.fabric.channel import Channel
-        from replica_manager.proxy.fabric.files import LastBlock, Signer, read_genesis
+        from replica_manager.proxy.fabric.channel import Cell, Channel
+        from replica_manager.proxy.fabric.files import Signer, read_genesis
         from replica_manager.proxy.fabric.listener import FabricListener
         from replica_manager.proxy.fabric.reach import watch_reach
+        from replica_manager.proxy.fabric.record import LastBlock
         from replica_manager.proxy.fabric.streams import AtomicBroadcast
 
         assert context.door.certificate is not None, "the options demand TLS"
-        signer, send = Signer.read(settings.msp), ClientPool(context.port).send
+        signer = Signer.read(settings.msp)
+        cell = Cell(ClientPool(context.port).send, context.cell_id, settings.accepted_cell)
         if signer.certificate.not_valid_after_utc < datetime.now(UTC):
             context.log("fabric-signer", f"warning: the certificate in {settings.msp} has expired; renew it")
         self._channels: dict[str, Broadcasts] = {}
@@ -45,7 +48,7 @@ class FabricPart(Part):
             genesis = read_genesis(path, settings.f, context.request_bytes_max - REQUEST_OVERHEAD_BYTES)
             if (name := genesis.configuration.channel) in self._channels:
                 raise ProcessError(f"two genesis blocks are for the channel {name}", f"omit {path}")
-            channel = Channel(genesis, signer, LastBlock(settings.state_dir, genesis), send, context.log)
+            channel = Channel(genesis, signer, LastBlock(settings.state_dir, genesis), cell, context.log)
             self._channels[name] = Broadcasts(channel, context.request_bytes_max)
         self._service = AtomicBroadcast(self._channels, context.on_rejected)
         self._listener = FabricListener(self._service, context.door.certificate, context)

@@ -1,0 +1,98 @@
+"""What a proxy has signed and accepted in a channel, on its own disk."""
+
+import fcntl
+import os
+import re
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+from images.fabric_orderer.blocks import Header, genesis_header
+from images.fabric_orderer.requests import Anchor
+from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.proxy.fabric.files import Genesis, read_file
+from replica_manager.system.durable_files import replace_file, sync_directory
+
+_BATCH = rb"([0-9]{1,19}) ([0-9]{1,19}) ((?:[0-9a-f]{16})+)\n"
+_RECORD = re.compile(rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})(?: ([0-9a-f]{64}))?\n((?:%s)*)" % _BATCH)
+
+
+class Batch(NamedTuple):
+    """Accepted envelopes, and the range of blocks in which they are or will be."""
+
+    first: int
+    last: int
+    digests: bytes
+
+
+class LastBlock:
+    """The newest block that this proxy has seen in a channel, and the envelopes that it has accepted beyond that.
+
+    A block is on disk before the proxy signs it, and an envelope before the proxy answers `SUCCESS`.
+
+    The file's name depends only on the channel's name, which is all that clients and peers ask for. A restore changes
+    the cell, a renewal the certificate, and each run of `configtxgen` the genesis block.
+    """
+
+    def __init__(self, directory: Path, genesis: Genesis) -> None:
+        """Lock and read the file. Raises `ProcessError`."""
+        name, channel_id = genesis.configuration.channel, genesis_header(genesis.envelope).hash()
+        self.path = directory / "fabric" / f"{name[:100]}.{sha256(name.encode()).hexdigest()[:16]}"
+        self.anchor = Anchor(channel_id, 0, channel_id)
+        self.cell_id = b""
+        """The cell from which this proxy last served the channel; empty if it knows of none."""
+        self.batches: list[Batch] = []
+        try:
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            sync_directory(directory)
+            self._lock = os.open(f"{self.path}.lock", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            reason = "another proxy uses it" if isinstance(error, BlockingIOError) else error.strerror
+            raise ProcessError(
+                f"{self.path} cannot be locked: {reason}", "give each proxy its own --state-dir"
+            ) from error
+        if os.path.lexists(self.path):
+            self._read(name)
+
+    def _read(self, name: str) -> None:
+        if (found := _RECORD.fullmatch(read_file(self.path))) is None:
+            hint = "remove it, unless the cell was restored; see docs/serve/fabric.md#restore"
+            raise ProcessError(f"{self.path} is damaged", hint)
+        number, batches = int(found[1]), re.findall(_BATCH, found[5])
+        if _unhex(found[3]) == self.anchor.channel_id:
+            self.anchor = Anchor(self.anchor.channel_id, number, _unhex(found[2]))
+            self.cell_id = _unhex(found[4] or b"")
+            self.batches = [Batch(int(first), int(last), _unhex(digests)) for first, last, digests in batches]
+        elif number or batches:
+            raise ProcessError(
+                f"this proxy has served the channel {name} from another genesis block, and would fork it",
+                f"name the block with which the peers have joined; if it is this one, delete {self.path}",
+            )
+
+    def enter(self, cell_id: bytes) -> None:
+        """Record the cell from which the proxy serves. Raises `OSError`."""
+        self._write(self.anchor, cell_id, self.batches)
+
+    def accept(self, batch: Batch) -> None:
+        """Record envelopes that the cell has stored. Raises `OSError`."""
+        self._write(self.anchor, self.cell_id, [*self.batches, batch])
+
+    def advance(self, header: Header) -> None:
+        """Record a successor of `anchor`. Raises `OSError`."""
+        self._write(Anchor(self.anchor.channel_id, header.number, header.hash()), self.cell_id, self.batches)
+
+    def _write(self, anchor: Anchor, cell_id: bytes, batches: list[Batch]) -> None:
+        beyond = [batch for batch in batches if batch.last > anchor.number]
+        head = f"{anchor.number} {anchor.hash.hex()} {anchor.channel_id.hex()} {cell_id.hex()}".rstrip()
+        lines = [head, *(f"{batch.first} {batch.last} {batch.digests.hex()}" for batch in beyond), ""]
+        replace_file(self.path, "\n".join(lines).encode())
+        self.anchor, self.cell_id, self.batches = anchor, cell_id, beyond
+
+    def close(self) -> None:
+        """Release the lock."""
+        os.close(self._lock)
+
+
+def _unhex(text: bytes) -> bytes:
+    return bytes.fromhex(text.decode())

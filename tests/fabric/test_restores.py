@@ -1,0 +1,130 @@
+"""After a restore, a channel continues only if no organization has signed or accepted more than the cell has."""
+
+import asyncio
+
+import pytest
+
+from benchmarks.fabric.channels import CHANNEL, channel_config, out_of
+from images.fabric_orderer import requests, service
+from images.fabric_orderer.confirmations import Confirmation
+from images.fabric_orderer.messages import Refused
+from tests.fabric.world import ORDERERS, ORG1, organization, simulate
+
+FIRST, SECOND = (ORG1.client.envelope(CHANNEL, data) for data in (b"first", b"second"))
+
+
+async def statuses(world, envelope: bytes) -> list[int]:
+    return [(await proxy.broadcast(envelope))[0].status for proxy in world.proxies]
+
+
+def test_two_of_four_organizations_do_not_replace_a_block_that_the_other_two_have_signed() -> None:
+    async def scenario(world) -> None:
+        for proxy in world.proxies[2:]:
+            proxy.stop()
+        await asyncio.sleep(1)
+        backup = world.backup()
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        await asyncio.sleep(5)
+        assert world.proxies[0].channel.sealed == 2
+        world.restore(backup)
+        for index in range(4):
+            world.restart(index)
+        await asyncio.sleep(5)
+        assert await statuses(world, SECOND) == [503] * 4
+        assert "waiting for Orderer1, Orderer2 to confirm" in world.proxies[3].channel.trouble
+
+    orderers = [*ORDERERS, organization("Orderer4")]
+    config = channel_config(orderers, [ORG1])
+    policy = out_of(2, *(f"{one.name}.orderer" for one in orderers))
+    config.channel_group.groups["Orderer"].policies["BlockValidation"].policy.CopyFrom(policy)
+    simulate(scenario, config)
+
+
+def test_a_proxy_that_has_never_run_does_not_begin_an_emptied_channel_alone() -> None:
+    async def scenario(world) -> None:
+        empty = world.backup()
+        world.proxies[2].stop()
+        await asyncio.sleep(1)
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        await asyncio.sleep(5)
+        world.restore(empty)
+        world.restart(2)
+        await asyncio.sleep(5)
+        assert await statuses(world, SECOND) == [503] * 3
+
+    simulate(scenario)
+
+
+def test_a_lost_envelope_stops_the_channel_until_its_proxy_gives_up_its_record() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        backup = world.backup()
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        world.restore(backup)
+        world.restart(0)
+        await asyncio.sleep(5)
+        assert await statuses(world, SECOND) == [503] * 3
+        assert f"lost 1 of the accepted envelopes in {world.proxies[0].last.path}" in world.proxies[0].lines[-1]
+        world.restart(0, forgets=True)
+        await world.settle()
+        assert (await world.proxies[1].broadcast(SECOND))[0].status == 200
+
+    simulate(scenario)
+
+
+def test_an_operator_can_go_on_without_an_organization_but_only_in_the_named_cell() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        world.proxies[2].stop()
+        world.restore(world.backup())
+        await asyncio.sleep(5)
+        assert f"--fabric-accept-loss {world.cell_id.hex()[:16]}" in world.proxies[0].channel.trouble
+        for index in (0, 1):
+            world.restart(index, accepts_loss=True)
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        await asyncio.sleep(5)
+        assert (await world.fetch(), world.ledger.envelopes) == (200, [FIRST])
+        world.restore(world.backup())
+        assert (await world.proxies[0].broadcast(SECOND))[0].status == 503
+
+    simulate(scenario)
+
+
+def test_an_envelope_is_not_acknowledged_if_another_cell_takes_over_before_it_is_recorded() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        backup, last = world.backup(), world.proxies[0].last
+        last.accept = lambda _: world.restore(backup)
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 503
+
+    simulate(scenario)
+
+
+def test_only_an_organization_can_confirm_for_itself() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        channel, own = world.proxies[0].channel, Confirmation(bytes(32), True)
+        signed, victim = own.signed_bytes(world.proxies[0].last.anchor.channel_id), ORDERERS[1]
+
+        async def awaited_count(named, signer) -> int:
+            fields = [*own, named.signature_header().creator, signer.sign(signed)]
+            return len((await channel.call(requests.CONFIRM, fields))[2:])
+
+        with pytest.raises(Refused, match="invalid"):
+            await awaited_count(victim.orderer, ORDERERS[0].orderer)
+        assert [await awaited_count(one, one) for one in (victim.client, victim.orderer)] == [3, 2]
+
+    simulate(scenario)
+
+
+def test_an_image_without_confirmations_serves_until_it_is_restored(monkeypatch) -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        assert await statuses(world, FIRST) == [200] * 3
+        world.restore(world.backup())
+        await asyncio.sleep(1)
+        assert await statuses(world, SECOND) == [503] * 3
+        assert "image is too old" in world.proxies[0].channel.trouble
+
+    monkeypatch.delitem(service._OPERATIONS, requests.CONFIRM)
+    simulate(scenario)
