@@ -1,7 +1,7 @@
 """Builds a Dockerfile with buildah.
 
 buildah gets a copy of the context that has exactly the files of its fingerprint. So no change is missed, and
-`COPY . .` cannot put the site's secrets or the catalog into the image.
+`COPY . .` cannot put the site's secrets, a cell's keys or the catalog into the image.
 """
 
 import hashlib
@@ -23,10 +23,11 @@ from images.containers.sources import is_loopback
 from images.containers.tools import Tools, credential_files, require
 from images.errors import RecipeInvalid
 from images.manifest import file_digest
+from images.services.private_files import PrivateFiles
 from images.services.schema import DESCRIPTION_FILE, Container
 from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
 
-_SITE_FILES: Final = (DESCRIPTION_FILE, SECRETS_DIRECTORY_NAME, "spare.toml", "spare.state.json", "approval.key")
+_SITE_FILES: Final = (DESCRIPTION_FILE, "spare.toml", "spare.state.json")
 _REGISTRIES: Final = Path("/etc/containers/registries.conf")
 _HINT: Final = 'If the Dockerfile needs BuildKit, build it with Docker and write image = "docker-daemon:NAME:TAG".'
 
@@ -34,13 +35,15 @@ _HINT: Final = 'If the Dockerfile needs BuildKit, build it with Docker and write
 class Context:
     """A Dockerfile and the files that it may copy."""
 
-    def __init__(self, container: Container, site: Path, withheld: Sequence[Path] = ()) -> None:
-        """Find the Dockerfile of a description in `site`. The site's own files and `withheld` are left out.
+    def __init__(
+        self, container: Container, site: Path, withheld: Sequence[Path] = (), cell_files: Sequence[Path] = ()
+    ) -> None:
+        """Find the Dockerfile of a description in `site`. Its own files, `withheld` and `PrivateFiles` are left out.
 
         Raises:
             RecipeInvalid: there is no such directory or Dockerfile.
         """
-        self._container = container
+        self._container, self._site, self._cell_files = container, site, cell_files
         self.directory = (site / (container.build or "")).resolve()
         if not self.directory.is_dir():
             raise RecipeInvalid(f"There is no directory {self.directory}.", "Name the Dockerfile's context in `build`.")
@@ -58,7 +61,7 @@ class Context:
     def fingerprint(self) -> str:
         """Return a digest of all that the build reads, apart from base images and downloads."""
         digest = hashlib.sha256(repr((self.dockerfile.read_bytes(), self._ignored)).encode())
-        for path in self._entries(self.directory, _patterns(self._ignored)):
+        for path in self._entries():
             content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
             digest.update(ascii((str(path.relative_to(self.directory)), path.lstat().st_mode, content)).encode())
         return digest.hexdigest()
@@ -92,8 +95,20 @@ class Context:
     def _first(self, names: Sequence[str]) -> Path | None:
         return next((self.directory / name for name in names if (self.directory / name).is_file()), None)
 
-    def _entries(self, directory: Path, patterns: Sequence[tuple[bool, list[str]]]) -> Iterator[Path]:
-        """Yield the files, links and directories that go into the copy of the context, in a fixed order."""
+    def _entries(self) -> list[Path]:
+        """Return the files, links and directories that go into the copy of the context, in a fixed order."""
+        private = PrivateFiles(self._site, self._cell_files)
+        found = list(self._walk(self.directory, _patterns(self._ignored), private))
+        # A link is copied as a link, and leads nowhere if its target is left out.
+        return [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
+
+    def _walk(
+        self, directory: Path, patterns: Sequence[tuple[bool, list[str]]], private: PrivateFiles
+    ) -> Iterator[Path]:
+        """Yield what is not ignored. `private` learns from each directory, so it knows all only at the end."""
+        private.examine(directory)
+        if private.has(directory):
+            return
         for path in sorted(directory.iterdir()):
             if path in self._withheld or _is_surely_ignored(path.relative_to(self.directory).parts, patterns):
                 continue
@@ -102,11 +117,11 @@ class Context:
                 yield path
             elif kind == stat.S_IFDIR and not (path / SECRETS_DIRECTORY_NAME / SALT).exists():  # not another site
                 yield path
-                yield from self._entries(path, patterns)
+                yield from self._walk(path, patterns, private)
 
     def _copy(self, target: Path) -> None:
         target.mkdir()
-        for path in self._entries(self.directory, _patterns(self._ignored)):
+        for path in self._entries():
             copy = target / path.relative_to(self.directory)
             if path.is_symlink() or path.is_file():
                 shutil.copy2(path, copy, follow_symlinks=False)

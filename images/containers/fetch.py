@@ -7,7 +7,7 @@ build context changes with its files. Other local sources have none, and are ask
 
 import hashlib
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -40,8 +40,11 @@ def open_container(
     report: Report = lambda _: None,
     *,
     is_refresh: bool = False,
+    cell_files: Sequence[Path] = (),
 ) -> ContainerImage:
     """Return the image that a description in `directory` names. Fetch or build it unless the catalog has it.
+
+    A build gets none of the keys that the `cell_files` name.
 
     Raises:
         ImageError: a tool is missing, or the image cannot be read, built or used on this platform.
@@ -52,7 +55,7 @@ def open_container(
     if container.image:
         source = parse_source(container.image, directory)
     else:
-        source = Context(container, directory, [catalog.directory])
+        source = Context(container, directory, [catalog.directory], cell_files)
     pin = cached / "sources" / _key(source, container)
     with exclusive(pin.with_suffix(".lock"), progress, "the container image"):
         fingerprint = _fingerprint(source)

@@ -27,6 +27,7 @@ from images.services.databases import host_steps, script_files, script_steps, sq
 from images.services.front_key import VERIFYING_PACKAGE, public_half
 from images.services.gateway import guest_rule, public_keys, single_kind_rules
 from images.services.nfs_image import define_nfs
+from images.services.private_files import PrivateFiles
 from images.services.schema import (
     FRONT_KEY,
     SECRETS_DIRECTORY,
@@ -108,7 +109,11 @@ done
 
 
 def define_service(
-    service: ServiceDescription, directory: Path, secrets_directory: Path, container: ContainerLayer | None = None
+    service: ServiceDescription,
+    directory: Path,
+    secrets_directory: Path,
+    container: ContainerLayer | None = None,
+    cell_files: Sequence[Path] = (),
 ) -> ImageDefinition:
     """Return what the image builder needs for a checked description. Missing secrets are generated.
 
@@ -116,13 +121,15 @@ def define_service(
         directory: where the description's `source` files and `requirements` are.
         secrets_directory: holds the secrets of this site.
         container: the image of `[container]`, with which the description has been resolved.
+        cell_files: further cell files, besides those in the directories that the build reads.
 
     Raises:
-        RecipeInvalid: a secret is unusable.
+        RecipeInvalid: a secret is unusable, or a source has a key of a cell.
         OSError: a source cannot be read, or a secret cannot be written.
     """
     if service.nfs is not None:
         return define_nfs(service, service.nfs, directory, secrets_directory)
+    _refuse_private_sources(service, directory, secrets_directory, cell_files)
     for (*_, key, variable), name in service.secret_variables.items():
         if name not in service.secrets and not (secrets_directory / name).is_file():
             message = f"{secrets_directory} lacks the file that `{key}` names for {variable}."
@@ -359,6 +366,24 @@ def source_files(source: Path) -> Iterator[Path]:
             yield from source_files(entry)
         else:
             yield entry
+
+
+def _refuse_private_sources(
+    service: ServiceDescription, directory: Path, secrets_directory: Path, cell_files: Sequence[Path]
+) -> None:
+    """Raise `RecipeInvalid` if a checked description would copy one of the `PrivateFiles` into its image."""
+    private = PrivateFiles(directory, cell_files)
+    names = [file.source for file in (*service.file, *script_files(service), _npm_lock(service)) if file]
+    secrets = {*service.secrets, *service.secret_variables.values()} - {FRONT_KEY}  # Only its public half is copied.
+    sources = [directory / name for name in (*names, service.requirements) if name]
+    sources += filter(os.path.islink, (secrets_directory / name for name in sorted(secrets)))
+    trees = {source: list(source_files(source)) if source.is_dir() else [source] for source in sources}
+    for parent in {file.parent for files in trees.values() for file in files}:
+        private.examine(parent)
+    for source, files in trees.items():
+        if found := next((file for file in files if private.has(file, is_named=file == source)), None):
+            message = f"{found} has a key, a password or the data of a cell, and must not enter the image."
+            raise RecipeInvalid(message, "Copy only the application's own files, or move this one away.")
 
 
 def empty_directories(source: Path) -> Iterator[Path]:

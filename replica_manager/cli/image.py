@@ -90,7 +90,7 @@ def build(
         from replica_manager.services.site import open_site
 
         catalog = site_catalog(settings, directory, place)
-        site = open_site(place, catalog)
+        site = open_site(place, catalog, settings.cell_files)
         built = site.build(catalog, ProgressLine().show, is_refresh=refresh, show_verdict=show_verdict)
     if output == "json":
         print_json({"image": _document(built), "verdict": verdicts[0] if verdicts else None})

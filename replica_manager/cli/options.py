@@ -33,6 +33,11 @@ class Settings:
             return self.config_path or Path(DEFAULT_FILE)
         return _installed_file() or Path(DEFAULT_FILE)
 
+    @property
+    def cell_files(self) -> list[Path]:
+        """The file that a build must consider besides those of its site. It need not exist."""
+        return [self.config_path or Path(DEFAULT_FILE)]
+
     def load(self, *, suits_every_mode: bool = False) -> "Config":
         """Return the configuration. A member passes `suits_every_mode`, so that it does not load the check.
 

@@ -117,7 +117,7 @@ def _instance(
     from replica_manager.services.site import open_site
 
     catalog = site_catalog(settings, directory, place)
-    site = open_site(place, catalog)
+    site = open_site(place, catalog, settings.cell_files)
     _require_wrapped(site)
     if needs_http:
         _require_http(site)
@@ -279,7 +279,7 @@ def rehearse(
     traffic = Traffic(recording, har, crawl, paths, address)
     place = Path(description) if description_path(Path(description)).exists() else description
     catalog = site_catalog(settings, directory, place)
-    site = open_site(place, catalog)
+    site = open_site(place, catalog, settings.cell_files)
     _require_wrapped(site)
     _require_http(site)
     if fix and site.directory.parent == TEMPLATES.resolve():

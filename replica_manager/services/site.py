@@ -3,7 +3,7 @@
 import json
 import os
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -46,6 +46,8 @@ class Site:
     description: ServiceDescription
     directory: Path
     secrets_directory: Path
+    cell_files: Sequence[Path] = ()
+    """A build gets none of the keys that these name, or that a cell file in `directory` names."""
 
     def build(
         self,
@@ -65,7 +67,7 @@ class Site:
         service, layer, image = self._with_image(catalog, report, is_refresh)
         if show_verdict:
             show_verdict(judge(self.description, self.secrets_directory, image))
-        definition = define_service(service, self.directory, self.secrets_directory, layer)
+        definition = define_service(service, self.directory, self.secrets_directory, layer, self.cell_files)
         return build_definition(definition, catalog, report, is_refresh=is_refresh)
 
     def resolved(self, catalog: Catalog) -> "Site":
@@ -78,7 +80,9 @@ class Site:
         service = self.description
         if (container := service.container) is None:
             return service, None, None
-        image = open_container(container, self.directory, catalog, report, is_refresh=is_refresh)
+        image = open_container(
+            container, self.directory, catalog, report, is_refresh=is_refresh, cell_files=self.cell_files
+        )
         if obstacle := container_programs.obstacle(
             image, container, service.environment, [file.path for file in service.file]
         ):
@@ -110,7 +114,7 @@ def description_path(place: Path) -> Path:
     return place / DESCRIPTION_FILE if place.is_dir() else place
 
 
-def open_site(place: Path | str, catalog: Catalog) -> Site:
+def open_site(place: Path | str, catalog: Catalog, cell_files: Sequence[Path] = ()) -> Site:
     """Return the site at `place`: a description, its directory, or (as `str`) the name of a shipped description.
 
     A site keeps its secrets next to its description. The secrets of a shipped description are in the catalog.
@@ -123,8 +127,8 @@ def open_site(place: Path | str, catalog: Catalog) -> Site:
     description = load_description(path)
     directory = path.parent.resolve()
     if directory.parent == TEMPLATES.resolve():
-        return Site(description, directory, catalog.directory / ".secrets" / description.name)
-    return Site(description, directory, directory / SECRETS_DIRECTORY_NAME)
+        return Site(description, directory, catalog.directory / ".secrets" / description.name, cell_files)
+    return Site(description, directory, directory / SECRETS_DIRECTORY_NAME, cell_files)
 
 
 def open_gateway(place: Path | str, catalog: Catalog) -> GatewaySettings:

@@ -159,8 +159,8 @@ def build_images(survey: Survey, catalog: Path, names: Sequence[str], report: Ca
     def show(progress: BuildProgress) -> None:
         report(f"building {progress.image_name}: {progress.step_index}/{progress.step_count} {progress.title}")
 
-    directory, images = Path(survey.request.cell_file).parent, Catalog(catalog)
-    own = open_site(directory, images) if (directory / DESCRIPTION_FILE).exists() else None
+    file, images = Path(survey.request.cell_file), Catalog(catalog)
+    own = open_site(file.parent, images, [file]) if file.with_name(DESCRIPTION_FILE).exists() else None
     for name in names:
         if runs_command(survey.config):
             resolve_program(catalog, name)  # raises, with the command that adds it

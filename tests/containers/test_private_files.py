@@ -1,0 +1,103 @@
+"""No build gets a key of a cell, wherever it is and by whichever route."""
+
+import os
+import shutil
+
+import pytest
+
+from images.approval_key import make_key
+from images.containers.dockerfile import Context
+from images.errors import RecipeInvalid
+from images.services.compiler import define_service
+from images.services.schema import Container, File, Php, ServiceDescription
+from images.services.secrets import create_secret, ensure_secrets
+from replica_manager.admin.pki import keys, operators
+from replica_manager.records.state_files.state_file import MAGIC
+
+CELL = """[cell]
+name = "shop"
+state_dir = "data/cell"
+[service]
+[http]
+tls_key = "app/tls/site.pem"
+[backup]
+directory = "app/saved"
+[approval]
+public_key = "{approver}"
+[[server]]
+storage = ["disks/a"]
+"""
+OWN = {"Dockerfile", "app/main.py", "app/keys/mine.key", "app/pyproject.toml", "app/.gitignore", "app/authority.crt"}
+
+
+def write(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = tmp_path / "site"
+    for name in (*OWN, "backup-keys/password", "app/tls/site.pem", "app/saved/1", "data/cell/log", "disks/a/disk"):
+        write(site / name, f"# the content of {name}\n")
+    write(site / "app/.gitignore", "*\n")
+    ensure_secrets(site / "secrets", ["front_key", "own"])
+    create_secret(site / "secrets/gateway", "api")
+    for directory in (site / "keys", site / "app/standby/pki", tmp_path / "elsewhere"):
+        keys.init(directory, "shop")
+        operators.init_operators(directory, "shop", "admin")
+    write(site / "production.toml", CELL.format(approver=make_key(site / "app/signer").public))
+    shutil.copy(site / "keys/authority.crt", site / "app")
+    shutil.copy(tmp_path / "elsewhere/operator.pem", site / "app/alice")
+    shutil.copy(site / "secrets/gateway/api", site / "app/copied")
+    (site / "app/export").write_bytes(MAGIC + bytes(10_000))
+    os.link(site / "backup-keys/password", site / "app/linked")
+    return site
+
+
+def given(context):
+    return {str(path.relative_to(context.directory)) for path in context._entries() if not path.is_dir()}
+
+
+def define(site, source, cell_files=()):
+    service = ServiceDescription(name="shop", php=Php("/srv/app"), file=[File("/srv/app", source=source)])
+    return define_service(service, site, site / "secrets", cell_files=cell_files)
+
+
+def test_a_context_has_only_the_files_of_the_application(site):
+    assert given(Context(Container(build="."), site)) == OWN
+    below = Context(Container(build="app", dockerfile="../Dockerfile"), site)
+    assert {"Dockerfile", *(f"app/{name}" for name in given(below))} == OWN
+    assert given(Context(Container(build="keys", dockerfile="../Dockerfile"), site)) == set()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        *("app", "keys", "keys/authority.key", "backup-keys", "data", "disks", "production.toml", "../elsewhere"),
+        *("secrets/front_key", "secrets/gateway", "app/standby", "app/tls", "app/saved", "app/signer", "app/alice"),
+        *("app/copied", "app/linked", "app/export"),
+    ],
+)
+def test_a_source_with_a_private_file_is_refused(site, source):
+    with pytest.raises(RecipeInvalid, match="must not enter the image"):
+        define(site, source)
+
+
+@pytest.mark.parametrize("target", ["keys/authority.key", "secrets/own", "data/cell/log"])
+def test_a_link_to_a_private_file_is_refused(site, target):
+    (site / "app/keys/link").symlink_to(site / target)
+    with pytest.raises(RecipeInvalid, match="app/keys/link has a key"):
+        define(site, "app/keys")
+
+
+@pytest.mark.parametrize("source", ["secrets/own", "app/keys"])
+def test_the_service_may_have_its_own_secrets(site, source):
+    assert any(file.source and file.source.startswith(source) for file in define(site, source).recipe.files)
+
+
+def test_a_cell_file_in_another_directory_counts_if_it_is_named(site, tmp_path):
+    write(other := tmp_path / "other/cell", '[cell]\nname = "b"\n[service]\n[front]\nkey = "../site/app/keys/mine.key"')
+    assert given(Context(Container(build="."), site, cell_files=[other])) == OWN - {"app/keys/mine.key"}
+    with pytest.raises(RecipeInvalid, match=r"mine\.key"):
+        define(site, "app/keys", [other])
