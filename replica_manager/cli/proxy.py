@@ -202,7 +202,10 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--link-key",
     type=_FILE,
-    help="Connect to the servers only with mutual TLS, using this file from `spare keys proxy add` (mode spare).",
+    help=(
+        "Encrypt the links to the servers with this file from `spare keys proxy add` (mode spare).  "
+        "[default: the unit's link.pem, or a key from the cell's key directory]"
+    ),
 )
 @click.option(
     "--user", metavar="NAME", help="If started as root, continue as this user (with --outside).  [default: nobody]"
@@ -334,11 +337,6 @@ def _run_failover(config: Config, options: Options, client: str | None, link_key
         raise click.UsageError(
             f'--framed-listen and --client do not apply to mode = "{config.cell.mode}": its servers accept framed '
             "clients themselves"
-        )
-    if link_key is None and config.front.is_enabled:
-        raise click.UsageError(
-            "the cell has a front, so its servers accept only proxies with a key: run `spare keys proxy add NAME`, and "
-            "pass its file with --link-key"
         )
     from replica_manager.proxy_startup.failover import run_failover
 

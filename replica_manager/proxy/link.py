@@ -1,6 +1,6 @@
-"""Opens a proxy's connections to the servers of a cell with `mode = "spare"`, in plain text or with mutual TLS.
+"""Opens a proxy's connections to the servers of a cell with `mode = "spare"`.
 
-A proxy that has a key never sends or accepts plain text. `intake.link_admission` describes the server's end.
+`spare proxy` always uses mutual TLS. `intake.link_admission` describes the server's end.
 """
 
 import asyncio

@@ -80,6 +80,8 @@ class Cell:
         return digests[0]
 
     def start_proxy(self) -> None:
+        self.spare("keys proxy add desk")
+        self.desk.run(f"install -m 600 {self.name}/keys/proxies/desk.pem /etc/spare/proxy-keys/link.pem")
         self.desk.run(f"install -m 644 {self.name}/spare.toml /etc/spare/cell.toml; systemctl restart spare-proxy")
 
     def tokens(self) -> Counter[str]:

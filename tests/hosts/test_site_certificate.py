@@ -78,8 +78,7 @@ def renew_a_packaged_proxy(site: Site, host: Guest) -> None:
     key = site.run("keys", "proxy", "add", "own").partition("the key of the proxy own: ")[2].splitlines()[0]
     host.write("/etc/spare/proxy-keys/link.pem", (site.directory / key).read_text())
     files = "--tls-certificate /run/spare-proxy-https/site.crt --tls-key /run/spare-proxy-https/site.key"
-    link = "--link-key /run/credentials/spare-proxy.service/keys_link.pem"
-    host.write("/etc/default/spare-proxy", f"ARGUMENTS=--listen 127.0.0.1:443 {files} {link}\n")
+    host.write("/etc/default/spare-proxy", f"ARGUMENTS=--listen 127.0.0.1:443 {files}\n")
     first = install()
     host.run("systemctl start spare-proxy")
     assert served_serial(host, "127.0.0.1") == first

@@ -39,7 +39,6 @@ def test_only_a_proxy_with_a_valid_key_reaches_the_service(
             with socket.create_connection(parse_address(server.framed_address), TIMEOUT_S) as plain:
                 plain.sendall(encode(OpenClient(1)))
                 assert plain.recv(1) == b""
-        assert "spare keys proxy add" in cell.spare("proxy", "--listen", "127.0.0.1:1").stderr
 
         assert cell.spare("keys", "proxy", "add", "web").returncode == 0
         (key,) = list_proxies(cell.keys)

@@ -20,6 +20,7 @@ import pytest
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki.cell_keys import replace_member_key
 from replica_manager.admin.pki.distribution import distribute
+from replica_manager.admin.pki.proxies import ensure_proxy_key
 from replica_manager.config.address_plan import namespace_name
 from replica_manager.deploy.machine.cell import (
     LocalCell,
@@ -127,6 +128,7 @@ def proxy_of(directory: Path) -> Iterator[Path]:
     """Run a proxy on port 8080 with the file in `directory`, and yield its log."""
     log = directory / "proxy.log"
     words = ["proxy", "-c", str(directory / "spare.toml"), "--listen", "127.0.0.1:8080", "--state-dir", str(directory)]
+    words += ["--link-key", str(directory / "link.pem")]
     with log.open("w") as output, subprocess.Popen([*SPARE, *words], stdout=output, stderr=output) as process:
         try:
             wait_until(lambda: "listening" in log.read_text(), "the proxy listens")
@@ -216,6 +218,7 @@ def live_through(cell: NamespaceHosts) -> None:
     client_host, load = cell.root / "client", Load(cell.root / "load.jsonl")
     client_host.mkdir()
     shutil.copy(cell.config.path, client_host)
+    shutil.copy(ensure_proxy_key(cell.keys, cell.config.cell.name, "client"), client_host / "link.pem")
     with proxy_of(client_host) as log, load.running():
         operate_under_load(cell, load, log)
     assert set(load.outcomes().values()) == {"200 added"}

@@ -8,11 +8,14 @@ as a new authority, and access ends by revocation.
 """
 
 import datetime
+import fcntl
+import os
 import re
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, is_due, key_id_of, leaf_certificate
@@ -22,9 +25,9 @@ from replica_manager.config.key_files import PROXIES, proxy_uri, revoked_keys
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
-def proxy_name(host: str) -> str:
-    """Return the name of the proxy on a front host, given the host's name or IP address."""
-    return re.sub(r"[^a-z0-9._-]", "-", f"front-{host.lower()}")[:64]
+def proxy_name(host: str, kind: str = "front") -> str:
+    """Return the name of a deployed proxy, `front` or `gateway`, given its host's name or IP address."""
+    return re.sub(r"[^a-z0-9._-]", "-", f"{kind}-{host.lower()}")[:64]
 
 
 def ensure_proxy_key(directory: Path, cell: str, name: str, now: datetime.datetime | None = None) -> Path:
@@ -35,19 +38,35 @@ def ensure_proxy_key(directory: Path, cell: str, name: str, now: datetime.dateti
     Raises:
         KeysError: the name is invalid, the authority is missing, or a file cannot be read or written.
     """
-    now, file = now or keys.utc_now(), _file(directory, name)
-    authority_key, authority = keys.load_authority(directory, cell)
+    file, authority = _file(directory, name), keys.load_authority(directory, cell)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        # Of two proxies that start at once, one would otherwise keep a key that no file lists, and none can revoke.
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        _issue_if_due(file, cell, *authority, now or keys.utc_now())
+    finally:
+        os.close(descriptor)
+    return file
+
+
+def _issue_if_due(
+    file: Path,
+    cell: str,
+    authority_key: ec.EllipticCurvePrivateKey,
+    authority: x509.Certificate,
+    now: datetime.datetime,
+) -> None:
+    directory, name = file.parent.parent, file.stem
     authority_bytes, key = keys.certificate_bytes(authority), keys.new_key()
     if file.exists() and _is_accepted(present := keys.load_certificate(file), authority, directory):
         if not is_due(present, now) and file.read_bytes().endswith(authority_bytes):
-            return file
+            return
         key = keys.load_key(file)
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(proxy_uri(cell, name))])
     issued = leaf_certificate(
         name, key.public_key(), names, authority_key, authority, now, AUTHORITY_DAYS, may_serve=False
     )
     keys.write_private(file, keys.certificate_bytes(issued) + keys.key_bytes(key) + authority_bytes)
-    return file
 
 
 def revoke_proxy_key(directory: Path, cell: str, name: str) -> None:

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.admin.pki import keys
+from replica_manager.config.loader import load
+from replica_manager.config.paths import key_directory
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.listeners import UNUSED_S
@@ -20,6 +23,7 @@ CELL = '[cell]\nname = "drain"\nnetwork = "loopback"\n[service]\nimage = "none"\
 def test_the_proxy_fails_its_check_but_serves_until_it_is_unused(tmp_path: Path) -> None:
     servers = (f'[[server]]\nid = {one}\npublic_address = "127.0.0.1:{free_port()}"\n' for one in range(2))
     (file := tmp_path / "spare.toml").write_text(CELL + "".join(servers))
+    keys.init(key_directory(load(file)), "drain")
     status = Address("127.0.0.1", free_port())
     with spare_proxy(file, "--metrics-listen", status.text, "--drain-s", "600", "--state-dir", str(tmp_path)) as proxy:
         with socket.create_connection(proxy.address) as upload:

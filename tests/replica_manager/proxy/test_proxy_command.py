@@ -3,13 +3,19 @@
 import os
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TextIO
 
 import pytest
 
+from replica_manager.admin.pki import keys
+from replica_manager.admin.pki.proxies import list_proxies
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.output import progress
+from replica_manager.config.loader import load
+from replica_manager.deploy.machine.loopback_ports import free_port
+from replica_manager.proxy_startup.link_key import default_link_key
 from tests.replica_manager.config.examples import HOSTS, SMALLEST
 from tests.replica_manager.proxy.refused_start import refusal
 
@@ -37,6 +43,27 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
         words, code = refusal(tmp_path, HOSTS, "--listen", address)
     assert code == ExitCode.ERROR
     assert f"{address} cannot be opened: Address already in use" in words
+
+
+def test_a_proxy_without_a_key_does_not_start(tmp_path: Path) -> None:
+    words, code = refusal(tmp_path, HOSTS, "--listen", f"127.0.0.1:{free_port()}")
+    assert code == ExitCode.ERROR
+    assert "no key to encrypt its links" in words
+    assert "--link-key" in words
+
+
+def test_a_proxy_takes_the_key_of_its_unit_or_one_from_the_key_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "spare.toml").write_text(HOSTS)
+    config = load(tmp_path / "spare.toml")
+    keys.init(tmp_path / "keys", config.cell.name)
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(lambda _: default_link_key(config).read_bytes(), range(4)))) == 1
+    assert [proxy.name for proxy in list_proxies(tmp_path / "keys")] == ["local"]
+    (tmp_path / "keys_link.pem").touch()
+    assert default_link_key(config) == tmp_path / "keys_link.pem"
 
 
 def test_a_cell_in_namespaces_that_does_not_run_here_is_reported(tmp_path: Path) -> None:

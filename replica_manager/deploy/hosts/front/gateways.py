@@ -33,6 +33,7 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Package, Request
 from replica_manager.deploy.hosts.front.certificates import Certificates
 from replica_manager.deploy.hosts.front.installation import Front, Unit
+from replica_manager.deploy.hosts.front.link_keys import LinkKeys
 from replica_manager.deploy.hosts.layout import host_config
 from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.deploy.hosts.playbook import Options, Report, run_gateway_tasks
@@ -60,6 +61,7 @@ class Gateways:
         self._config = msgspec.structs.replace(config, hypervisor=hypervisor)
         self._request, self._options, self._report = request, options, report
         self._front = Front(self._config, report, is_dry_run=request.dry_run)
+        self._links = LinkKeys(self._config, "gateway", report, is_dry_run=request.dry_run)
         self._certificates = Certificates(self._config, request, options, report)
         self._unreachable: dict[Host, str] = {}
         """The error for each wanted host that was left out."""
@@ -163,6 +165,8 @@ class Gateways:
         is_changed |= converge(new)
         is_changed |= self._remove(former)
         is_changed |= converge(running)
+        for host in places.keys() - self._unreachable.keys():  # It may have run a gateway without a front.
+            self._links.revoke(host)
         if not self._config.front.nfs_port:
             is_changed |= self._certificates.deploy([host for host in places if host not in self._unreachable])
         is_changed |= converge(joining if self._config.front.address else (), may_join=True)
@@ -188,6 +192,7 @@ class Gateways:
                 self._report(f"warning: {host.name} cannot be reached and keeps {kept}; replace them")
             if was_front:
                 self._front.forget(host)
+            self._links.revoke(host)
         return is_changed
 
     def _require_all_reached(self) -> None:
@@ -229,7 +234,8 @@ class Gateways:
         if config.front.is_enabled:
             arguments, files = self._front.proxy(host, self._credential)
         else:
-            arguments, files = ["--listen", self._address().text], {}
+            arguments, files = self._links.options(host, self._credential)
+            arguments += ["--listen", self._address().text]
             arguments += ["--metrics-listen", config.gateway.admin_address] if config.gateway.admin_address else []
         if settings:
             arguments += ["--outside", self._credential(SETTINGS_FILE)]
@@ -349,7 +355,7 @@ def as_credentials(files: dict[str, bytes]) -> dict[str, bytes]:
 def _client_files(config: Config, client: str) -> dict[str, Path]:
     """Return what a client of a cell with `pbft` or `rebft` needs, by name. Raises `OSError`."""
     keys = key_directory(config)
-    shared = [keys / name for name in (MEMBERSHIP, HANDOVERS, "authority.crt") if (keys / name).exists()]
+    shared = [keys / name for name in (MEMBERSHIP, HANDOVERS, "authority.crt")]
     return {file.name: file for file in (*shared, *party_directory(keys, client).iterdir())}
 
 

@@ -9,10 +9,8 @@ import msgspec
 
 from images.services.schema import DESCRIPTION_FILE, FRONT_KEY
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
-from replica_manager.admin.fault_model import fault_model
-from replica_manager.admin.pki import keys, proxies
+from replica_manager.admin.pki import keys
 from replica_manager.admin.pki.certificates import shared_certificate
-from replica_manager.admin.pki.distribution import distribute
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
@@ -21,6 +19,7 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.front import files as front_files
 from replica_manager.deploy.hosts.front.certificates import haproxy_lines, shared_file, status_file
 from replica_manager.deploy.hosts.front.files import LOOPBACK, PEER_KEY, Place, Ports
+from replica_manager.deploy.hosts.front.link_keys import LinkKeys
 from replica_manager.deploy.hosts.playbook import Report
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.records.standby_pair import as_standby
@@ -81,6 +80,7 @@ class Front:
     def __init__(self, config: Config, report: Report, *, is_dry_run: bool) -> None:
         """`config` is the cell file as the workstation reads it."""
         self._config, self._report, self._is_dry_run = config, report, is_dry_run
+        self._links = LinkKeys(config, "front", report, is_dry_run=is_dry_run)
         self._addresses = known_addresses(config)
         self.places: dict[Host, Place] = {}
         """What each front host that could be reached has reported last."""
@@ -139,11 +139,7 @@ class Front:
 
     def forget(self, host: Host) -> None:
         """Revoke the proxy's key of a host that is no longer a front."""
-        name, directory = proxies.proxy_name(host.name), key_directory(self._config)
-        if not self._is_dry_run and any(proxy.name == name for proxy in proxies.list_proxies(directory)):
-            proxies.revoke_proxy_key(directory, self._config.cell.name, name)
-            if distribute(self._config):
-                self._report(f"warning: not all members know that the key of {host.name} is revoked; deploy again")
+        self._links.revoke(host)
         self._remember({other: address for other, address in self._addresses.items() if other != host.name})
 
     def proxy(self, host: Host, credential: Callable[[str], str]) -> tuple[list[str], dict[str, bytes]]:
@@ -167,15 +163,8 @@ class Front:
             arguments += ["--no-tls", "--no-proxy-protocol", "--access-log", config.front.access_log]
             for network in (LOOPBACK, *config.http.trusted_proxies):
                 arguments += ["--trusted-proxy", network]
-        if fault_model(config.cell).has_membership:
-            return arguments, files
-        name, directory = proxies.proxy_name(host.name), key_directory(config)
-        if self._is_dry_run:
-            file = next((proxy.file for proxy in proxies.list_proxies(directory) if proxy.name == name), None)
-        else:
-            file = proxies.ensure_proxy_key(directory, config.cell.name, name)
-        files["link.pem"] = file.read_bytes() if file else b""
-        return [*arguments, "--link-key", credential("link.pem")], files
+        link_arguments, link_files = self._links.options(host, credential)
+        return arguments + link_arguments, files | link_files
 
     def units(self, host: Host, hosts: Sequence[Host]) -> list[Unit]:
         """Return HAProxy, and keepalived if there is a floating address, for one of the front's `hosts`."""

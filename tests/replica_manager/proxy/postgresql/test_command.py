@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from images.services.secrets import create_secret
+from replica_manager.admin.pki import keys
 from replica_manager.cli.root import spare
 from replica_manager.deploy.machine.cell import loopback_members
 from replica_manager.deploy.machine.loopback_ports import free_port
@@ -36,6 +37,7 @@ def test_a_mistake_is_explained(file: Path, options: str, words: str) -> None:
 
 def test_a_client_learns_that_the_cell_is_not_serving(file: Path) -> None:
     create_secret(file.with_name("secrets"), "front_key")
+    keys.init(file.with_name("keys"), "sql")
     port, options = free_port(), ("--deadline-s", "1", "--state-dir", str(file.parent))
     with spare_proxy(file, "--postgres-listen", f"127.0.0.1:{port}", *options) as proxy:
         with pytest.raises(psycopg.OperationalError, match="the cell is not serving"):

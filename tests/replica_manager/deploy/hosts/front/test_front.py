@@ -154,7 +154,7 @@ class Desk:
         self.holder, self.next_holder, self.lines = "a", "a", []
         monkeypatch.setattr(gateways, "run_gateway_tasks", self._run)
         monkeypatch.setattr(Certificates, "run", lambda *_: (False, None))
-        monkeypatch.setattr("replica_manager.deploy.hosts.front.installation.distribute", self._distribute)
+        monkeypatch.setattr("replica_manager.deploy.hosts.front.link_keys.distribute", self._distribute)
 
     def _distribute(self, _config: object) -> None:
         self.revocations += 1

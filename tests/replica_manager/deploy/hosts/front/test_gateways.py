@@ -8,11 +8,14 @@ from typing import Any
 import pytest
 
 from images.services.gateway import GatewaySettings, write_gateway_settings
+from replica_manager.admin.pki.cell_keys import ensure_keys
+from replica_manager.admin.pki.operators import state_of
+from replica_manager.admin.pki.proxies import list_proxies
 from replica_manager.config.loader import load
 from replica_manager.deploy.errors import DeployError, HostsFailed, HostUnreachable
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
-from replica_manager.deploy.hosts.front import gateways
+from replica_manager.deploy.hosts.front import gateways, link_keys
 from replica_manager.deploy.hosts.new_cell import create_cell
 from replica_manager.deploy.hosts.playbook import Options
 
@@ -27,7 +30,8 @@ class Desk:
         (self.file,) = create_cell(directory, "key-value", "libvirt", hosts, mode=mode)
         self.text = self.file.read_text()
         write_gateway_settings(GatewaySettings(name="shop", signing_key=bytes(32), secrets={"k": "s3cret"}), directory)
-        (directory / "keys").mkdir()
+        ensure_keys(load(self.file), directory / "keys")
+        monkeypatch.setattr(link_keys, "distribute", lambda _: [])  # The hosts do not exist.
         self.failures: dict[str, DeployError] = {}
         self.runs: list[tuple[str, dict[str, Any], dict[str, bytes]]] = []
         self.lines: list[str] = []
@@ -60,6 +64,9 @@ def test_the_standby_starts_first_and_a_former_host_loses_the_secrets(
     assert tomllib.loads(files["cell.toml"].decode())["service"]["listen"] == "http"
     desk.gateways('hosts = ["a", "ops@x"]').deploy()
     assert desk.actions() == ["start x", "start a", "remove b"]
+    assert (b"--link-key" in files["environment"], b"PRIVATE KEY" in files["link.pem"]) == (True, True)
+    states = {proxy.name: state_of(proxy, tmp_path / "keys") for proxy in list_proxies(tmp_path / "keys")}
+    assert states == {"gateway-a": "valid", "gateway-b": "revoked", "gateway-x": "valid"}
     desk.gateways().stop()
     assert desk.actions() == ["stop a", "stop x"]
     desk.failures["x"] = HostUnreachable("no route", "", [])
