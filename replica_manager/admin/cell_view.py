@@ -362,7 +362,7 @@ def _confirmed_view(config: Config, results: Mapping[int, Status | ControlError]
 
     remote = [member.number for member in servers_of(config) if not is_local(config, member)]
     keys = key_directory(config)
-    is_readable = all(os.access(keys / name, os.R_OK) for name in (MEMBERSHIP, HANDOVERS))
+    is_readable = any(os.access(keys / name, os.R_OK) for name in (MEMBERSHIP, HANDOVERS))
     verdict, reports, errors = judge_answers(config, results, remote, trusted_membership(keys) if is_readable else None)
     answers = {server: believed_status(results[server], report, verdict) for server, report in reports.items()}
     keeper = "running" if find_supervisor(CellPaths.of(config)) is not None else "none"

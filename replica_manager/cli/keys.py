@@ -1,4 +1,4 @@
-"""`spare keys init|issue|renew|show`, `spare keys operator add|list|revoke`, the same for `proxy`, and `front`."""
+"""`spare keys init|migrate|issue|renew|show`, `spare keys operator|proxy add|list|revoke`, and `spare keys front`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,10 +24,11 @@ from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.reconfigure import refresh
-from replica_manager.config.key_files import OPERATORS_AUTHORITY, member_name
+from replica_manager.config.key_files import HANDOVERS, OPERATORS_AUTHORITY, member_name
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
+from replica_manager.config.signing_files import migrate_handovers
 from replica_manager.system.durable_files import replace_file
 
 TIME_FORMAT = "%Y-%m-%d %H:%M UTC"
@@ -70,12 +71,37 @@ def init(settings: Settings) -> int:
 
 @keys.command()
 @config_option
+@click.option(
+    "--accept-unsigned",
+    is_flag=True,
+    help="For a cell whose keys release 0.2.0 has changed: accept changes without the operator's signature, until the "
+    "next `spare keys refresh`.",
+)
+@click.pass_obj
+def migrate(settings: Settings, accept_unsigned: bool) -> int:
+    """Create the file `handovers` in a key directory that lacks it.
+
+    The Byzantine modes record each change of keys in that file, and do not start without it. Release 0.2.0 did not
+    write it. If yours was lost, prefer a copy, because a new file does not know which keys have been replaced.
+    """
+    config = settings.load()
+    if not fault_model(config.cell).has_membership:
+        raise KeysError(f'a cell with mode = "{config.cell.mode}" has no handovers')
+    directory = key_directory(config)
+    is_new = migrate_handovers(directory, accepts_unsigned=accept_unsigned)
+    click.echo(f"{directory / HANDOVERS} {'created' if is_new else 'already exists'}")
+    return ExitCode.OK
+
+
+@keys.command()
+@config_option
 @click.option("--always", is_flag=True, help="Also replace certificates that are still valid, and their keys.")
 @click.pass_obj
 def issue(settings: Settings, always: bool) -> int:
     """Issue keys and certificates to members that need them.
 
-    A member needs them if they are missing, invalid or due for renewal.
+    A member needs them if it is new, or if its certificate is missing, invalid or due for renewal. A lost key is an
+    error: only --always replaces it.
     """
     config = settings.load()
     issued = ensure_keys(config, key_directory(config), always=always)

@@ -110,7 +110,7 @@ class Credentials:
     signer: Ed25519Signer
     tls: ssl.SSLContext
     directory: Path | None = None
-    trust: Trust = Trust(accepts_unsigned=True)  # noqa: RUF009
+    trust: Trust = Trust()  # noqa: RUF009
 
     @classmethod
     def read(cls, directory: Path, name: str) -> "Credentials":

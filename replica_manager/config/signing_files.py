@@ -10,6 +10,7 @@
 | `signing/sN/admit` | a public key in hexadecimal that has never begun a log; see `--admit` | that server |
 
 `NAME` is a client's name, `operator`, or `sN` for server `N`. Everyone also needs `authority.crt`.
+`handovers` is nil instead of a list if the cell's first handovers may be unsigned.
 """
 
 import os
@@ -26,6 +27,7 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
 SECRET_BYTES = 32
+_COPY_HINT = "copy it from the key directory of the operator's machine, or from a backup"
 
 
 class SigningFileError(ControlError):
@@ -64,7 +66,7 @@ def read_membership(directory: Path) -> Membership:
         SigningFileError: the file is missing or damaged.
     """
     file = directory / MEMBERSHIP
-    hint = "copy it from where the cell's keys were created; for a new cell, run `spare keys init`"
+    hint = "copy it from where the cell's keys were created, or from a backup; for a new cell, run `spare keys init`"
     try:
         membership = msgspec.json.decode(file.read_bytes(), type=Membership)
     except OSError as error:
@@ -78,30 +80,53 @@ def read_membership(directory: Path) -> Membership:
 
 def write_membership(directory: Path, membership: Membership) -> None:
     """Store the membership of a new cell, which has no handovers. Raises `SigningFileError` on failure."""
+    write_handovers(directory, ())  # First, so that no crash leaves a membership without them.
     _write(directory / MEMBERSHIP, msgspec.json.encode(membership) + b"\n")
-    write_handovers(directory, ())
 
 
 def read_trust(directory: Path, first: Membership) -> Trust:
     """Return the trusted handovers of the cell that began with `first`.
 
-    The servers of release 0.2.0 pass on no signature of the operator. A key directory of that release has no file of
-    handovers, and accepts unsigned ones until the file ends with a signed one.
+    The servers of release 0.2.0 pass on no signature of the operator. A key directory that `migrate_handovers` has
+    opened to their handovers accepts unsigned ones, until the file ends with a signed one.
 
     Raises:
-        SigningFileError: the file is unreadable or damaged.
+        SigningFileError: the file is missing, unreadable or damaged, or belongs to another cell.
     """
-    file, hint = directory / HANDOVERS, "copy it again from the key directory of the operator's machine"
+    if (trust := _stored_trust(directory, first)) is None:
+        hint = f"{_COPY_HINT}; if there is no copy, as with release 0.2.0, run `spare keys migrate` there"
+        raise SigningFileError(f"{directory / HANDOVERS} is missing, or belongs to another cell", hint)
+    return trust
+
+
+def migrate_handovers(directory: Path, *, accepts_unsigned: bool) -> bool:
+    """Begin the file of handovers, unless it records one of this cell already. Return whether it has changed.
+
+    Raises:
+        SigningFileError: the membership is missing, or a file is damaged or not writable.
+    """
+    present = _stored_trust(directory, read_membership(directory))
+    if present is not None and (present.handovers or present.accepts_unsigned == accepts_unsigned):
+        return False
+    _write(directory / HANDOVERS, msgspec.msgpack.encode(None if accepts_unsigned else []))
+    return True
+
+
+def _stored_trust(directory: Path, first: Membership) -> Trust | None:
+    """Return None if this cell has no file. Release 0.2.0 wrote none, and left that of a former cell in place."""
+    file = directory / HANDOVERS
     try:
-        handovers = msgspec.msgpack.decode(file.read_bytes(), type=list[AnyHandover])
+        handovers: list[Handover] | None = msgspec.msgpack.decode(file.read_bytes(), type=list[AnyHandover] | None)
     except FileNotFoundError:
-        return Trust(accepts_unsigned=True)
+        return None
     except OSError as error:
-        raise SigningFileError(f"{file} cannot be read: {error.strerror}", hint) from error
+        raise SigningFileError(f"{file} cannot be read: {error.strerror}", _COPY_HINT) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise SigningFileError(f"{file} is damaged: {error}", hint) from error
+        raise SigningFileError(f"{file} is damaged: {error}", _COPY_HINT) from error
+    if handovers is None:
+        return Trust(accepts_unsigned=True)
     if handovers and handovers[0].state.membership.cell_id != first.cell_id:
-        return Trust(accepts_unsigned=True)  # Release 0.2.0 has begun a new cell here, and has left the file.
+        return None
     return Trust(handovers, bool(handovers) and not isinstance(handovers[-1], SignedHandover))
 
 

@@ -85,11 +85,12 @@ def client_keys(client: str, usual: Path, prefix: str = "") -> Iterator[Path]:
         yield usual
         return
     signing = list(filter(_SIGNING_KEY.fullmatch, given))
-    missing = [name for name in (*shared, "tls.pem") if name not in given]
+    missing = [name for name in (*shared, HANDOVERS, "tls.pem") if name not in given]
     if not signing:
         missing.append("a signing key")
     if missing:
-        hint = f"copy {', '.join(shared)} and the files in signing/{client} there from the cell's key directory"
+        names = ", ".join((*shared, HANDOVERS))
+        hint = f"copy {names} and the files in signing/{client} there from the cell's key directory"
         hint += f", those of the standby with `{prefix}` before their names" if prefix else ""
         raise SigningFileError(f"{SOURCE} lacks {', '.join(missing)}", hint)
     with tempfile.TemporaryDirectory(prefix="proxy-keys-") as temporary:
@@ -98,9 +99,8 @@ def client_keys(client: str, usual: Path, prefix: str = "") -> Iterator[Path]:
         own.mkdir(parents=True)
         for name in (*shared, "tls.pem", *signing):
             ((directory if name in shared else own) / name).symlink_to(given[name])
-        if HANDOVERS in given:
-            handovers = given[HANDOVERS].read_bytes()
-            with contextlib.suppress(zlib.error):  # Only long ones are compressed. Their reader reports any damage.
-                handovers = zlib.decompress(handovers, wbits=16 + zlib.MAX_WBITS)
-            (directory / HANDOVERS).write_bytes(handovers)
+        handovers = given[HANDOVERS].read_bytes()
+        with contextlib.suppress(zlib.error):  # Only long ones are compressed. Their reader reports any damage.
+            handovers = zlib.decompress(handovers, wbits=16 + zlib.MAX_WBITS)
+        (directory / HANDOVERS).write_bytes(handovers)
         yield directory

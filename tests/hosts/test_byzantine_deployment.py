@@ -43,7 +43,7 @@ def client(site: Site) -> Guest:
 def start_proxy(site: Site, host: Guest) -> None:
     """Copy the keys as the manual says."""
     keys = site.directory / "keys"
-    files = [keys / "membership.json", keys / "authority.crt", *(keys / "signing/proxy").iterdir()]
+    files = [keys / "membership.json", keys / "handovers", keys / "authority.crt", *(keys / "signing/proxy").iterdir()]
     site.bed.run("scp", "-F", str(site.bed.ssh_config), *map(str, files), f"{host.address}:/etc/spare/proxy-keys")
     host.run("systemctl restart spare-proxy")
 

@@ -34,9 +34,12 @@ def facts(stored: Path) -> dict[str, Any]:
 
 
 @pytest.fixture
-def cell(make_cell: Callable[..., LiveCell], stored: Path) -> LiveCell:
+def cell(make_cell: Callable[..., LiveCell], stored: Path, version: int) -> LiveCell:
     restored = make_cell()
     restore_cell(restored, stored / "cell")
+    if version == 3:  # Release 0.2.0 kept no file of handovers.
+        assert "spare keys migrate" in restored.spare("keys", "init")[2]
+        restored.ok("keys", "migrate", "--accept-unsigned")
     return restored
 
 

@@ -16,6 +16,7 @@ from exec_wrapper.examples.key_value_commands import encode_get
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.client.voting_client import VotingClient
 from replica_manager.config.paths import MemberKind
+from replica_manager.config.signing_files import migrate_handovers
 from replica_manager.deploy.machine.member_process import member_command, start_member
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.protocol.version import NEWEST_VERSION, VersionRange
@@ -186,6 +187,7 @@ def test_pbft_orders_reads_until_their_client_and_a_quorum_are_upgraded(
     cell = make_cell(cell=CELL, mode="pbft", byzantine={"clients": ["proxy", "new"]})
     cell.program = programs[3]
     cell.ok("cell", "up")
+    migrate_handovers(cell.paths.keys, accepts_unsigned=True)
 
     async def unordered_count(value: bytes) -> int:
         async with VotingClient.of(cell.config, "new") as client:

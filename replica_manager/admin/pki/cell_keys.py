@@ -11,6 +11,7 @@ from replica_manager.admin.connections import members_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, CLOCK_SKEW, key_id_of
+from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.key_files import (
     HANDOVERS,
@@ -22,6 +23,7 @@ from replica_manager.config.key_files import (
     member_name,
 )
 from replica_manager.config.member_addresses import management_addresses, member_hosts
+from replica_manager.config.paths import SERVED_MARK, CellPaths
 from replica_manager.config.schema import Config
 
 
@@ -45,11 +47,26 @@ def ensure_keys(config: Config, directory: Path, *, always: bool = False) -> Seq
     A member keeps its key unless that is revoked or `always` is set.
 
     Raises:
-        KeysError: as for `ensure_authorities`.
+        KeysError: a key is lost, or as for `ensure_authorities`.
     """
+    _require_keys_in_use(config, directory, always=always)
     ensure_authorities(config, directory)
     operators.renew_operator(directory, config.cell.name)
     return [member_name(member) for member in members_of(config) if _issue(config, directory, member, always=always)]
+
+
+def _require_keys_in_use(config: Config, directory: Path, *, always: bool) -> None:
+    """Notice the loss of keys that have left no trace in the key directory, if the cell's state is beside it."""
+    paths = CellPaths.of(config)
+    if directory != paths.keys or not (paths.state_dir / SERVED_MARK).exists():
+        return
+    if not (authority := directory / "authority.crt").exists():
+        anew = "for new keys, move the directory away, and run 'spare keys init' and 'spare keys issue --always'"
+        raise KeysError(f"{keys.lost(authority, 'the cell has served')}; {anew}")
+    for member in () if always or config.cell.kind == "hosts" else members_of(config):
+        files = member_files(directory, member)
+        if paths.member_event_file(member).exists() and not (files.key.exists() or files.certificate.exists()):
+            raise keys.lost_member_key(files, f"{member_name(member)} has run")
 
 
 def replace_member_key(config: Config, directory: Path, member: MemberId) -> None:
@@ -79,7 +96,8 @@ def host_files(directory: Path, member: MemberId) -> list[Path]:
     key to pose as any other. It gets the membership instead. Its signing keys are not listed: it replaces them itself.
     """
     own = member_files(directory, member)
-    of_server = directory / (MEMBERSHIP if (directory / MEMBERSHIP).exists() else "authority.key")
+    has_membership = any((directory / name).exists() for name in (MEMBERSHIP, HANDOVERS))
+    of_server = directory / (MEMBERSHIP if has_membership else "authority.key")
     further = [*([of_server] if member.is_server else []), *sorted(directory.glob(f"{REVOKED}/*.pem"))]
     further += [*directory.glob(HANDOVERS), *sorted(directory.glob(f"{REVOKED}/*.before-*"))]
     return [own.authority, directory / OPERATORS_AUTHORITY, own.key, own.certificate, *further]

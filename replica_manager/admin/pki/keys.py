@@ -6,7 +6,8 @@ of them a member's host needs.
 """
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,17 +33,20 @@ from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.key_files import (
     DEFAULT_OPERATOR,
     MEMBERSHIP,
+    OPERATORS_AUTHORITY,
+    PROXIES,
     MemberFiles,
     identity_uri,
     member_files,
     member_name,
     revoked_keys,
 )
-from replica_manager.system.durable_files import replace_file
+from replica_manager.system.durable_files import remove_mark, replace_file
 
 AUTHORITY = "authority"
 MEMBER_DAYS = 90
 """The lifetime of a member's certificate."""
+_OF_THE_AUTHORITY = ("authority.key", "server-*.crt", "witness-*.crt", f"{PROXIES}/*.pem", OPERATORS_AUTHORITY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +72,8 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
     certificates that it has issued stay valid.
 
     Raises:
-        KeysError: the directory holds another cell's authority, holds the certificate without its key, or is not
-            writable.
+        KeysError: the directory holds another cell's authority, has lost the authority's key or certificate, or is
+            not writable.
     """
     now = now or utc_now()
     refuse_borrowed(directory)
@@ -84,11 +88,32 @@ def init(directory: Path, cell: str, now: datetime.datetime | None = None) -> bo
         require_identity(certificate, certificate_path, f"spare://{cell}")
         if not is_due(certificate, now):
             return False
+        write_private(certificate_path, certificate_bytes(authority_certificate(cell, key, now)))
     else:
-        key = new_key()
-    write_private(key_path, key_bytes(key))
-    write_private(certificate_path, certificate_bytes(authority_certificate(cell, key, now)))
+        with creating(certificate_path, _OF_THE_AUTHORITY):
+            write_private(key_path, key_bytes(key := new_key()))
+            write_private(certificate_path, certificate_bytes(authority_certificate(cell, key, now)))
     return True
+
+
+@contextmanager
+def creating(certificate: Path, traces: Sequence[str]) -> Iterator[None]:
+    """Let the block create an authority, and write its `certificate` last. An interrupted block may run again.
+
+    Raises:
+        KeysError: a file matches one of the patterns `traces`, so the authority has existed, and is lost.
+    """
+    directory, mark = certificate.parent, certificate.with_name(f".{certificate.name}.unfinished")
+    if not mark.exists() and (found := [path for trace in traces for path in sorted(directory.glob(trace))]):
+        raise lost(certificate, f"{found[0].name} belongs to it")
+    write_private(mark, b"")
+    yield
+    remove_mark(mark)
+
+
+def lost(file: Path, evidence: str) -> KeysError:
+    """Return the error for a key file that has existed, as `evidence` says."""
+    return KeysError(f"{file} is missing, although {evidence}: put it back from a backup, or from another copy")
 
 
 def cell_of(directory: Path) -> str:
@@ -114,11 +139,12 @@ def issue(
     A certificate is usable if this authority issued it for this identity and these `addresses` (host names or IP
     addresses), and at least a third of its lifetime remains. With `always`, it is replaced in any case.
 
-    The member gets a new key only with `always`, or if its key is missing or revoked. Revoking a key therefore covers
-    all renewals, wherever they were made.
+    The member gets a new key only with `always`, or if it has had none, or its key is revoked. Revoking a key therefore
+    covers all renewals, wherever they were made.
 
     Raises:
-        KeysError: the authority is missing or belongs to another cell, or a file cannot be written.
+        KeysError: the authority or the member's key is missing, the authority belongs to another cell, or a file
+            cannot be written.
     """
     now = now or utc_now()
     authority_key, authority = load_authority(directory, cell)
@@ -213,8 +239,18 @@ def _member_of(path: Path) -> MemberId:
 
 
 def _present_key(files: MemberFiles) -> ec.EllipticCurvePrivateKey | None:
-    key = load_key(files.key) if files.key.exists() else None
-    return None if key is None or key_id_of(key) in revoked_keys(files.key.parent) else key
+    """Return the member's key, or None if it is to get a new one."""
+    revoked = revoked_keys(files.key.parent)
+    if files.key.exists():
+        return None if key_id_of(key := load_key(files.key)) in revoked else key
+    if files.certificate.exists() and key_id_of(load_certificate(files.certificate)) not in revoked:
+        raise lost_member_key(files, f"{files.certificate.name} belongs to it")
+    return None
+
+
+def lost_member_key(files: MemberFiles, evidence: str) -> KeysError:
+    """Like `lost`, for a member's key."""
+    return KeysError(f"{lost(files.key, evidence)}; 'spare keys issue --always' gives all members new keys")
 
 
 def _is_good(
@@ -236,6 +272,8 @@ def load_authority(directory: Path, cell: str) -> tuple[ec.EllipticCurvePrivateK
     refuse_borrowed(directory)
     path = directory / "authority.crt"
     if not path.exists():
+        if (directory / "authority.key").exists():
+            raise lost(path, "authority.key belongs to it")
         raise KeysError(f"there is no certificate authority in {directory}: run 'spare keys init' first")
     certificate = load_certificate(path)
     require_identity(certificate, path, f"spare://{cell}")
@@ -257,7 +295,8 @@ def utc_now() -> datetime.datetime:
 
 def refuse_borrowed(directory: Path) -> None:
     """Refuse a directory that has only an operator's certificate. No member would trust an authority created there."""
-    if (directory / DEFAULT_OPERATOR).exists() and not (directory / "authority.crt").exists():
+    is_own = any((directory / name).exists() for name in ("authority.crt", "authority.key"))
+    if (directory / DEFAULT_OPERATOR).exists() and not is_own:
         raise KeysError(f"{directory} has only an operator's certificate: run this where the cell's keys were created")
 
 

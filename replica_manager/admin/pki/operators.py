@@ -25,6 +25,7 @@ from replica_manager.admin.pki.certificates import (
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import (
     certificate_bytes,
+    creating,
     key_bytes,
     load_certificate,
     load_key,
@@ -61,20 +62,20 @@ def init_operators(directory: Path, cell: str, name: str) -> bool:
     Nothing happens if the authority's certificate exists. On a member's host it does so without its key.
 
     Raises:
-        KeysError: a file cannot be read or written.
+        KeysError: the certificate is lost, or a file cannot be read or written.
     """
     if (directory / OPERATORS_AUTHORITY).exists():
         return False
-    key_path = directory / OPERATORS_KEY
-    key = load_key(key_path) if key_path.exists() else new_key()
-    write_private(key_path, key_bytes(key))
-    authority = authority_certificate(cell, key, utc_now(), of_operators=True)
-    file = directory / OPERATORS / f"{name}.pem"
-    _write_operator(file, cell, name, ADMIN, new_key(), (key, authority), utc_now(), OPERATOR_DAYS)
-    if not (directory / DEFAULT_OPERATOR).is_symlink() and not (directory / DEFAULT_OPERATOR).exists():
-        (directory / DEFAULT_OPERATOR).symlink_to(file.relative_to(directory))
-    # Written last, so that the next call completes an interrupted one.
-    write_private(directory / OPERATORS_AUTHORITY, certificate_bytes(authority))
+    with creating(directory / OPERATORS_AUTHORITY, (OPERATORS_KEY, f"{OPERATORS}/*.pem", f"{REVOKED}/*.pem")):
+        key_path = directory / OPERATORS_KEY
+        key = load_key(key_path) if key_path.exists() else new_key()
+        write_private(key_path, key_bytes(key))
+        authority = authority_certificate(cell, key, utc_now(), of_operators=True)
+        file = directory / OPERATORS / f"{name}.pem"
+        _write_operator(file, cell, name, ADMIN, new_key(), (key, authority), utc_now(), OPERATOR_DAYS)
+        if not (directory / DEFAULT_OPERATOR).is_symlink() and not (directory / DEFAULT_OPERATOR).exists():
+            (directory / DEFAULT_OPERATOR).symlink_to(file.relative_to(directory))
+        write_private(directory / OPERATORS_AUTHORITY, certificate_bytes(authority))
     return True
 
 

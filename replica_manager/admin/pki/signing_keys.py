@@ -14,7 +14,7 @@ from replica_manager.byzantine.configured import rules_of
 from replica_manager.byzantine.signing import public_key_of
 from replica_manager.config import signing_files
 from replica_manager.config.byzantine_rules import weights_of
-from replica_manager.config.key_files import MEMBERSHIP
+from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.schema import Config
 from replica_manager.records.standby_pair import clients_of, records_of
 
@@ -72,7 +72,7 @@ def _completed(config: Config, directory: Path, first: Membership) -> Membership
 
 
 def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = False) -> Membership:
-    """Return the first membership. Create it if it is missing, and give every client in the file its keys.
+    """Return the first membership. Create it if there never was one, and give every client in the file its keys.
 
     Args:
         directory: the key directory, which has the authority.
@@ -80,10 +80,12 @@ def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = Fa
             share an id, or the votes of one would be valid in the other.
 
     Raises:
-        KeysError, SigningFileError: a file cannot be read or written.
+        KeysError, SigningFileError: a file is missing, or cannot be read or written.
     """
     clients, servers = [*clients_of(config), OPERATOR], [client_name_of(server.id) for server in config.server]
-    former = signing_files.read_membership(directory) if (directory / MEMBERSHIP).exists() else None
+    traces = [*directory.glob(HANDOVERS), *directory.glob(str(signing_files.bootstrap_mark(Path(), "*")))]
+    has_former = (directory / MEMBERSHIP).exists() or (bool(traces) and not is_new_cell)
+    former = signing_files.read_membership(directory) if has_former else None
     is_kept = former is not None and not is_new_cell
     # A missing key of a member is not replaced: it is on the machine of that member.
     for name in clients:
@@ -91,6 +93,7 @@ def ensure_membership(config: Config, directory: Path, *, is_new_cell: bool = Fa
             ensure_key(directory, name)
             ensure_client_certificate(directory, config.cell.name, name)
     if former is not None and is_kept:
+        signing_files.read_trust(directory, former)
         return former
     keys = {name: ensure_key(directory, name) for name in (*clients, *servers)}
     # A bootstrap mark shows that a cell has used the membership. An unused one is kept if it still matches the file.

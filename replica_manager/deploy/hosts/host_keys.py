@@ -148,6 +148,7 @@ class HostKeys:
             return
         if not file.exists():
             raise DeployError(f"the cell has been bootstrapped, but {file} does not exist", hint)
+        signing_files.trusted_membership(self._directory)  # No server starts without the handovers.
         others = [name for name, host in hosts.items() if host.keys.get(MEMBERSHIP) not in (None, file_digest(file))]
         if len(others) > self._survey.config.cell.f:
             raise DeployError(f"{', '.join(others)} have another membership than {file}", hint)

@@ -37,6 +37,9 @@ def test_credentials_become_a_key_directory(tmp_path: Path, monkeypatch: pytest.
     for file in (keys / "membership.json", keys / "authority.crt", *(keys / "signing/proxy").iterdir()):
         (given / f"{PREFIX}{file.name}").write_bytes(file.read_bytes())
     (given / f"{PREFIX}site.key").write_text("not a signing key")
+    with pytest.raises(SigningFileError, match="lacks handovers"), client_keys("proxy", keys):
+        pass
+    (given / f"{PREFIX}handovers").write_bytes((keys / "handovers").read_bytes())
     with client_keys("proxy", keys) as directory:
         assert Credentials.read(directory, "proxy").signer.keys == {first.client_keys["proxy"]}
     assert not directory.exists()

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from agreement.pbft.epochs import Trust
 from agreement.pbft.membership import OPERATOR
@@ -32,11 +33,28 @@ def test_a_signed_handover_that_is_contradicted_needs_enough_servers() -> None:
 
 
 def test_a_key_directory_of_release_0_2_0_accepts_unsigned_handovers_until_it_has_a_signed_one(tmp_path: Path) -> None:
+    signing_files.write_membership(tmp_path, FIRST)
+    (tmp_path / HANDOVERS).unlink()
+    assert signing_files.migrate_handovers(tmp_path, accepts_unsigned=True)
     assert signing_files.read_trust(tmp_path, FIRST) == Trust(accepts_unsigned=True)
     signing_files.write_handovers(tmp_path, [UNSIGNED])
     assert signing_files.read_trust(tmp_path, FIRST) == Trust([UNSIGNED], accepts_unsigned=True)
     signing_files.write_handovers(tmp_path, [SIGNED])
     assert signing_files.read_trust(tmp_path, FIRST) == Trust([SIGNED], accepts_unsigned=False)
+    assert not signing_files.migrate_handovers(tmp_path, accepts_unsigned=True)
+    assert signing_files.read_trust(tmp_path, FIRST) == Trust([SIGNED], accepts_unsigned=False)
+
+
+@pytest.mark.parametrize("is_of_another_cell", [False, True])
+def test_missing_handovers_are_an_error_until_they_are_migrated(tmp_path: Path, is_of_another_cell: bool) -> None:
+    signing_files.write_membership(tmp_path, first := replace(FIRST, origin=b"x" * 32))
+    (tmp_path / HANDOVERS).unlink()
+    if is_of_another_cell:
+        signing_files.write_handovers(tmp_path, [SIGNED])
+    with pytest.raises(signing_files.SigningFileError, match="handovers is missing"):
+        signing_files.read_trust(tmp_path, first)
+    assert signing_files.migrate_handovers(tmp_path, accepts_unsigned=False)
+    assert signing_files.read_trust(tmp_path, first) == Trust([], accepts_unsigned=False)
 
 
 def test_a_new_cell_never_accepts_unsigned_handovers(tmp_path: Path) -> None:

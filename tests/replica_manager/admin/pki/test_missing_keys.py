@@ -1,0 +1,91 @@
+"""A missing key file is an error, and no reason for a new key."""
+
+import shutil
+
+import pytest
+
+from agreement.identifiers import MemberId
+from replica_manager.admin.pki import keys, operators
+from replica_manager.admin.pki.cell_keys import ensure_keys
+from replica_manager.admin.pki.errors import KeysError
+from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.config.loader import load
+from replica_manager.config.paths import SERVED_MARK, CellPaths
+from replica_manager.config.signing_files import SigningFileError
+from tests.replica_manager.admin.byzantine.fake_servers import TEXT
+from tests.replica_manager.config.examples import HOSTS, SMALLEST
+
+
+def cell(directory, text):
+    (directory / "spare.toml").write_text(text)
+    return load(directory / "spare.toml")
+
+
+def contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "authority.crt",
+        "authority.key",
+        "authority.*",
+        "operator-authority.pem",
+        "operator-authority.*",
+        "server-0.key",
+        "witness-0.key",
+    ],
+)
+def test_a_lost_file_is_not_replaced(tmp_path, lost):
+    config, directory = cell(tmp_path, HOSTS), tmp_path / "keys"
+    ensure_keys(config, directory)
+    for path in list(directory.glob(lost)):
+        path.unlink()
+    before = contents(directory)
+    with pytest.raises(KeysError, match=r"is missing|No such file|has only an operator's"):
+        ensure_keys(config, directory)
+    assert contents(directory) == before
+
+
+@pytest.mark.parametrize("lost", ["*", "server-1.*"])
+def test_a_cell_that_has_served_misses_keys_that_have_left_no_trace(tmp_path, lost):
+    config = cell(tmp_path, SMALLEST)
+    paths = CellPaths.of(config)
+    ensure_keys(config, paths.keys)
+    (paths.state_dir / SERVED_MARK).touch()
+    paths.log_directory.mkdir()
+    paths.member_event_file(MemberId.server(1)).touch()
+    for path in list(paths.keys.glob(lost)):
+        path.unlink()
+    with pytest.raises(KeysError, match="is missing, although"):
+        ensure_keys(config, paths.keys)
+
+    shutil.rmtree(paths.keys)
+    keys.init(paths.keys, config.cell.name)
+    assert "server-1" in ensure_keys(config, paths.keys, always=True)
+
+
+@pytest.mark.parametrize("lost", ["membership.json", "handovers"])
+def test_a_lost_membership_or_its_handovers_are_not_begun_anew(tmp_path, lost):
+    config, directory = cell(tmp_path, TEXT), tmp_path / "keys"
+    ensure_keys(config, directory)
+    ensure_membership(config, directory)
+    (directory / lost).unlink()
+    before = contents(directory)
+    with pytest.raises(SigningFileError, match=lost):
+        ensure_membership(config, directory)
+    assert contents(directory) == before
+
+
+def test_an_interrupted_creation_is_completed(tmp_path):
+    def interrupt(certificate, key):
+        with pytest.raises(KeyboardInterrupt), keys.creating(tmp_path / certificate, [key]):  # noqa: PT012
+            keys.write_private(tmp_path / key, keys.key_bytes(keys.new_key()))
+            raise KeyboardInterrupt
+
+    interrupt("authority.crt", "authority.key")
+    assert keys.init(tmp_path, "shop")
+    interrupt("operator-authority.pem", "operator-authority.key")
+    assert operators.init_operators(tmp_path, "shop", "admin")
+    assert list(tmp_path.glob(".*")) == []
