@@ -41,7 +41,7 @@ from images.services.schema import (
     Step,
 )
 from images.services.secrets import SALT, ensure_secrets
-from images.services.web_presets import nginx_process, setting_text, socket_address, web_tier
+from images.services.web_presets import setting_text, socket_address, web_tier
 from images.services.worker_presets import guest_daemons, guest_workers, runner_files
 
 READ_METHODS: Final = ("GET", "HEAD")
@@ -58,7 +58,8 @@ _MARIADB_11_CLIENT_FILES: Final = {"/etc/mysql/conf.d/spare.cnf": _WITHOUT_TLS}
 _MARIADB_HOME: Final = "/usr/local/lib/spare-mariadb"
 """A container sees this directory. Its clients read `my.cnf` there, wherever their distribution keeps its own."""
 _MARIADB_11_CLIENT_VARIABLES: Final = {"MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}
-_GUNICORN: Final = "/usr/bin/gunicorn"
+_FORKING_SERVERS: Final = ("/usr/bin/gunicorn", "/usr/bin/unicorn")
+"""The presets' servers whose first process never loads the application, and quickly replaces a worker."""
 _REDIS_NAMES: Final = {"bookworm": "redis", "trixie": "valkey"}
 """What the package, the programs and the user of `[redis]` are named after."""
 REDIS_COMMAND: Final = "redis-cli"
@@ -230,11 +231,10 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         database_server(kind, database, service.release, service.container is not None)
         for kind, database in sql_databases(service).items()
     ]
-    application = [*_own_processes(service), *web.processes]
+    restarts_often = service.restart_after != "never" or bool(service.outside and not service.reads)
+    application = [*_own_processes(service), *(map(_forking, web.processes) if restarts_often else web.processes)]
     if service.restart_after != "never":
         application = [_restartable(process) for process in application]
-    elif service.outside:  # Workers are replaced after every call, which is faster than restarting gunicorn.
-        application = [_restartable(process) if process.command[0] == _GUNICORN else process for process in application]
     directories = state_directories(service)
     own_state = guest.Step("preparing the state directories", _OWN_STATE.format(directories=shlex.join(directories)))
     own_steps = [] if service.container else [own_state]  # A container's volumes keep their owners.
@@ -298,15 +298,14 @@ def _with_redis(description: guest.Description, preset: Redis, release: str) -> 
 
 
 def _restartable(process: guest.Process) -> guest.Process:
-    """Return the process set up so that the adapter can clear its memory, by replacing its workers or restarting it.
+    """Return the process set up so that the adapter can clear its memory, by replacing its workers or restarting it."""
+    return process if process.replace_workers or process.is_stateless else replace(process, restart_on_rewind=True)
 
-    The presets' nginx keeps nothing, and a new worker of their gunicorn is a fork of the loaded application.
-    """
-    if process.restart_on_rewind or process.replace_workers or process == nginx_process():
-        return process
-    if process.command[0] == _GUNICORN:
-        return replace(process, replace_workers=True, preloads_application=True)
-    return replace(process, restart_on_rewind=True)
+
+def _forking(process: guest.Process) -> guest.Process:
+    """Keep the first process of a preset's server through frequent restarts, if it cannot remember any state."""
+    is_forking = not process.root and process.command[0] in _FORKING_SERVERS
+    return replace(process, restart_on_rewind=False, replace_workers=True) if is_forking else process
 
 
 def read_prefixes(service: ServiceDescription) -> list[str]:
@@ -460,6 +459,7 @@ def _recipe_files(file: File, directory: Path) -> Iterator[RecipeFile]:
 def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
     for process in service.process:
         has_unix_socket, user = process.ready.startswith("/"), process.user or SERVICE_USER
+        restarts = not process.replace_workers if process.restart_on_rewind is None else process.restart_on_rewind
         yield guest.Process(
             name=process.name,
             command=process.command,
@@ -468,7 +468,7 @@ def _own_processes(service: ServiceDescription) -> Iterator[guest.Process]:
             directories=[guest.Directory(os.path.dirname(process.ready), user)] if has_unix_socket else [],
             prepare_command=["rm", "-f", process.ready] if has_unix_socket else [],
             ready_address=socket_address(process.ready),
-            restart_on_rewind=process.restart_on_rewind,
+            restart_on_rewind=restarts,
             replace_workers=process.replace_workers,
             preload=process.preload,
         )

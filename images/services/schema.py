@@ -114,8 +114,8 @@ class Gunicorn(Struct, frozen=True):
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
-    restart_on_rewind: bool = False
-    """Set if the application caches state in memory. It is then restarted after a rewind and after applied updates."""
+    restart_on_rewind: bool = True
+    """Whether the application restarts after a rewind and after applied updates. False declares it caches no state."""
 
 
 class Asgi(Gunicorn, frozen=True):
@@ -131,7 +131,7 @@ class Perl(Struct, frozen=True):
     deny: list[Line] = []
     static: dict[UrlPrefix, GuestPath] = {}
     nginx: str = ""
-    restart_on_rewind: bool = False
+    restart_on_rewind: bool = True
     """As in `Gunicorn`."""
 
 
@@ -153,7 +153,7 @@ class Node(Struct, frozen=True):
     directory: GuestDirectory
     arguments: list[Line] = []
     port: Annotated[int, Meta(ge=1024, le=65535)] = 3000
-    restart_on_rewind: bool = False
+    restart_on_rewind: bool = True
     """As in `Gunicorn`."""
     lock: Line | None = None
     """A `package-lock.json` next to the description. Its packages are installed in `directory`."""
@@ -174,7 +174,7 @@ class Java(Struct, frozen=True):
     """Jar files for Tomcat's common class loader."""
     directory: GuestDirectory = "/"
     port: Annotated[int, Meta(ge=1024, le=65535)] = 8080
-    restart_on_rewind: bool = False
+    restart_on_rewind: bool = True
     """As in `Gunicorn`."""
 
 
@@ -191,7 +191,7 @@ class Apache(Struct, frozen=True):
     """Additional directives for the virtual host."""
     server_config: str = ""
     """Additional directives that Apache accepts only outside a virtual host."""
-    restart_on_rewind: bool = False
+    restart_on_rewind: bool = True
 
 
 class Container(Struct, frozen=True):
@@ -214,7 +214,7 @@ class Container(Struct, frozen=True):
     port: Port | None = None
     barrier: Target | None = None
     """As in `Http`."""
-    restart_on_rewind: bool = False
+    restart_on_rewind: bool = True
     """As in `Gunicorn`."""
     hosts: list[HostName] = []
     """Further names for 127.0.0.1."""
@@ -304,8 +304,8 @@ class Process(Struct, frozen=True):
     user: Account | None = None
     """If None, it is `SERVICE_USER`, or the user of `[container]`."""
     directory: GuestDirectory | None = None
-    restart_on_rewind: bool = False
-    """As in `Gunicorn`."""
+    restart_on_rewind: bool | None = None
+    """As in `Gunicorn`. If None, it is True unless `replace_workers` is set."""
     replace_workers: bool = False
     """In the same cases, kill only its child processes, which it then respawns."""
     preload: bool = True

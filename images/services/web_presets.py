@@ -332,7 +332,6 @@ bind = "unix:{WORKER_SOCKET}"
 workers = 1
 worker_class = "sync"
 timeout = 0
-preload_app = True
 worker_tmp_dir = "/dev/shm"
 loglevel = "warning"
 limit_request_line = 0
@@ -368,12 +367,15 @@ listen "{WORKER_SOCKET}"
 worker_processes 1
 # The adapter enforces the request timeout.
 timeout 86_400
-# A new worker is a fork of the loaded application, so replacing it takes a moment.
-preload_app true
 logger Logger.new($stderr, level: :warn)
 
-before_fork do |_server, _worker|
-  ActiveRecord::Base.connection_handler.clear_all_connections! if defined?(ActiveRecord::Base)
+# The worker loads the application. If that fails, unicorn would start new workers for ever.
+after_fork do |server, _worker|
+  server.send(:build_app!)
+rescue Exception => error
+  warn error.full_message
+  Process.kill(:TERM, Process.ppid)
+  exit!(1)
 end
 """
 
@@ -387,7 +389,7 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
         working_directory=rack.directory,
         directories=[SOCKETS],
         ready_address=f"unix:{WORKER_SOCKET}",
-        replace_workers=True,
+        restart_on_rewind=True,
     )
     directives = [
         f"root {rack.directory.rstrip('/')}/public;",
@@ -410,7 +412,9 @@ def rack_tier(service: ServiceDescription, rack: Rack) -> WebTier:
 
 _PSGI: Final = """\
 # Gives the application the client's address and scheme, which Starman does not know on a Unix socket.
-my $application = Plack::Util::load_psgi($ENV{SPARE_PSGI});
+my $application = eval { Plack::Util::load_psgi($ENV{SPARE_PSGI}) };
+# Otherwise Starman would start new workers for ever.
+unless ($application) { warn $@; kill TERM => getppid; exit 1 }
 sub {
     my $request = shift;
     @$request{qw(REMOTE_ADDR psgi.url_scheme SERVER_PORT)} = @$request{map "HTTP_X_FORWARDED_$_", qw(FOR PROTO PORT)};
@@ -434,7 +438,7 @@ def psgi_tier(service: ServiceDescription, perl: Perl) -> WebTier:
     """Return nginx with one Starman worker, which is not replaced after a number of requests."""
     path = "/etc/spare/application.psgi"
     command = ["/usr/bin/starman", "--listen", WORKER_SOCKET, "--workers=1", f"--max-requests={2**62}"]
-    command += ["--preload-app", "--disable-keepalive", "-Ilib", path]
+    command += ["--disable-keepalive", "-Ilib", path]
     tier = _behind_nginx(service, perl, "starman", "starman", command)
     environment = {"PLACK_ENV": "production", "SPARE_PSGI": posixpath.join(perl.directory, perl.script)}
     return replace(tier, files={**tier.files, path: _PSGI}, environment=environment)

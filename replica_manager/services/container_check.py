@@ -29,9 +29,6 @@ def check_container(service: ServiceDescription, directory: Path, report: Report
     if service.packages:
         hint = "keep only extensions of the database, and install the rest in the image"
         report.warning(("packages",), "the container cannot see these packages", hint)
-    if service.reads and container.restart_on_rewind:
-        message = "cannot be combined with `reads`: every write would restart every lane"
-        report.error(("container", "restart_on_rewind"), message, "remove one of the two settings")
     for index, process in enumerate(service.process):
         if not process.ready.startswith(("127.0.0.1:", "/run/")):
             report.error(("process", index, "ready"), "a container's socket must be in /run", "move it, or use TCP")

@@ -413,11 +413,6 @@ def _check_reads(service: ServiceDescription, report: Report) -> None:
     if service.restart_after != "never":
         report.error(("restart_after",), "cannot be combined with `reads`", "remove one of the two settings")
     processes = list(enumerate(service.process))
-    restarted: list[KeyPath] = [("process", index) for index, process in processes if process.restart_on_rewind]
-    restarted += [(name,) for name in NGINX_SECTIONS if getattr(getattr(service, name), "restart_on_rewind", False)]
-    for path in restarted:
-        message = "cannot be combined with `reads`: every write would restart every lane"
-        report.error((*path, "restart_on_rewind"), message, "remove one of the two settings")
     sockets: dict[KeyPath, str] = {("process", index, "ready"): process.ready for index, process in processes}
     for path, socket in sockets.items():
         directory = os.path.dirname(socket)

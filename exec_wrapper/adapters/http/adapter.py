@@ -104,8 +104,8 @@ class GenericAdapter:
             self._state.skip(up_to)
 
     def keep_warm(self) -> None:
-        """See `ServiceAdapter`. Repeats the warm-up requests with writes prevented."""
-        if not self.read_prefixes:
+        """See `ServiceAdapter`. Repeats the warm-up requests with writes prevented, unless a takeover restarts."""
+        if not self.read_prefixes or self._upkeep.restarts_application:
             return
         self.begin_reads()
         for request in self._description.warm_up:

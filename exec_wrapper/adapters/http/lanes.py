@@ -15,7 +15,8 @@ read-only. `allow_writes` therefore waits until no lane is busy. A statement may
 failure it also ends all applications and their connections.
 
 A refused write is like an undone request, and another lane's write is like an applied update: in both cases the
-workers that the description marks as caching are replaced.
+workers that the description marks as replaceable are replaced. Other processes stay, as several workers of an ordinary
+server would: they have seen the write fail, and `reads` declares that the application tolerates other writers.
 """
 
 import logging
@@ -88,7 +89,7 @@ class Lanes:
         self.is_read_only = False
         self.has_failed = False
         """A request has not completed. Reads are declined until `allow_writes` has cleaned up."""
-        self.is_usable = not any(process.restart_on_rewind for process in description.processes)
+        self.is_usable = True
         self._description = description
         self._service = service
         self._count = count

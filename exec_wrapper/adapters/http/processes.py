@@ -39,6 +39,8 @@ class ServiceProcess:
         self._settling = settling
         self.launch: Optional[Launch] = None
         """If set, this is started instead of the command."""
+        self.is_stale = False
+        """Whether it has started before a change of the stores that it has not made."""
         self._launcher = launcher
         self._tag = tag
         self._child: Optional["subprocess.Popen[bytes]"] = None
@@ -53,7 +55,7 @@ class ServiceProcess:
         Raises:
             StartFailed: it exited, or was not ready in time.
         """
-        spec = self.spec
+        spec, self.is_stale = self.spec, False
         launcher = self._launcher
         for directory in spec.directories:
             launcher.make_directory(spec, directory)

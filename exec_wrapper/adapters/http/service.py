@@ -258,27 +258,36 @@ class Service:
         for process in self._databases:
             process.kill()
 
+    def expire_caches(self) -> None:
+        """Note that the stores change without the application. A process that starts later is not affected."""
+        for process in self._application:
+            process.is_stale = True
+
     def drop_caches(self, everywhere: bool = False, stale_files: Collection[str] = ()) -> bool:
         """Restart the processes that cache state or have one of `stale_files` open. Return whether there were any.
 
         With `everywhere`, restart the whole application.
         """
         for process in self._application:
-            is_restarted = process.spec.restart_on_rewind or (everywhere and process.spec.preloads_application)
-            if process.spec.replace_workers and not is_restarted:
+            spec = process.spec
+            if spec.replace_workers and not (spec.restart_on_rewind or (everywhere and spec.preloads_application)):
                 process.kill_workers()
             elif (
-                process.spec.restart_on_rewind
+                (spec.restart_on_rewind and process.is_stale)
                 or everywhere
                 or (stale_files and any(path in stale_files for path in process.open_paths().values()))
             ):
+                if spec.root or self._has_detached_process():
+                    self.kill_application()  # Any of its processes may have started that one.
                 process.kill()
-                if process.spec.root:  # Its entry point may have started daemons.
-                    self.kill_application()
         has_started = self._start_missing() or any(process.spec.replace_workers for process in self._application)
         if has_started:
             self._await_worker()
         return has_started
+
+    def _has_detached_process(self) -> bool:
+        attached = {pid for process in self._application for pid in process.process_ids()}
+        return not attached.issuperset(process_table.tagged(self.tag))
 
     def replace_workers(self) -> None:
         """Like `drop_caches`, but start no process, so that any thread may call it."""

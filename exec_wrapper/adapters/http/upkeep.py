@@ -86,8 +86,10 @@ class Upkeep:
     def __init__(self, description: Description, clients: Optional[Clients]) -> None:
         """Start nothing yet. Without `clients`, only the service's own processes use the stores."""
         self.description, self._clients, self.is_snapshot_open = description, clients, False
-        self.are_caches_stale = self.is_restart_due = self.is_discard_planned = False
+        self._are_caches_stale = self.is_restart_due = self.is_discard_planned = False
         """`is_restart_due` asks for `prepare_service` in idle time, and `is_discard_planned` for `check_unsaved`."""
+        self.restarts_application = any(process.restart_on_rewind for process in description.processes)
+        """Whether stale caches take the restart of a process, and not only new workers."""
         self._is_cold = self._repeats_warm_up = False
         """Whether a process has started since the last warm-up, and whether that calls for another."""
         self._undone_files: Dict[str, Version] = {}
@@ -121,6 +123,17 @@ class Upkeep:
         self.service.shim.stamp_mapped_writes = self._stamp_mapped_writes
         self._send_notice: Callable[[Notice], bool] = lambda _notice: False
         self.unreplicated = UnreplicatedFiles(description, self.service.container, self._notify_now)
+
+    @property
+    def are_caches_stale(self) -> bool:
+        """Whether the stores have changed without the application, so that `prepare_service` must clear its memory."""
+        return self._are_caches_stale
+
+    @are_caches_stale.setter
+    def are_caches_stale(self, are_stale: bool) -> None:
+        self._are_caches_stale = are_stale
+        if are_stale:
+            self.service.expire_caches()
 
     def start(self) -> None:
         """Start the service with its durable state, and warm it up. After an exception, `close` must follow."""
@@ -203,7 +216,9 @@ class Upkeep:
             self._start_application()
         elif self.are_caches_stale and self.service.drop_caches(stale_files=self._take_undone_databases()):
             self._undo_start()
-        if self.are_caches_stale:
+        if self.are_caches_stale and self.restarts_application:
+            self.lanes.stop_additional()
+        elif self.are_caches_stale:
             self.lanes.expire_caches()
         self.are_caches_stale = self.is_restart_due = False
 
@@ -450,11 +465,12 @@ class Upkeep:
                 failure = "the warm-up request for %s returned status %d" % (request.path, status)
                 _logger.warning("%s", failure)
             has_written |= self.discard()
-            self.are_caches_stale |= not self._repeats_warm_up
+            if not self._repeats_warm_up:
+                self.are_caches_stale = True
         self._is_cold = False
         if has_written and self.description.restart_after_warm_up:
             self.are_caches_stale = True
-            self._repeats_warm_up &= not any(process.restart_on_rewind for process in self.description.processes)
+            self._repeats_warm_up &= not self.restarts_application
         elif has_written and self._has_undone_file_open():
             self.service.kill_application()
             self._start_application()
@@ -471,7 +487,8 @@ class Upkeep:
         """See `ServiceAdapter`."""
         with self.working_on_stores():
             self._despite_strays(lambda: self.state.apply_updates(updates, up_to))
-        self.are_caches_stale |= bool(updates)
+        if updates:
+            self.are_caches_stale = True
         if updates and self.memory:
             self.memory.note_update(updates[-1].sequence)
 

@@ -250,7 +250,8 @@ def _restarts(finding: Finding, service: ServiceDescription) -> Iterator[Remedy]
         return
     if finding.cause in (Cause.MEMORY, Cause.ORDER):
         names = [name for name in WEB_SECTIONS if hasattr(getattr(service, name), "restart_on_rewind")]
-        tables = [*((name,) for name in names), *(("process", index) for index in range(len(service.process)))]
+        kept = [at for at, one in enumerate(service.process) if one.restart_on_rewind is False or one.replace_workers]
+        tables = [*((name,) for name in names), *(("process", index) for index in kept)]
         if service.restart_after == "never":
             settings = tuple(Setting((*table, "restart_on_rewind"), True) for table in tables)
             cost = "The application restarts when a replica becomes active or undoes a request."

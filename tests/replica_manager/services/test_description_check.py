@@ -74,7 +74,6 @@ REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "service-descript
             "a preset",
         ),
         (TOP + f"reads = {[f'/{number}' for number in range(33)]}\n" + PHP, 3, "more than 32 prefixes"),
-        (READS + '[gunicorn]\napp = "a"\ndirectory = "/a"\nrestart_on_rewind = true', 7, "restart every lane"),
         (READS + PHP + PROCESS + 'ready = "127.0.0.1:80"', 9, "its own copy of the socket"),
         (READS + PHP + PROCESS + 'ready = "/run/a.sock"', 9, "its own copy of the socket"),
         (READS + '[http]\nsocket = "127.0.0.1:80"\n' + PROCESS + 'ready = "/run/a/a"', 5, "in the directory of"),

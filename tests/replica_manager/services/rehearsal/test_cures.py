@@ -19,7 +19,7 @@ from replica_manager.services.rehearsal.session import Session, outcome_of
 from replica_manager.services.rehearsal.settings import with_settings
 from replica_manager.services.rehearsal.trials import carry_over
 
-SITE = 'name = "site"\nstate = ["/data"]\n[node]\nscript = "a.js"\ndirectory = "/app"\n'
+SITE = 'name = "site"\nstate = ["/data"]\n[node]\nscript = "a.js"\ndirectory = "/app"\nrestart_on_rewind = false\n'
 NO_FILES = Path("/nonexistent")
 Exchange = tuple[str, int, str, bool]
 """A request, the status and the body of its reply, and whether it has written."""

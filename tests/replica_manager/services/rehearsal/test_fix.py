@@ -109,6 +109,7 @@ def test_several_causes_are_named_once_and_fixed(site: Path) -> None:
 
 
 def test_without_fix_a_setting_is_only_recommended(site: Path) -> None:
+    (site / "service.toml").write_text(SITE.replace("[gunicorn]", "[gunicorn]\nrestart_on_rewind = false"))
     status, report, changes = rehearse(site, "POST /edit, GET /cached, POST /edit, GET /cached")
     assert (status, causes(report["divergences"]), changes) == (1, ["state-in-memory"], {})
     assert [one["key"] for one in report["recommended"]] == [["gunicorn", "restart_on_rewind"]]

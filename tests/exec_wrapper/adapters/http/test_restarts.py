@@ -1,0 +1,67 @@
+"""No process of the application outlives a change of the stores that it has not made."""
+
+from dataclasses import replace
+
+import pytest
+
+from exec_wrapper.adapters.http.adapter import GenericAdapter
+from exec_wrapper.adapters.http.processes import is_alive
+from exec_wrapper.service_adapter import SequencedUpdate
+from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, post
+
+pytestmark = pytest.mark.slow
+SITE = """
+import os, pathlib, subprocess, time
+file = pathlib.Path(os.environ["NOTES"], "records")
+records = file.read_text().split() if file.exists() else []
+with open(os.environ["STARTS"], "a") as starts:
+    subprocess.run(os.environ["AT_START"], shell=True, stdout=starts)
+
+def late(request, start_response):
+    records.append(request["PATH_INFO"][1:])
+    file.write_text(" ".join(records))
+    if records[-1] == "hang":
+        time.sleep(3600)
+    start_response("200 OK", [])
+    return [file.read_bytes()]
+"""
+
+
+def started(sites: Sites, at_start: str = "echo started") -> GenericAdapter:
+    description = sites.describe()
+    (sites.root / "sample_site.py").write_text(SITE)
+    environment = {"STARTS": str(sites.root / "starts"), "AT_START": at_start}
+    changes = {"working_directory": str(sites.root), "environment": environment, "restart_on_rewind": True}
+    return sites.start(replace(description, processes=[replace(description.processes[0], **changes)]))
+
+
+def starts(sites: Sites) -> list[str]:
+    return (sites.root / "starts").read_text().split()
+
+
+def test_a_file_that_is_read_at_the_start_keeps_its_records_through_an_undo_and_an_update(sites: Sites) -> None:
+    adapter = started(sites)
+    cursor, first = adapter.cursor(), execute(adapter, post("/a"))
+    adapter.rewind(cursor)
+    assert execute(adapter, post("/undone")).reply.endswith(b"\r\nundone")
+    adapter.rewind(cursor)
+    adapter.apply_updates([SequencedUpdate(cursor, first.update)], cursor)
+    assert execute(adapter, post("/b")).reply.endswith(b"\r\na b")
+    assert execute(adapter, post("/c")).reply.endswith(b"\r\na b c")
+    assert len(starts(sites)) == 3
+
+
+def test_a_failed_request_costs_one_start(sites: Sites) -> None:
+    adapter = started(sites)
+    assert execute_within(adapter, get("/hang"), 200).update == b""
+    assert execute(adapter, post("/a")).reply.endswith(b"\r\na")
+    assert len(starts(sites)) == 2
+
+
+def test_a_process_that_has_detached_itself_is_restarted_too(sites: Sites) -> None:
+    adapter = started(sites, "sleep 3600 > /dev/null & echo $!")
+    cursor = adapter.cursor()
+    execute(adapter, post("/a"))
+    adapter.rewind(cursor)
+    execute(adapter, post("/b"))
+    assert [is_alive(int(pid)) for pid in starts(sites)] == [False, True]
