@@ -91,8 +91,9 @@ def _read_body(stream: Stream, lines: List[bytes], bytes_max: int) -> Generator[
 def _encode(answer: Answer, method: bytes) -> bytes:
     """An answer comes from the remote side, so a line break in one of its fields must not begin another field."""
     lines = [re.sub(r"[\0\r\n]", " ", "%s: %s" % tuple(field)).encode("latin-1", "replace") for field in answer.headers]
-    lines = [line for line in lines if http.header_name(line) not in _OF_CONNECTION]
     has_body = http.has_body(answer.status, method)
-    lines += [b"Content-Length: %d" % len(answer.body)] if has_body else []
+    length = b"%d" % len(answer.body) if has_body else http.header_value(lines, b"content-length") or b""
+    lines = [line for line in lines if http.header_name(line) not in _OF_CONNECTION]
+    lines += [b"Content-Length: " + length] if length.isdigit() else []
     first = b"HTTP/1.1 %d %s" % (answer.status, _REASONS.get(answer.status, "Unknown").encode())
     return b"\r\n".join([first, *lines, b"Connection: close", b"", answer.body if has_body else b""])

@@ -4,7 +4,6 @@ All this runs in the sender's event loop. Nothing about a host is kept once its 
 """
 
 import asyncio
-import errno
 import ipaddress
 import socket
 import time
@@ -18,14 +17,13 @@ from replica_manager.config.schema import Config
 from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.gateway.connections import Found
 from replica_manager.proxy.gateway.core import ANY_HOST_DELIVERIES_MAX
-from replica_manager.proxy.gateway.guards import IpAddress, Limited, Refused, destination, is_public
+from replica_manager.proxy.gateway.guards import IpAddress, Limited, Refused, destination, is_elsewhere
 
 HOST_CALLS_MAX, CALLS_MAX = 6, ANY_HOST_DELIVERIES_MAX * 3 // 4
 """The calls of one kind that are in progress to one host, and to all. The other deliveries are for named rules."""
 SLOW_S = 3
 """How long a call waits for its turn. It does not wait for a call that is older than this."""
 LOOK_UPS_MAX = 64
-_NOT_OWN = (errno.EADDRNOTAVAIL, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EAFNOSUPPORT, errno.EACCES)
 
 
 class _Turn(NamedTuple):
@@ -70,11 +68,12 @@ class Resolver:
 
     def __init__(self, cell: Collection[IpAddress]) -> None:
         """`cell` has the addresses of the cell's hosts."""
-        self._cell, self._threads = cell, ThreadPoolExecutor(LOOK_UPS_MAX, "gateway-resolver")
+        self._cell = [ipaddress.ip_network(address) for address in cell]
+        self._threads = ThreadPoolExecutor(LOOK_UPS_MAX, "gateway-resolver")
         self._open: dict[Address, asyncio.Future[Found]] = {}
 
     async def resolve(self, place: Address) -> Found:
-        """Return the addresses that may be called. Raises `Refused`, `Limited` or `OSError`."""
+        """Return the public addresses outside the cell. Raises `Refused`, `Limited` or `OSError`."""
         if place not in self._open:
             if len(self._open) >= LOOK_UPS_MAX:
                 raise Limited(f"{LOOK_UPS_MAX} earlier names are still being resolved")
@@ -85,29 +84,9 @@ class Resolver:
 
     def _look_up(self, place: Address) -> Found:
         found = socket.getaddrinfo(*place, type=socket.SOCK_STREAM)
-        if allowed := [entry for entry in found if self._is_allowed(str(entry[4][0]))]:
+        if allowed := [entry for entry in found if is_elsewhere(str(entry[4][0]), self._cell)]:
             return allowed
         raise Refused(f"{place.host} has no public address outside the cell; it needs its own rule with `address`")
-
-    def _is_allowed(self, text: str) -> bool:
-        return is_public(text) and destination(text) not in self._cell and not _is_own(destination(text))
-
-
-def _is_own(address: IpAddress) -> bool:
-    """Return whether this machine has the address now. Connecting a datagram socket sends nothing.
-
-    Binding alone proves nothing, because a host with a floating address lets programs bind to any address.
-    """
-    try:
-        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            if address.version == 4:  # Otherwise the source for a secondary address would be the primary one.
-                probe.bind((str(address), 0))
-            probe.connect((str(address), 9))
-            return ipaddress.ip_address(probe.getsockname()[0]) == address
-    except OSError as error:
-        if error.errno in _NOT_OWN:
-            return False
-        raise
 
 
 def cell_addresses(config: Config) -> tuple[set[IpAddress], list[str]]:

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from replica_manager.protocol.addresses import Address
-from replica_manager.proxy.gateway.guards import Refused, is_public
+from replica_manager.proxy.gateway.guards import Refused, is_elsewhere
+from replica_manager.proxy.gateway.own_networks import own_networks
 
 ADDRESSES_MAX = 4
 """How many addresses of one name are tried."""
@@ -30,19 +31,23 @@ def tls_context(authorities: str | None) -> ssl.SSLContext:
 
 
 async def connect(
-    place: Address, timeout_s: float, *, must_be_public: bool, resolve: Resolve | None = None
+    place: Address, timeout_s: float, *, must_be_public: bool, resolve: Resolve | None = None, may_be_own: bool = False
 ) -> socket.socket:
     """Resolve a name once, and connect to an address that was checked, so that no second look-up can change it.
 
+    An address that `must_be_public` must also be outside this host and its links, unless it `may_be_own`.
+
     Raises:
-        Refused: the name has no public address.
+        Refused: the name has no such address.
         OSError: no address accepts the connection within its share of `timeout_s`.
     """
     loop = asyncio.get_running_loop()
     found = await (resolve(place) if resolve else loop.getaddrinfo(*place, type=socket.SOCK_STREAM))
-    allowed = [entry for entry in found if not must_be_public or is_public(str(entry[4][0]))]
+    own = own_networks() if must_be_public and not may_be_own else ()
+    allowed = [entry for entry in found if not must_be_public or is_elsewhere(str(entry[4][0]), own)]
     if not allowed:
-        raise Refused(f"{place.host} has no public address; to allow another one, set `address`")
+        problem = f"{place.host} has no public address outside the gateway's own networks"
+        raise Refused(f"{problem}; to allow another one, name it in `address`")
     # A host whose IPv6 route is broken must get to an IPv4 address, so try the first of each family first.
     families = [entry[0] for entry in allowed]
     firsts = [allowed[families.index(family)] for family in dict.fromkeys(families)]

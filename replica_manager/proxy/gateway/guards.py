@@ -7,7 +7,7 @@ same on all replicas. So the gateway applies its own copy of the rules, and take
 import ipaddress
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from email.utils import formatdate, getaddresses
 from typing import NamedTuple
 from urllib.parse import quote, quote_plus, unquote, unquote_to_bytes, urlsplit
@@ -23,6 +23,7 @@ MASKED_CHARACTERS_MIN = 8
 ANY_HOST_CALL_BYTES_MAX = 1024 * 1024
 """The URL, the headers and the body of a call that only a rule for any host allows."""
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class Refused(Exception):
@@ -41,6 +42,10 @@ _NOT_PUBLIC = tuple(
     for text in ("192.0.0.0/24", "192.88.99.0/24", "168.63.129.16/32", "2001::/23", "2002::/16", "3fff::/20")
 )
 """Protocol assignments, tunnels, examples, and Azure's platform address, which Python may take for global."""
+_PRIVATE = tuple(
+    ipaddress.ip_network(text)
+    for text in ("10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16")
+)
 
 
 def destination(text: str) -> IpAddress:
@@ -54,6 +59,28 @@ def is_public(text: str) -> bool:
     address = destination(text)
     is_unicast = address in _GLOBAL_UNICAST if address.version == 6 else not address.is_multicast
     return is_unicast and address.is_global and not any(address in network for network in _NOT_PUBLIC)
+
+
+def is_elsewhere(text: str, own: Collection[IpNetwork]) -> bool:
+    """Return whether an IP address is public, and leads into none of the `own` networks, even through NAT64."""
+    address = destination(text)
+    if not is_public(text) or any(address in network for network in own):
+        return False
+    return not any(inner in network for inner in _embedded(address) for network in (*own, *_PRIVATE))
+
+
+def _embedded(address: IpAddress) -> Iterator[ipaddress.IPv4Address]:
+    """Yield what an IPv6 address would stand for if its prefix were a network's own for NAT64.
+
+    Nothing tells such a prefix from any other. But few real addresses have all the zeros that these forms need, and
+    a private or own IPv4 address in the right place as well. Source: RFC 6052, section 2.2.
+    """
+    if address.version == 6 and address.packed[8] == 0:
+        octets = address.packed[:8] + address.packed[9:]
+        for start in (4, 5, 6, 7, 8, 11):
+            is_host_number = start == 11 and any(octets[8:11])
+            if octets[start] and not any(octets[start + 4 :]) and not is_host_number:
+                yield ipaddress.IPv4Address(octets[start : start + 4])
 
 
 class RateLimit:
@@ -171,9 +198,10 @@ def probe_request(rule: Outside) -> Request:
 
 
 def rebuild_answer(answer: m.Answer, secret: str | None) -> m.Answer:
-    """Return what the service may see of an answer."""
+    """Return what the service may see of an answer. One without a body keeps the length that it states, for `HEAD`."""
     headers = [(name, mask(value.encode("latin-1"), secret).decode("latin-1")) for name, value in answer.headers]
-    return m.Answer(answer.status, _end_to_end(headers), mask(answer.body, secret))
+    lengths = [(name, value) for name, value in headers if name.lower() == "content-length" and not answer.body]
+    return m.Answer(answer.status, [*_end_to_end(headers), *lengths[:1]], mask(answer.body, secret))
 
 
 def mask(data: bytes, secret: str | None) -> bytes:

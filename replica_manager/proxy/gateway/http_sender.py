@@ -23,9 +23,15 @@ _PIECE_BYTES = 16 * 1024
 
 
 async def send_call(
-    request: Request, rule: Outside, tls: ssl.SSLContext, timeout_s: float, resolve: Resolve | None = None
+    request: Request,
+    rule: Outside,
+    tls: ssl.SSLContext,
+    timeout_s: float,
+    resolve: Resolve | None = None,
+    *,
+    may_be_own: bool = False,
 ) -> m.Answer | Failure:
-    """Send a request, and read its answer. Raises `Refused` if the host has no public address."""
+    """Send a request, and read its answer. Raises `Refused` as `connect` does."""
     url, protocol = urlsplit(rule.url), h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
     host, is_tls = url.hostname or "", url.scheme == "https"
     place = parse_address(rule.address) if rule.address else Address(host, url.port or (443 if is_tls else 80))
@@ -35,7 +41,9 @@ async def send_call(
         head = protocol.send(h11.Request(method=request.method, target=request.target, headers=headers))
         data = head + protocol.send(h11.Data(request.body)) + protocol.send(h11.EndOfMessage())
         async with asyncio.timeout(timeout_s):
-            connection = await connect(place, timeout_s, must_be_public=rule.address is None, resolve=resolve)
+            connection = await connect(
+                place, timeout_s, must_be_public=rule.address is None, resolve=resolve, may_be_own=may_be_own
+            )
             reader, writer = await asyncio.open_connection(
                 sock=connection, ssl=tls if is_tls else None, server_hostname=host if is_tls else None
             )

@@ -90,7 +90,7 @@ class Sender:
                 if rule.url == ANY_HOST:
                     result = await self._send_to_any_host(send.item, rule, send)
                 elif send.kind == m.PROBE:
-                    result = await send_call(guards.probe_request(rule), rule, self._tls[rule.ca_file], rule.timeout_s)
+                    result = await self._call(guards.probe_request(rule), rule, rule.timeout_s, None)
                 else:
                     result = await self._send_call(send.item, rule, send.key, rule.url)
         except guards.Refused as refusal:
@@ -126,13 +126,18 @@ class Sender:
         request = guards.rebuild_call(call, rule, secret, key)
         await self._wait_for_token(limit, rule.per_minute, TOKEN_WAIT_S if is_deferred else 0)
         timeout_s = min(rule.timeout_s, DELIVERY_S) if is_deferred else rule.timeout_s
-        result = await send_call(request, rule, self._tls[rule.ca_file], timeout_s, resolve)
+        result = await self._call(request, rule, timeout_s, resolve)
         if isinstance(result, Failure):
             return result
         if is_deferred and result.status >= 300:
             is_permanent = result.status < 500 and result.status not in _TRY_AGAIN
             return Failure(f"{urlsplit(rule.url).hostname} answers with status {result.status}", is_permanent)
         return guards.rebuild_answer(result, secret)
+
+    async def _call(self, request: guards.Request, rule: Outside, timeout_s: float, resolve: Resolve | None) -> Result:
+        """A rule that names the site itself may reach this host, since a front runs the gateway."""
+        is_site = resolve is None and urlsplit(rule.url).hostname == urlsplit(self._settings.url).hostname
+        return await send_call(request, rule, self._tls[rule.ca_file], timeout_s, resolve, may_be_own=is_site)
 
     async def _wait_for_token(self, name: str, per_minute: int, wait_s_max: float) -> None:
         limit = self._limits.setdefault((name, per_minute), guards.RateLimit(per_minute))

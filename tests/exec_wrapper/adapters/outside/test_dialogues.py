@@ -13,6 +13,7 @@ from exec_wrapper.adapters.outside.mail import Rejection, speak_sendmail, speak_
 from exec_wrapper.adapters.outside.stream import Dialogue
 from exec_wrapper.protocol.http_messages import HttpReply
 from exec_wrapper.protocol.outside_messages import NO_ANSWER, Answer, Call, Mail
+from replica_manager.proxy.gateway.guards import rebuild_answer
 from tests.exec_wrapper.adapters.outside.smtp_client import converse
 
 BYTES_MAX = 200
@@ -211,3 +212,11 @@ def test_the_fields_of_an_answer_stay_text() -> None:
 def test_a_service_cannot_send_the_adapters_headers() -> None:
     lines = [b"x-SPARE-outside: busy 0 0", b"A: b\nX-Spare-Error: c", b"Vary: X-Spare-Error", b"X-Spare-Parts: 3"]
     assert rewrite_reply(HttpReply(200, b"OK", lines, []), [], []).header_lines == lines[2:]
+
+
+@pytest.mark.parametrize(("method", "length"), [(b"HEAD", b"12345"), (b"GET", b"0")])
+def test_only_the_answer_to_head_has_the_length_that_the_remote_side_states(method: bytes, length: bytes) -> None:
+    answer = rebuild_answer(Answer(200, [("content-length", "12345")], b""), None)
+    speak = partial(speak_http, scheme="https", port=443, ask=lambda _: answer, bytes_max=BYTES_MAX)
+    output = converse(speak, method + b" /file HTTP/1.1\r\nHost: a.test\r\n\r\n", 1000)
+    assert output == b"HTTP/1.1 200 OK\r\nContent-Length: %s\r\nConnection: close\r\n\r\n" % length

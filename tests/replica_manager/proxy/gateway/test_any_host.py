@@ -1,6 +1,7 @@
 """The guards of calls to any public host. The calls are those that a faulty domain could ask for."""
 
 import ipaddress
+import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -111,10 +112,29 @@ def test_the_machine_itself_and_the_cell_are_refused(internet: Internet, gateway
         Path(f"/proc/sys/net/{version}/ip_nonlocal_bind").write_text(binds_anywhere)
     for number, address in enumerate((OWN, OWN_SECOND, OWN_6, f"64:ff9b::{OWN}", MEMBER, f"64:ff9b::{MEMBER}")):
         internet.names[f"host{number}.test"] = [[address]]
-        assert failure(gateway.call(f"http://host{number}.test/"), "outside the cell") == REFUSED, address
+        assert failure(gateway.call(f"http://host{number}.test/"), "no public address outside") == REFUSED, address
     assert internet.calls == []
     internet.names["six.test"] = [[PUBLIC_6]]
     assert [gateway.call(url).status for url in ("http://four.test/", "http://six.test/")] == [200, 200]
+
+
+def test_no_rule_reaches_the_links_of_the_machine(internet: Internet, gateway: Gateway) -> None:
+    """The routes appear while the gateway runs. They belong to the test's namespace."""
+    routes = "route add 192.175.48.192/28 dev near table 7\nroute add local 2620:4f:8000:2::/64 dev lo\n"
+    subprocess.run(["ip", "-batch", "-"], input=routes, text=True, check=True)
+    neighbours = ("192.175.48.1", "192.175.48.200", "2620:4f:8000::1", "2620:4f:8000:2::9", "64:ff9b::192.175.48.1")
+    for address in (OWN, OWN_6, *neighbours):
+        internet.names |= {"feed.test": [[address]], "hooks.test": [[address]]}
+        assert failure(gateway.call("http://feed.test/"), "own networks") == REFUSED, address
+        assert failure(gateway.call("http://hooks.test/", b"event"), "own networks") == REFUSED, address
+    assert internet.reached == []
+
+
+def test_only_a_rule_that_names_the_site_reaches_it_on_the_machine(internet: Internet, gateway: Gateway) -> None:
+    gateway.sender._settings = msgspec.structs.replace(gateway.sender._settings, url="https://hooks.test")
+    internet.names["hooks.test"] = [[OWN]]
+    assert failure(gateway.call("http://hooks.test/"), "own networks") == REFUSED
+    assert (gateway.call("http://hooks.test/", b"event").status, internet.reached) == (200, [OWN])
 
 
 def test_the_addresses_of_the_cell_come_from_its_file(internet: Internet) -> None:
