@@ -5,6 +5,7 @@ lane, whose request is then executed again as a write.
 """
 
 import logging
+import pwd
 import socket
 import time
 from collections import deque
@@ -18,7 +19,14 @@ from exec_wrapper.adapters.errors import Parked
 from exec_wrapper.adapters.outside import addresses
 from exec_wrapper.adapters.outside import execution as executions
 from exec_wrapper.adapters.outside.calls import OpenCall, speak_http
-from exec_wrapper.adapters.outside.mail import RECIPIENTS_MAX, Rejection, can_be_address, speak_sendmail, speak_smtp
+from exec_wrapper.adapters.outside.mail import (
+    RECIPIENTS_MAX,
+    Rejection,
+    can_be_address,
+    is_local,
+    speak_sendmail,
+    speak_smtp,
+)
 from exec_wrapper.adapters.outside.sendmail_program import SOCKET_NAME
 from exec_wrapper.adapters.outside.stream import Dialogue, Stream
 from exec_wrapper.adapters.outside.terminator import Address, Speak, Terminator, close_other_ports, require_own_network
@@ -38,6 +46,7 @@ from exec_wrapper.protocol.wire import (
 _logger = logging.getLogger(__name__)
 
 _NOTICES_MAX = 64
+_LOGGED_BYTES_MAX = 4096
 _NO_REQUEST = "Only a request that the cell has ordered can send mail or call another host"
 
 
@@ -54,6 +63,8 @@ class ServiceExits:
         self.has_used_workers = False
         """A process may remember an answer or a TLS setup, which the same process of another replica does not."""
         self._shim, self._refuse_reads = shim, refuse_reads
+        self._listed_hosts = {urlsplit(rule.url).hostname for rule in description.outside}
+        self._calls_any_host = description.calls_any_host
         self._notices: Deque[Notice] = deque(maxlen=_NOTICES_MAX)
         """Not those of the adapter, so that a request with many unlisted calls cannot displace an alarm."""
         self._execution: Optional[executions.Execution] = None
@@ -147,11 +158,14 @@ class ServiceExits:
     def take_notices(self) -> List[Notice]:
         """Return what was refused, once. The method of a call is unknown if no rule names its host."""
         host, _, port = self._shim.take_unknown_host().rpartition(":")
-        if host:
+        if host and not self._is_listed(host.lower()):  # Such a name fails only in a look-up for IPv6.
             shown = "" if port in ("80", "443") or not port.isdigit() else ":" + port
             scheme = "http" if port == "80" else "https"
             self._notices.append(Notice(UNLISTED_CALL, "* %s://%s%s/" % (scheme, host, shown)))
         return [self._notices.popleft() for _ in range(len(self._notices))]
+
+    def _is_listed(self, host: str) -> bool:
+        return host in self._listed_hosts or (self._calls_any_host and m.is_public_name(host))
 
     def _take_mailer(self, speak: Callable[..., Dialogue], stream: Stream, _uses_tls: bool) -> Dialogue:
         return speak(stream, self._take_mail, self._item_bytes_max)
@@ -166,6 +180,12 @@ class ServiceExits:
             return Rejection("The mail has no recipient, or an address that is not valid", is_temporary=False)
         if len(recipients) > RECIPIENTS_MAX:
             return Rejection("A mail may have at most %d recipients" % RECIPIENTS_MAX, is_temporary=False)
+        local = [recipient for recipient in recipients if is_local(recipient, sender, _is_user)]
+        if local:  # No relay could deliver it, so it would fail, and stay in the outbox.
+            _logger.warning("mail for %r: %r", ", ".join(local), data[:_LOGGED_BYTES_MAX].decode(errors="replace"))
+            recipients = [recipient for recipient in recipients if recipient not in local]
+            if not recipients:
+                return None
         if self._execution is None:
             self._refuse("send mail")
             return Rejection(_NO_REQUEST, is_temporary=True)
@@ -215,3 +235,10 @@ class ServiceExits:
         if not self._shim.is_open and time.monotonic() >= self._silent_until_s:
             self._silent_until_s = time.monotonic() + MEMORY_S
             self._notices.append(Notice(STRAY_CHANGE, text))
+
+
+def _is_user(name: str) -> bool:
+    try:
+        return bool(pwd.getpwnam(name))
+    except (KeyError, ValueError):
+        return False

@@ -29,6 +29,8 @@ _IGNORE_DOTS = re.compile(r"-i|-oi([TtYy].*)?|-O(?i: *IgnoreDots *(= *([ty].*)?)
 _OPTIONS = "A:B:b:C:F:f:Gh:iL:mN:nO:o:R:r:tUV:vX:"
 _EXTENSIONS = "250-localhost\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE %d"
 _DEFAULT_SENDER = "root@localhost"
+_LOCAL_DOMAINS = ("localhost", "localhost.localdomain", "spare")
+"""The last is the host name of a domain."""
 _UNREADABLE = "A list of addresses is malformed or too long; put commas between addresses, and quotes around names"
 _LISTS_CHARACTERS_MAX = 256 * RECIPIENTS_MAX
 _OPENINGS_MAX = 200
@@ -87,6 +89,17 @@ def speak_smtp(stream: Stream, submit: Submit, bytes_max: int) -> Dialogue:
 def can_be_address(text: str) -> bool:
     """Return whether `text` fits into an SMTP command. Whether it can be delivered is for the gateway to find out."""
     return _ADDRESS.fullmatch(text) is not None
+
+
+def is_local(recipient: str, sender: str, is_user: Callable[[str], bool]) -> bool:
+    """Return whether a recipient is a user of this machine, to whom cron and other tools send their output.
+
+    A site's own mail to any other name without a domain is a mistake, which must show as a failure in the outbox.
+    """
+    _, at, domain = recipient.rpartition("@")
+    if at:
+        return domain.lower() in _LOCAL_DOMAINS
+    return is_user(recipient) or (bool(sender) and "@" not in sender) or sender.rpartition("@")[2] in _LOCAL_DOMAINS
 
 
 def _add_recipient(recipients: List[str], address: str) -> str:

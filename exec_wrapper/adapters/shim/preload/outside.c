@@ -22,7 +22,9 @@ static void note_unknown_host(const char *host, const char *port) {
 
 int getaddrinfo(const char *host, const char *port, const struct addrinfo *hints, struct addrinfo **found) {
     int error = REAL(getaddrinfo)(host, port, hints, found);
-    if (error && !(hints && hints->ai_flags & AI_NUMERICHOST)) note_unknown_host(host, port);
+    /* A domain's names have only IPv4 addresses, so a look-up for IPv6 fails for a listed one too. */
+    if (error && !(hints && (hints->ai_flags & AI_NUMERICHOST || hints->ai_family == AF_INET6)))
+        note_unknown_host(host, port);
     return error;
 }
 

@@ -96,6 +96,25 @@ def test_sendmail_queues_a_mail_unless_all_its_recipients_are_malformed(cell: Ce
     assert [mail.recipients for mail in cell.deliver()] == [["jane doe@home.test", "ann@home.test"]]
 
 
+def test_mail_for_a_local_user_goes_to_the_log(cell: Cell, caplog: pytest.LogCaptureFixture) -> None:
+    run = "subprocess.run([sys.executable, '-IS', os.environ['SENDMAIL'], *%r], input=b'job done').returncode"
+    assert [cell.run(run % to) for to in (["root"], ["app"], ["ann@localhost", "ann@home.test"])] == ["0"] * 3
+    assert cell.run(run % ["-f", "shop@site.test", "root", "mistyped"]) == "0"
+    assert [mail.recipients for mail in cell.deliver()] == [["ann@home.test"], ["mistyped"]]
+    assert "mail for 'app'" in caplog.text
+    assert "job done" in caplog.text
+
+
+def test_a_look_up_for_ipv6_is_no_unlisted_call(cell: Cell) -> None:
+    def look_up(host: str, family: int) -> list[str]:
+        program = f"import socket; socket.getaddrinfo({host!r}, 443, {family:d})"
+        assert cell.run(f"subprocess.run([sys.executable, '-c', {program!r}]).returncode") == "1"
+        return cell.notices(UNLISTED_CALL)
+
+    assert look_up(HOST, socket.AF_INET6) == []
+    assert look_up("other.test", socket.AF_INET) == ["* https://other.test/"]
+
+
 def test_what_a_request_does_not_wait_for_belongs_to_it(cell: Cell) -> None:
     for expression in (f"call_without_waiting('{HOST}', '/hook')", "in_thread(lambda: (time.sleep(0.05), smtp()))"):
         assert cell.order(request(expression)).update
