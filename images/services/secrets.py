@@ -1,7 +1,8 @@
 """The secrets of one site: a private directory with one file per secret.
 
 A secret is generated once and never replaced, because the state of a cell depends on it (password hashes, signed
-cookies). To choose a value, the operator can create its file before the first build.
+cookies). To choose a value, the operator can create its file before the first build. An empty file `.NAME.made` shows
+that a secret has existed, so that its loss is an error.
 """
 
 import os
@@ -26,7 +27,7 @@ def ensure_secrets(directory: Path, names: Iterable[str], variables: Iterable[st
     The result also has the secrets `variables`, which must exist and may have several lines.
 
     Raises:
-        RecipeInvalid: a secret is empty.
+        RecipeInvalid: a secret is empty or lost.
         OSError: the directory cannot be written.
     """
     found = {}
@@ -51,9 +52,16 @@ def create_secret(directory: Path, name: str) -> None:
     """Generate a secret of 64 hexadecimal digits in a private directory, unless it exists.
 
     Raises:
+        RecipeInvalid: it has existed, and is lost.
         OSError: the directory cannot be written.
     """
-    create_once(directory / name, secrets.token_hex(_SECRET_BYTES) + "\n")
+    path, mark = directory / name, directory / f".{name}.made"
+    if mark.exists() and not path.exists():  # In this order, because a concurrent build creates the mark last.
+        hint = f"Put it back from a backup. Only if no data or image depends on it, delete {mark} to get a new one."
+        raise RecipeInvalid(f"The secret {path} is missing, although it has existed.", hint)
+    create_once(path, secrets.token_hex(_SECRET_BYTES) + "\n")
+    if name != SALT and path.stat().st_size:
+        _create(mark, "")
 
 
 def create_once(path: Path, content: str) -> None:

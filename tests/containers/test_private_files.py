@@ -101,3 +101,12 @@ def test_a_cell_file_in_another_directory_counts_if_it_is_named(site, tmp_path):
     assert given(Context(Container(build="."), site, cell_files=[other])) == OWN - {"app/keys/mine.key"}
     with pytest.raises(RecipeInvalid, match=r"mine\.key"):
         define(site, "app/keys", [other])
+
+
+def test_a_lost_secret_is_not_generated_again(tmp_path):
+    first = ensure_secrets(tmp_path, ["cookie"])
+    (tmp_path / "cookie").unlink()
+    with pytest.raises(RecipeInvalid, match="cookie is missing"):
+        ensure_secrets(tmp_path, ["cookie"])
+    (tmp_path / ".cookie.made").unlink()
+    assert ensure_secrets(tmp_path, ["cookie"])["cookie"] != first["cookie"]
