@@ -54,9 +54,8 @@ def started_gateway(
         tell(f'gateway: the cell\'s host {host} cannot be resolved, so url = "*" may reach it; write its address')
     sender = Sender(settings, metrics, is_durable=is_durable, cell=own)
     with sender.running():
-        yield GatewayHooks(
-            functools.partial(Gateway, settings, sender, metrics), functools.partial(_confine, options.account, tell)
-        )
+        create = functools.partial(Gateway, settings, sender, metrics, has_own_clock=config.service.clock_start_us > 0)
+        yield GatewayHooks(create, functools.partial(_confine, options.account, tell))
 
 
 def _confine(account: pwd.struct_passwd | None, tell: Tell, reread: Sequence[Path]) -> None:

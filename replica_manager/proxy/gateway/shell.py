@@ -15,6 +15,7 @@ from images.services.gateway import GatewaySettings
 from replica_manager.intake.port import IntakePort
 from replica_manager.protocol.identifiers import ClientId
 from replica_manager.protocol.requests import Outcome, ReplySink, Submission
+from replica_manager.proxy.gateway.cell_clock import CellClock
 from replica_manager.proxy.gateway.core import DOWN, UP, Failure, GatewayCore, Noted, Order, Reply, Send
 from replica_manager.proxy.gateway.metrics import GatewayMetrics
 from replica_manager.proxy.gateway.sender import Result, Sender
@@ -98,13 +99,19 @@ class Gateway:
         metrics: GatewayMetrics,
         port: IntakePort,
         log: Callable[[str, str], None],
+        *,
+        has_own_clock: bool = False,
     ) -> None:
-        """`port` must number the requests itself. `log` takes a kind, by which it limits the rate, and a line."""
+        """`port` must number the requests itself. `log` takes a kind, by which it limits the rate, and a line.
+
+        `has_own_clock` says whether the cell sets `clock_start_us`.
+        """
+        self._clock = CellClock(is_own=has_own_clock)
         self._sender, self._metrics, self._port, self._log = sender, metrics, port, log
         self._loop = asyncio.get_running_loop()
         sign = Ed25519PrivateKey.from_private_bytes(settings.signing_key).sign
         self._core = GatewayCore(
-            lambda message: m.encode_message(message, time.time_ns() // 1000, sign),
+            lambda message: m.encode_message(message, self._clock.now_us(time.time_ns() // 1000), sign),
             lambda: secrets.token_hex(16),
             settings.mail is not None and settings.mail.relay is not None,
             any(rule.kind != m.DEFERRED for rule in settings.outside),
@@ -205,6 +212,7 @@ class Gateway:
 
     def _order(self, order: Order) -> None:
         def on_decided(outcome: Outcome, reply: bytes) -> None:
+            self._clock.on_reply(reply, time.time_ns() // 1000)
             self._core.on_decided(order.ticket, outcome, reply, monotonic_ms())
             self._pump()
 
