@@ -86,6 +86,10 @@ class HealthMonitor:
                 if peer.is_reporting:
                     post(member, report)
 
+    def is_busy_for(self, duration_ms: int) -> bool:
+        """Return whether the active domain has worked for this long without an answer."""
+        return self._slow.condition(self._core.running(), duration_ms) is not None
+
     def is_running(self, client: ClientId, *, is_cut_off: bool) -> bool:
         """Return whether a client's request is merely slow, so that no other server would answer it sooner."""
         return not is_cut_off and self._core.member_state is MemberState.SERVING and self._core.is_running(client)

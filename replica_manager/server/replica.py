@@ -38,6 +38,7 @@ from replica_manager.records.events.alarms import as_replayed
 from replica_manager.records.events.log import EventLog
 from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.domains.local_domains import LocalDomains
+from replica_manager.server.domains.outbox_watch import BUSY_MS
 from replica_manager.server.domains.service_watch import ServiceWatch
 from replica_manager.server.health_monitor import HealthMonitor
 from replica_manager.server.intake_pause import IntakePause
@@ -472,7 +473,8 @@ class ReplicaServer:
         facts = self.facts
         if self._judged is None or self._judged[0] != facts:  # asked several times a second, and they rarely change
             self._judged = (facts, judge(facts))
-        warnings = self.service_watch.outbox_warnings(self.active_domains, is_retired=self.pause.is_retired)
+        is_retired, is_busy = self.pause.is_retired, self.monitor.is_busy_for(BUSY_MS)
+        warnings = self.service_watch.outbox_warnings(self.active_domains, is_retired=is_retired, is_busy=is_busy)
         warnings += self.service_watch.store_warnings(self.active_domains)
         health = self._judged[1].with_warnings(warnings)
         counts = (self.core.cell.sequence, self.tally.split_count)

@@ -21,6 +21,7 @@ from replica_manager.server.clock_monitor import ClockMonitor
 from replica_manager.server.control.backup_mark import BackupMark
 from replica_manager.server.control.member_status import health_report, member_report, member_status
 from replica_manager.server.control.state_watch import BELOW_LOOKS, StateWatch
+from replica_manager.server.domains.outbox_watch import BUSY_MS
 from replica_manager.server.storage.standby_source import StandbySource
 from replica_manager.server.storage.update_archive import UpdateArchive
 from replica_manager.system.clock import SystemClock
@@ -111,7 +112,8 @@ class StatusSource:
             text = "the standby has taken over" if is_retired else "requests wait for `spare service upgrade`"
             yield Condition(Effect.WARNING, Kind.INTAKE_PAUSED, text)
         has_ended = self._server.pause.is_retired or self._core.membership.pairing.role is Role.ENDED
-        yield from self._server.service_watch.outbox_warnings(_active_domains(status), is_retired=has_ended)
+        active, is_busy = _active_domains(status), self._slow.condition(self._core.running(), BUSY_MS) is not None
+        yield from self._server.service_watch.outbox_warnings(active, is_retired=has_ended, is_busy=is_busy)
         yield from self._server.service_watch.store_warnings(_active_domains(status))
         if old := [client_name_of(peer) for peer in status.jobs_wait_for if self._server.links.is_of_version_1(peer)]:
             text = f"periodic jobs do not run until {', '.join(old)} run a release after 0.2.0"

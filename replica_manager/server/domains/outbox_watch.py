@@ -18,6 +18,8 @@ from replica_manager.protocol.status import Outbox
 
 GATEWAY_SILENCE_S: Final = 15.0
 """A gateway polls the cell every second."""
+BUSY_MS: Final = 3000
+"""Polls wait behind a request that takes this long. They get as long again to arrive after it."""
 DELAY_S: Final = 300
 """Mail that has waited for this long despite a gateway is delayed."""
 FULL_SHARE: Final = 0.9
@@ -57,6 +59,7 @@ class OutboxWatch:
     def __init__(self, record: Callable[..., None], clock: Callable[[], float]) -> None:
         """`record` records an event, and `clock` returns monotonic time in seconds."""
         self._record, self._clock = record, clock
+        self._busy_until_s = float("-inf")
         self._recent: dict[str, list[tuple[float, str]]] = {}
         """By kind of event, the time and the subject of the recent ones."""
 
@@ -104,14 +107,20 @@ class OutboxWatch:
         recent.append((now_s, subject))
         return True
 
-    def warnings(self, claims: Iterable[OutboxClaim]) -> list[Condition]:
-        """Return the conditions that follow from the claims of the active domains."""
+    def warnings(self, claims: Iterable[OutboxClaim], *, is_busy: bool = False) -> list[Condition]:
+        """Return the conditions that follow from the claims of the active domains.
+
+        A domain that `is_busy` has answered nothing for `BUSY_MS`, so its silence says nothing about the gateway.
+        """
+        if is_busy:
+            self._busy_until_s = self._clock() + BUSY_MS / 1000
         kinds = dict.fromkeys(kind for claim in claims for kind in self._problems(claim))
         return [Condition(Effect.WARNING, kind, _WARNINGS[kind]) for kind in kinds]
 
     def _problems(self, claim: OutboxClaim) -> Iterator[Kind]:
         report = claim.report
-        if not self._is_polled(claim) and (report.waiting or claim.has_daemons or claim.polled_s is not None):
+        is_silent = not self._is_polled(claim) and self._clock() > self._busy_until_s
+        if is_silent and (report.waiting or claim.has_daemons or claim.polled_s is not None):
             yield Kind.NO_GATEWAY
         elif report.waiting and report.lacks_relay:
             yield Kind.NO_RELAY

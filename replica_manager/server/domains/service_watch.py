@@ -244,11 +244,13 @@ class ServiceWatch:
         state = "degraded" if is_degraded else health.state
         return Health(state, health.faults_tolerated_now, (*health.conditions, *added))
 
-    def outbox_warnings(self, active: Iterable[str], *, is_retired: bool = False) -> list[Condition]:
+    def outbox_warnings(
+        self, active: Iterable[str], *, is_retired: bool = False, is_busy: bool = False
+    ) -> list[Condition]:
         """Return the conditions about mail. Only the `active` local domains count, since a passive one lags."""
         if is_retired:  # The promoted standby has the outbox now, and a former primary must send nothing.
             return []
-        return self._outbox.warnings(claim.outbox for claim in self._claims_of(active))
+        return self._outbox.warnings((claim.outbox for claim in self._claims_of(active)), is_busy=is_busy)
 
     def outbox_figures(self, active: Iterable[str]) -> Outbox | None:
         """Return the size of the outbox; None if no local domain is `active`."""

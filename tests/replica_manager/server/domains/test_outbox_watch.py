@@ -26,6 +26,16 @@ def test_waiting_mail_has_one_cause() -> None:
     assert watched.watch.outbox_warnings(ACTIVE, is_retired=True) == []
 
 
+def test_a_slow_request_is_not_blamed_on_the_gateway() -> None:
+    watched = Watched()
+    assert watched.report(gateway_us=1) == []
+    watched.now_s += GATEWAY_SILENCE_S + 1
+    assert watched.watch.outbox_warnings(ACTIVE, is_busy=True) == []
+    assert watched.kinds() == []  # The request has ended, and the poll behind it is on its way.
+    watched.now_s += GATEWAY_SILENCE_S
+    assert watched.kinds() == ["no_gateway"]
+
+
 def test_failed_mail_raises_one_alarm_and_a_passive_domain_changes_nothing() -> None:
     watched = Watched()
     watched.report(waiting=1, gateway_us=1)
