@@ -9,5 +9,5 @@ Source: the PostgreSQL manual, "Frontend/Backend Protocol".
 `listener` takes a connection through TLS and the login (`scram`), and then hands it to `database`. Its
 `session` gives each step a `route`: by itself or in `batches`, on one of the `pins`, in `rounds`, or with the turn.
 The decisions have no I/O: `phases` has the transitions of a transaction, `routing` chooses the way of a step, and
-`deadlocks` ends cycles among the waits that each step's `waiter` reports.
+`deadlocks` ends cycles among the waits that each step's `waiter` reports. `clean_up` follows an ended session.
 """

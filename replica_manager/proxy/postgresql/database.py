@@ -15,6 +15,7 @@ from replica_manager.intake.port import IntakePort
 from replica_manager.proxy.client_pool import MarkFor, no_mark
 from replica_manager.proxy.postgresql.batches import Batches
 from replica_manager.proxy.postgresql.cell import Cell
+from replica_manager.proxy.postgresql.clean_up import CleanUp
 from replica_manager.proxy.postgresql.clients import Client
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.listener import STOPPING
@@ -23,7 +24,6 @@ from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.session import Session, Shared
 from replica_manager.proxy.postgresql.steps import Step, Steps, take_message
 from replica_manager.proxy.postgresql.table_locks import TableLocks
-from replica_manager.proxy.postgresql.waiter import NO_CLIENT
 from replica_manager.proxy.postgresql.waiting import AdvisoryLocks, Turn, Waits
 
 _BUFFER_BYTES = 1 << 16
@@ -83,8 +83,7 @@ class Database:
         self._stopping = asyncio.Event()
         self._schemas: set[int] = set()
         """The temporary schemas to examine. One has no session if that has ended, or its proxy has crashed."""
-        self._dropping: set[int] = set()
-        """The schemas that are being dropped. Each login reports them again while a reader delays their removal."""
+        self._temporary = CleanUp(self._shared, self._sessions.values())
 
     @property
     def is_busy(self) -> bool:
@@ -143,26 +142,7 @@ class Database:
             self._has_foreign_pins = False
             self._cell.in_background(self._pins.release_unused())
         schemas, self._schemas = self._schemas, set()
-        for schema in schemas - self._dropping:
-            if not self._is_in_use(schema):
-                self._dropping.add(schema)
-                self._cell.in_background(self._drop_schema(schema, database))
-
-    def _is_in_use(self, schema: int) -> bool:
-        return any(session.temporary_schema == schema for session in self._sessions.values())
-
-    async def _drop_schema(self, schema: int, database: str) -> None:
-        """Drop a temporary schema, unless a session uses it. If this fails, the next login repeats it."""
-        session = Session(self._shared, NO_CLIENT, {"user": "root", "database": database, "search_path": "pg_catalog"})
-        try:
-            await self._turn.take(session.transaction)  # By then, a session that was committing knows its schema.
-            if not self._is_in_use(schema):
-                await session.run(
-                    next(Steps().feed(ToServer.QUERY, b"CALL spare_capture.drop_temporary('%d')\0" % schema))
-                )
-        finally:
-            self._dropping.remove(schema)
-            session.close()
+        self._temporary.add(sorted(schemas), database)
 
 
 class _Connection:

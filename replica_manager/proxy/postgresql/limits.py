@@ -29,6 +29,10 @@ class Limits:
     """How often a request is repeated while such a hold exists."""
     owner_check_s: float = 1.0
     """How often a proxy with locks or listeners asks whether it is still their owner."""
+    clean_up_pause_s: float = 1.0
+    """After the removal of a temporary schema has found no gap, it leaves the turn alone for this long."""
+    clean_up_schemas_max: int = 4
+    """It removes this many in one gap."""
 
     # ── transcripts ──
     step_bytes: int = 1024 * 1024

@@ -192,6 +192,13 @@ class Transaction:
     def _commit_count(self) -> int:
         return (self.pin or self.shared.pins).commit_count
 
+    @property
+    def fears_commits(self) -> bool:
+        """Whether any commit may make its replay fail, even one that changes none of its rows (T3)."""
+        known = self.known
+        is_unchecked = known.cursors_at is not None or known.unchecked_writes_at is not None
+        return self.transcript.has_begun and (self.transcript.writes or is_unchecked)
+
     def check_replay(self, step: Step, *, only_ends: bool) -> None:
         """Call this before a step on a pin or with the turn. Raises `SqlError` if it could change unchecked rows."""
         known = self.known

@@ -24,7 +24,7 @@ from replica_manager.proxy.postgresql.transaction import Transaction, run_apart
 from replica_manager.proxy.postgresql.waiting import DEADLOCK, AdvisoryLocks, Wait
 
 NO_CLIENT = 0
-"""The process id of a session in which the proxy cleans up. Idle readers do not give way to it."""
+"""The process id of a session in which the proxy cleans up."""
 _MAY_LIMIT_WAIT = re.compile(rb"timeout|nowait", re.IGNORECASE)
 """Only a hint, which saves time."""
 _Blockers = Callable[[], tuple[Awaited, Sequence[object]]]
@@ -176,7 +176,7 @@ class Waiter:
                     await self._probe_apart()
                 if waited_s > self._limits.check_s and (error := self.wait.error(waited_s)):
                     raise error
-                await pins.await_change(is_urgent=own.process_id != NO_CLIENT)
+                await pins.await_change(is_urgent=True)
                 if not (awaited := awaited & pins.users()):
                     own.renew_step(self._step.data)
         own.awaited_lock = ""

@@ -153,11 +153,15 @@ class Turn:
         self._loop = asyncio.get_running_loop()
         self._is_checking = False
         self._given_s = 0.0
+        self._unhurried: Holder | None = None
+        self._follower: dict[Holder, asyncio.Future[None]] = {}
+        """The unhurried session. It goes first after an exclusive holder, who has left no readers."""
 
     @property
     def held_s(self) -> float:
-        """For how long one transaction has had the turn."""
-        return 0 if self.holder is None or isinstance(self.holder, Rollback) else self._loop.time() - self._given_s
+        """For how long one client's transaction has had the turn."""
+        is_of_client = self.holder not in (None, self._unhurried) and not isinstance(self.holder, Rollback)
+        return self._loop.time() - self._given_s if is_of_client else 0
 
     @property
     def is_slow(self) -> bool:
@@ -166,13 +170,25 @@ class Turn:
 
     @property
     def has_waiters(self) -> bool:
-        """Whether anyone waits for the turn."""
-        return any(waiter.is_wanted and not given.done() for waiter, given in self._waiting.items())
+        """Whether a client waits for the turn."""
+        waiters = (waiter for waiter, given in self._waiting.items() if not given.done())
+        return any(waiter.is_wanted and waiter is not self._unhurried for waiter in waiters)
+
+    def take_when_free(self, session: Holder) -> asyncio.Future[None]:
+        """Like `take`, for one session at a time. No holder gives way to it, and no lock times out because of it."""
+        self._unhurried = session
+        self._follower = {session: self.take(session)}
+        return self._follower[session]
+
+    def take_after_exclusive(self, session: Holder) -> asyncio.Future[None]:
+        """Like `take_when_free`, but without a place in the queue."""
+        self._unhurried, self._follower = session, {session: self._loop.create_future()}
+        return self._follower[session]
 
     def take(self, session: Holder, *, is_first: bool = False) -> asyncio.Future[None]:
         """Return a future that is done when the session has the turn. `release` must follow, even if it is canceled."""
         given = self._loop.create_future()
-        if self.holder is not session:
+        if session not in (self.holder, self._unhurried):
             self._hurry()
         if self.holder is None:
             assert not self._waiting, "T2: the turn is free only if no session waits for it"
@@ -191,6 +207,8 @@ class Turn:
     def release(self, session: Holder) -> None:
         """Pass the turn on, if the session has it."""
         if self.holder is session:
+            if self.is_exclusive:
+                self._waiting = self._follower | self._waiting
             self.holder, self.locked, self.is_exclusive, self._hindered_s = None, set(), False, 0
         while self.holder is None and self._waiting:
             following = next(iter(self._waiting))

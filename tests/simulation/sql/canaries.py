@@ -4,6 +4,7 @@ Those of a replica are planted in the model. Each has the topics that lead to it
 """
 
 from replica_manager.proxy.postgresql import deadlocks, routing
+from replica_manager.proxy.postgresql.clean_up import CleanUp
 from replica_manager.proxy.postgresql.phases import Known
 from replica_manager.proxy.postgresql.rounds import Rounds
 from replica_manager.proxy.postgresql.session import Session
@@ -57,6 +58,9 @@ REMOVALS: dict[str, tuple[Removal, list[str], str]] = {
         ["disconnects"],
         "has waited",
     ),
+    "clean-up-ends-holder": (edit(CleanUp._await_gap, "take_when_free", "take"), ["temporary tables"], "with 25P03"),
+    "clean-up-drops-open-schema": (_returning(CleanUp, "_is_in_use", False), ["temporary tables"], "with 57P01"),
+    "clean-up-never-runs": (_returning(CleanUp, "add", None), ["temporary tables"], "schema is left"),
     "deadlock-never-ends": (_returning(deadlocks, "find_cycle", []), ["advisory locks", "levels"], "statements hang"),
     "deferrable-hangs": (
         edit(

@@ -36,6 +36,8 @@ PROXY = {
     "batch_output_bytes_max": [20, 60],
     "copy_bytes_max": [200, 8000, 16_000],
     "batch_queries_max": [1, 2],
+    "clean_up_pause_s": [0.05, 0.3],
+    "clean_up_schemas_max": [1, 2],
 }
 REPLICA = {
     "page_bytes": [600, 1000],

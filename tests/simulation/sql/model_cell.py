@@ -13,7 +13,7 @@ from exec_wrapper.protocol.sql.kinds import ToServer
 from exec_wrapper.protocol.sql.requests import COMMIT, HOLD, IDLE, LATEST, NO_PIN, Reply, Request
 from exec_wrapper.protocol.sql.rounds import NO_BASE, RoundStep
 from replica_manager.protocol.requests import Outcome
-from tests.simulation.sql.model_sql import EMPTY, Place, Refusal, State, Transaction, drawn
+from tests.simulation.sql.model_sql import EMPTY, Place, Refusal, State, Transaction, drawn, schema_of
 
 TICK_S = 1 / 128
 """All delays are multiples of a tick, so that events often fall into one iteration of the event loop."""
@@ -70,6 +70,10 @@ class ModelCell:
         self._canceled: set[bytes] = set()
         self._window_commits, self._busy_s = 0, 0.0
 
+    @property
+    def schemas(self) -> list[int]:
+        return sorted(set(self.state["schemas"]).difference(self.state["dropped"]))
+
     def open_client(self, sink, token) -> None:
         self._loop.call_soon(sink.client_opened, token, b"client")
 
@@ -112,7 +116,7 @@ class ModelCell:
                 pass
             case requests.VERIFIER:
                 revision = self.replicas.revision
-                return Reply(facts={"schemas": [], "role": min(revision, 1), "revision": max(revision, 1)})
+                return Reply(facts={"schemas": self.schemas, "role": min(revision, 1), "revision": max(revision, 1)})
             case requests.CANCEL:
                 self._canceled.add(request.attempt)
             case requests.STAGE:
@@ -146,6 +150,8 @@ class ModelCell:
 
     def _run(self, own: Transaction, transcript: bytes, place: Place) -> tuple[Transaction, Reply]:
         request, counter = place.request, place.counter
+        if (schema := schema_of(request)) and schema not in self.schemas:
+            raise Refusal(wire.SESSION_LOST())
         reservations = requests.options_of(request.session).reservations if request.session else ()
         skips_from = (
             0 if request.pin == LATEST else request.pinned_bytes if request.pin in self.pins else requests.NEVER

@@ -17,7 +17,9 @@ from tests.simulation.sql.statements import READ_COMMITTED, Lock, Statement
 
 State = dict[str, tuple]
 """The content of each row of `ROWS`, and of each other table. A commit replaces it."""
-EMPTY: State = dict.fromkeys((*sql.ROWS["a"], *sql.ROWS["b"], "copies", "deferred", "versions"), ()) | {"eras": (0,)}
+_GROWING = ("copies", "deferred", "versions", "schemas", "dropped")
+"""The last two list the temporary schemas that were created and dropped."""
+EMPTY: State = dict.fromkeys((*sql.ROWS["a"], *sql.ROWS["b"], *_GROWING), ()) | {"eras": (0,)}
 _TABLES = ["a", "b", "copies", "deferred", "versions", "eras"]
 _MODES = ["", *sql.TABLE_MODES]
 _TABLE_LOCKS = {
@@ -28,6 +30,7 @@ _TABLE_LOCKS = {
     "deferred": Lock("deferred", "ROW EXCLUSIVE"),
     **dict.fromkeys(["version", "migrate"], Lock("versions", "ROW EXCLUSIVE")),
 }
+_EXCLUSIVE = ("analyze", "truncate", "migrate", "temporary", "drop_temporary")
 _SEQUENCE_OID = 1
 _OF_PROXY = {"SELECT": "empty", "BEGIN": "begin"}
 _GREETING = b"".join(
@@ -82,6 +85,8 @@ class Effects(NamedTuple):
     extras: bytes = b""
     cursors: tuple[Statement, ...] = ()
     timeouts: Timeouts = Timeouts()
+    schema: int = 0
+    """The temporary schema that it has created."""
 
 
 class Transaction:
@@ -96,7 +101,7 @@ class Transaction:
 
     def applied_to(self, state: State) -> State:
         for name, value in self.effects.writes:
-            state = state | {name: state[name] + value if name in ("copies", "deferred", "versions") else value}
+            state = state | {name: state[name] + value if name in _GROWING else value}
         return state
 
     def after(self, step: list[tuple[bytes, bytes]], place: Place) -> tuple["Transaction", Reply]:
@@ -112,6 +117,8 @@ class Transaction:
             output += self._query(body) if kind == ToServer.QUERY else _GREETING * (kind == requests.GREET)
         if self.status == IDLE and self.effects.extras:
             facts["extras"], output = True, output + self.effects.extras
+        if self.status == IDLE and self.effects.schema:
+            facts |= {"setup": [], "schema": self.effects.schema}
         if self.status != IDLE:
             facts["has_locks"] = any(one.is_explicit for one in self.effects.locks)
             facts["has_cursors"] = bool(before.cursors or self.effects.cursors)
@@ -184,7 +191,8 @@ class Transaction:
         is_in_round = request.sharing == requests.IN_ROUND
         is_query = sql.TEXTS.get(kind, "").startswith(("SELECT", "DECLARE")) or "advisory" in kind
         self._stop_if(locks and place.is_probe, requests.WRITES, statement)
-        is_exclusive = kind in ("analyze", "truncate", "migrate") or level > _MODES.index("ROW EXCLUSIVE")
+        self._stop_if(kind == "temporary" and place.is_probe, requests.WRITES, statement)
+        is_exclusive = kind in _EXCLUSIVE or level > _MODES.index("ROW EXCLUSIVE")
         is_exclusive |= kind in sql.WRITES and len(self.effects.writes) >= place.shared_rows_max
         self._stop_if(not self._writes and (kind in sql.WRITES or level > 1), requests.WRITES, statement)
         self._stop_if(is_exclusive and request.sharing, requests.NEEDS_ALL, statement)
@@ -266,6 +274,10 @@ class Transaction:
                 name = "lock_ms" if kind == "lock_timeout" else "idle_in_transaction_session_ms"
                 self.effects = self.effects._replace(timeouts=self.effects.timeouts._replace(**{name: statement.key}))
                 self._facts["is_stateful"] = True
+            case "temporary" if not (self.effects.schema or schema_of(place.request)):
+                self._add(writes=(("schemas", (statement.n,)),), schema=statement.n)
+            case "drop_temporary":
+                self._add(writes=(("dropped", (statement.key,)),))
             case "listen":
                 self._add(extras=message(extras.LISTEN, b"seen"))
             case _:
@@ -309,6 +321,11 @@ class Transaction:
         else:
             return [(one, state[one]) for one in statement.rows]
         return None
+
+
+def schema_of(request: Request) -> int:
+    """Return the temporary schema of the request's session, or 0."""
+    return json.loads(request.session)[2] if request.session else 0
 
 
 def drawn(before: int, after: int) -> list[requests.Drawn]:

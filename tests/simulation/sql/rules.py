@@ -220,9 +220,8 @@ class Judge:
         if session.fatal == "25P03":
             is_late = session.ended_s - own.calls[0].sent_s > self._conditions.idle_s / 2
             others = (one for one in self._record.calls if one.transaction.session is not session)
-            is_awaited = any(
-                one.sent_s < session.ended_s and _may_run_after(one, own.calls[0].sent_s) for one in others
-            )
+            recent_s = max(own.calls[0].sent_s, session.ended_s - self._record.slack_s)
+            is_awaited = any(one.sent_s < session.ended_s and _may_run_after(one, recent_s) for one in others)
             hinders = is_late and is_awaited and self._may_have_written(own) and _has_explicit_locks(own.kept)
             since_s = max((one.sent_s for one in own.calls if one.answer.status != ENDED), default=math.inf)
             limits_ms = (one.statement.key for one in own.calls if one.kind == "idle_timeout")

@@ -17,7 +17,7 @@ from tests.simulation.sql.world import Connection, simulate
 
 EVENTS = (
     *("staged transcript", "stored pin", "pages", "commit in parts", "full window", "lost member", "undone round"),
-    *("40001", "40P01", "55P03", "57014", "25P03", "08007"),
+    *("dropped schema", "40001", "40P01", "55P03", "57014", "25P03", "08007"),
 )
 """Each must occur in a campaign."""
 _OUTAGES = [Outcome.UNAVAILABLE, Outcome.UNDECIDED, Outcome.VOID, Outcome.DISPUTED, Outcome.REPLY_LOST]
@@ -44,8 +44,10 @@ def draw_options(seed: int, topics: list[str] | None = None) -> Options:
     pauses_s = [0] * 20 + [TICK_S] * 10 + [0.1] * 4 + chance.choice([[], [0.5, 0.5, 1.5 * idle_s], [0.5, 8]])
     interruptions_s = [ticks * TICK_S for ticks in (0, 0, 1, 2, 4, 50)]
     revision = chance.choice([2] * 10 + [1, 0])
-    topics = [one for one in topics or draw_topics(chance) if revision >= _FIRST_REVISIONS.get(one, 0)]
-    plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S)
+    topics = topics or draw_topics(chance) + ["temporary tables"] * (random.Random(f"schema {seed}").random() < 0.2)
+    topics = [one for one in topics if revision >= _FIRST_REVISIONS.get(one, 0)]
+    absence_s = 7 * idle_s + _SLACK_S
+    plan = Plan(topics, chance.choice([2, 3, 4, 6, 10]), 3, pauses_s, interruptions_s, _PATIENCE_S, absence_s)
     replicas = Replicas(
         revision=revision,
         outages=tuple(chance.sample(_OUTAGES, 2)),
@@ -94,6 +96,8 @@ async def _run(options: Options, chance: random.Random, trace: Callable[[str], N
     assert not database.is_busy, "the turn has a holder although all sessions have ended"
     assert not cell.pins, "a pin is left in the state"
     assert not cell.members, "a transaction is left in the rounds"
+    assert has_outages or not cell.schemas, "a temporary schema is left in the state"
+    events.update(["dropped schema"] * bool(cell.state["dropped"]))
     # The removal of a transcript can overtake a part whose staging was interrupted. The replicas let that expire.
     may_leave_parts = has_outages or any(one.answer.error for one in record.calls)
     assert may_leave_parts or not cell.staged, "a transcript is left in the state"

@@ -51,6 +51,8 @@ TEXTS = {
     "era": "SELECT n FROM eras",
     "truncate": "TRUNCATE eras; INSERT INTO eras VALUES ({n})",
     "migrate": "CREATE TABLE added{n} (); INSERT INTO versions VALUES ({n})",
+    "temporary": "CREATE TEMPORARY TABLE mine{n} ()",
+    "drop_temporary": "CALL spare_capture.drop_temporary('{key}')",
     "version": "INSERT INTO versions VALUES ({n})",
     "slow": "SELECT pg_sleep({key} / 1000.0)",
     "timeout": "SET LOCAL statement_timeout = {key}; SELECT pg_sleep(3600)",
@@ -64,7 +66,7 @@ READ_COMMITTED = "READ COMMITTED"
 APPENDS = ("append", "append_returning", "append_in_function", "append_after_set")
 CURSORS = ("cursor", "unordered_cursor")
 ROW_LOCKS = ("lock_row", "lock_row_nowait")
-WRITES = (*APPENDS, *ROW_LOCKS, "copy", "draw", "analyze", "deferred", "truncate", "migrate", "version")
+WRITES = (*APPENDS, *ROW_LOCKS, "copy", "draw", "analyze", "deferred", "truncate", "migrate", "version", "temporary")
 TABLE_MODES = {
     "ACCESS SHARE": ".......x",
     "ROW SHARE": "......xx",

@@ -90,6 +90,7 @@ def test_every_limit_and_timer_is_drawn():
     "name",
     [
         "batches",
+        "clean_up",
         "deadlocks",
         "phases",
         "pins",

@@ -32,6 +32,7 @@ TOPICS = {
     "cancellations": [],
     "disconnects": [],
     "migrations": [],
+    "temporary tables": ["temporary"] * 2,
 }
 """The statements that each topic adds."""
 _ALWAYS = ["read", "scan", *sql.APPENDS]
@@ -69,11 +70,13 @@ class Plan(NamedTuple):
     """After one of these times, a client may cancel its statement or leave."""
     patience_s: float
     """If no client sends anything for this long, the server hangs."""
+    absence_s: float = 0
+    """A transaction that hinders others may not stay idle for this long."""
 
 
 def draw_topics(chance: random.Random) -> list[str]:
     """A few topics at a time make it likely that related statements meet."""
-    topics = chance.sample(sorted(TOPICS), chance.choice([2, 3, 4, 6]))
+    topics = chance.sample(sorted(TOPICS.keys() - {"temporary tables"}), chance.choice([2, 3, 4, 6]))
     return sorted({*topics, *(one for one in ("levels", "the turn", "row locks") if chance.random() < 0.25)})
 
 
@@ -103,6 +106,8 @@ class Workload:
         record = self._record
         async with self._session() as listener:
             is_listening = "payloads" in self._plan.topics and not (await self._ask(listener, "listen")).error
+            if "temporary tables" in self._plan.topics:
+                await self._outlast_session()
             await asyncio.gather(*(self._serve() for _ in range(self._plan.client_count)))
             await end_faults()
             async with self._session() as auditor:
@@ -172,6 +177,19 @@ class Workload:
             if not (await self._ask(rival, "lock_timeout", key=150)).error:
                 mode = "ACCESS EXCLUSIVE" if held.kind == "lock_table" else "UPDATE"
                 await self._ask(rival, held.kind, table=held.table, row=held.row, mode=mode, key=held.key)
+
+    async def _outlast_session(self) -> None:
+        """Stay idle in a transaction, while the only other client leaves a temporary table behind."""
+        async with self._session() as holder:
+            async with self._session() as leaver:
+                await self._ask(leaver, "temporary")
+                await self._ask(holder, "begin", mode=self._chance.choice(self._modes[:3]))
+                kind = self._chance.choice(["lock_row", "lock_row", "append", "cursor", "read"])
+                await self._ask(holder, kind, table="a", row="a0", mode="UPDATE")
+            await asyncio.sleep(self._plan.absence_s)
+            if holder.status == IN_BLOCK:
+                await self._ask(holder, "append", table="a", row="a0")
+            await self._ask(holder, "commit")
 
     async def _migrate(self, holder: Session) -> None:
         """Hold a table lock while a second connection does what that lock permits."""
