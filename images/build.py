@@ -34,7 +34,7 @@ import msgspec
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
-from exec_wrapper.protocol.image_interface import MARKS
+from exec_wrapper.protocol.image_interface import COMMON_PROCESSOR, MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
@@ -458,7 +458,7 @@ def describe_image(
         kernel_release=kernel.release,
         memory_mib=recipe.memory_mib,
         disk_mib=recipe.disk_mib,
-        cmdline=recipe.cmdline,
+        cmdline=f"{recipe.cmdline} {COMMON_PROCESSOR}".lstrip(),
         entry=recipe.entry.strip(),
         packages=parse_dpkg_status(contents.get(_DPKG_STATUS, b"").decode()),
         kernel_package=f"{recipe.kernel_package} {kernel.package_version}",

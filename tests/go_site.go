@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/maphash"
 	"io"
+	"math"
 	"math/rand"
 	modern "math/rand/v2"
 	"net"
@@ -92,6 +93,10 @@ func answer(w io.Writer, path, argument string) {
 			hashes[maphash.String(seed, fmt.Sprintf("%16d%16d", at, at))] = true
 		}
 		fmt.Fprint(w, len(hashes))
+	case "/arithmetic":
+		for at := 1; at <= 1000; at++ {
+			fmt.Fprintln(w, math.Exp(float64(at)/7))
+		}
 	case "/prune": // Many listings are abandoned while one is being read.
 		top, _ := os.MkdirTemp("", "")
 		for at := 0; at < 1500; at++ {

@@ -47,6 +47,8 @@ class DomainSpec:
     """Keep the existing disk, as in a restart of the cell. Otherwise anything at `disk_path` is replaced."""
     lanes: int = 1
     """How many reads the wrapper may execute at the same time. It finds the number in `$SPARE_LANES`."""
+    has_common_processor: bool = True
+    """Whether a virtual machine gets the model of `processor`; see `image_interface.COMMON_PROCESSOR`."""
 
 
 @dataclass(frozen=True, slots=True)

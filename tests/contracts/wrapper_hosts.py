@@ -11,6 +11,7 @@ from pathlib import Path
 from images.build import build
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
+from replica_manager.hypervisor.processor import QEMU_CPU
 from replica_manager.server.domains.wrapper_link import (
     LinkSettings,
     OnEnd,
@@ -137,7 +138,7 @@ class VirtioWrapper(WrapperHost):
         subprocess.run(create, check=True)
         cmdline = f"console=ttyS0 quiet panic=1 spare.image={image.image_id} spare.domain=s0.g1 {image.cmdline}"
         return [
-            *("qemu-system-x86_64", "-machine", "q35,accel=tcg", "-cpu", "qemu64", "-m", str(image.memory_mib)),
+            *("qemu-system-x86_64", "-machine", "q35,accel=tcg", "-cpu", QEMU_CPU, "-m", str(image.memory_mib)),
             *("-nographic", "-nodefaults", "-no-reboot", "-serial", f"file:{console}"),
             *("-kernel", str(image.kernel), "-initrd", str(image.initrd), "-append", cmdline),
             *("-drive", f"file={disk},if=virtio,format=qcow2", "-device", "virtio-rng-pci"),

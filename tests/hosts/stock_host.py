@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 
 from replica_manager.deploy.hosts.layout import DRIVER_PACKAGES
+from replica_manager.hypervisor.processor import ADDED_FEATURES
 from tests.hosts.guest_root import INSTALLED, cached_root
 from tests.hosts.testbed import Bed, Guest, child_of
 from tests.waiting import until
@@ -63,7 +64,16 @@ class StockHost(Guest):
         self._bed.run("sh", "-ec", f"ip tuntap add {cable} mode tap; ip link set {cable} master switch up")
         qemu = [
             *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-serial", "stdio", "-machine", "q35"),
-            *("-accel", "tcg", "-cpu", "qemu64,+svm,+npt", "-m", "3G", "-device", "virtio-rng"),
+            *(
+                "-accel",
+                "tcg",
+                "-cpu",
+                ",+".join(["qemu64", "svm", "npt", *ADDED_FEATURES]),
+                "-m",
+                "3G",
+                "-device",
+                "virtio-rng",
+            ),
             *("-kernel", str(kernel), "-initrd", str(initrd), "-append", "root=/dev/vda console=ttyS0 mitigations=off"),
             *("-drive", "file=disk,format=raw,if=virtio,cache=unsafe"),
             *("-nic", f"tap,ifname={cable},script=no,downscript=no,model=virtio-net-pci,mac={mac}"),

@@ -24,6 +24,7 @@ from exec_wrapper.protocol.wire import (
     WrapperHello,
 )
 from images.catalog import Image
+from replica_manager.hypervisor.processor import QEMU_CPU
 
 SEED = bytes(32)
 START_US = 1_700_000_000_000_000
@@ -139,7 +140,7 @@ def booted(image: Image, domain: str = "s0.g1") -> Iterator[BootedGuest]:
 def _qemu_command(image: Image, domain: str, disk: Path, console: Path, port: Path) -> list[str]:
     cmdline = f"console=ttyS0 quiet panic=1 net.ifnames=0 spare.image={image.image_id} spare.domain={domain}"
     return [
-        *("qemu-system-x86_64", "-machine", "q35,accel=tcg", "-cpu", "qemu64", "-m", str(image.memory_mib)),
+        *("qemu-system-x86_64", "-machine", "q35,accel=tcg", "-cpu", QEMU_CPU, "-m", str(image.memory_mib)),
         *("-nographic", "-nodefaults", "-no-reboot", "-serial", f"file:{console}"),
         *("-kernel", str(image.kernel), "-initrd", str(image.initrd), "-append", f"{cmdline} {image.cmdline}"),
         *("-drive", f"file={disk},if=virtio,format=qcow2"),

@@ -41,6 +41,16 @@ _WORKER_WAIT_S = 0.0005
 
 FIXED_ADDRESSES_VARIABLE = "SPARE_FIXED_ADDRESSES"
 """`http.launcher` starts a program that has this variable without address randomization."""
+PLAIN_ARITHMETIC = {
+    # NumPy 2.4 knows the first four names, and earlier releases the others. Each only warns of those that it does not.
+    "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4 AVX512_ICL AVX512_SPR AVX F16C FMA3 AVX2 AVX512F AVX512CD AVX512_KNL "
+    "AVX512_KNM AVX512_SKX AVX512_CLX AVX512_CNL",
+    "OPENBLAS_CORETYPE": "Nehalem",
+    "MKL_CBWR": "COMPATIBLE",
+    "ATEN_CPU_CAPABILITY": "default",
+    "ONEDNN_MAX_CPU_ISA": "SSE41",
+}
+"""These libraries round differently on each kind of processor. The variables select their code for x86-64-v2."""
 LANES_MAX = PARKED_MAX = 16
 READ_WRITE, READ_ONLY, NO_DATABASE = range(3)
 """What a lane may do with the stores. With `NO_DATABASE`, a database closes the lane's connections."""
@@ -297,8 +307,9 @@ class Shim:
             ("RUBYOPT", "-r%s" % (_HOOKS / "ruby.rb"), " "),
             ("PERL5OPT", "-I%s -MSpareHook" % _HOOKS, " "),
             *([("JAVA_TOOL_OPTIONS", _JAVA_OPTIONS.read_text("ascii"), " ")] if _JAVA_OPTIONS.exists() else ()),
-            # libm rounds differently on a processor with fused multiply-add.
+            # libm and Go round differently on a processor with fused multiply-add.
             ("GLIBC_TUNABLES", "glibc.cpu.hwcaps=-FMA,-FMA4", ":"),
+            ("GODEBUG", "cpu.fma=off", ","),
         ):
             added[name] = first + separator + environment[name] if environment.get(name) else first
         if is_database:
@@ -306,7 +317,8 @@ class Shim:
         elif self.fixes_addresses:
             added[FIXED_ADDRESSES_VARIABLE] = "1"
         # With one thread in its pool, Node.js finishes operations in the order in which they began.
-        return {"PERL_HASH_SEED": "0x53", "PERL_PERTURB_KEYS": "0", "UV_THREADPOOL_SIZE": "1", **environment, **added}
+        orders = {"PERL_HASH_SEED": "0x53", "PERL_PERTURB_KEYS": "0", "UV_THREADPOOL_SIZE": "1"}
+        return {**orders, **PLAIN_ARITHMETIC, **environment, **added}
 
     @contextmanager
     def request(self, timestamp_us: int, seed: bytes) -> Iterator[None]:

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from images.catalog import Catalog
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.hypervisor.qemu.acceleration import boot_probe, kvm_obstacle
 from replica_manager.system.abilities import Ability, lacking
 from replica_manager.system.directories import DATA_VARIABLE, data_directory
 from replica_manager.system.release import EXTRAS, install_command
@@ -95,10 +97,16 @@ def _qemu_user() -> Check:
 
 
 def _kvm() -> Check:
-    if os.access("/dev/kvm", os.R_OK | os.W_OK):
-        return Check("/dev/kvm")
+    """Ask what a server asks before it boots a domain. The probe guest needs the kernel of an image."""
+    if not (obstacle := kvm_obstacle()):
+        catalog = data_directory() / "images"
+        if not (images := Catalog(catalog).list() if os.access(catalog, os.R_OK | os.X_OK) else ()):
+            problem = "it is accessible, but without an image no guest can show that it works"
+            return Check("/dev/kvm", problem, "build or deploy an image, and run this again", is_optional=True)
+        if not (obstacle := boot_probe(images[0].kernel, "kvm")):
+            return Check("/dev/kvm")
     remedy = "enable hardware virtualisation and join the group kvm, or use the driver lxc"
-    return Check("/dev/kvm", "not accessible, so virtual machines are emulated and slow", remedy, is_optional=True)
+    return Check("/dev/kvm", f"{obstacle}, so virtual machines are emulated and slow", remedy, is_optional=True)
 
 
 def _control_groups() -> Check:

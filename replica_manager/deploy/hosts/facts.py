@@ -91,6 +91,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     """Debian's name; empty on another system."""
     python: str = ""
     """Such as `3.11`; empty unless Debian's package is installed."""
+    cpu_info: str = ""
+    """What /proc/cpuinfo says of the first processor."""
     version: str = ""
     """Of the package; empty unless it is completely installed."""
     build: str = ""

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from replica_manager.hypervisor.interface import DomainRefused
+from replica_manager.hypervisor.processor import CPU_INFO, MODEL_FLAGS, QEMU_CPU, flags_in
 from replica_manager.system.processes import boot_id
 
 Acceleration = Literal["kvm", "qemu"]
@@ -30,7 +32,7 @@ RETRY_S: Final = (0, 60, 600, 3600)
 A failure may only mean that the host was busy, so the probe is retried, but each attempt delays a boot.
 """
 _CONFIGURED: Final = "set in the configuration"
-_CPU_INFO: Final = Path("/proc/cpuinfo")
+_CPU_INFO: Final = CPU_INFO
 _KVM_FLAGS: Final = frozenset({"svm", "vmx"})
 _KVM_DEVICE: Final = Path("/dev/kvm")
 DEFAULT_EMULATOR: Final = next(
@@ -96,12 +98,12 @@ class AccelerationChooser:
         return choice
 
     def _decide(self, kernel: Path) -> AccelerationChoice:
+        if self._wanted == "kvm" and (obstacle := _model_obstacle()):
+            raise DomainRefused(f"KVM cannot be used, because {obstacle}; set acceleration to auto.")
         if self._wanted != "auto":
             return AccelerationChoice("kvm" if self._wanted == "kvm" else "qemu", _CONFIGURED)
-        if not has_virtualisation(_CPU_INFO.read_text()):
-            return AccelerationChoice("qemu", "the CPU has neither the svm nor the vmx flag")
-        if not os.access(_KVM_DEVICE, os.R_OK | os.W_OK):
-            return AccelerationChoice("qemu", f"{_KVM_DEVICE} is missing or not accessible to this user")
+        if obstacle := kvm_obstacle():
+            return AccelerationChoice("qemu", obstacle)
         remembered = read_choice(self._cache_file, boot_id())
         if remembered is not None:
             return remembered
@@ -113,10 +115,24 @@ class AccelerationChooser:
         return choice
 
 
+def kvm_obstacle() -> str:
+    """Return why this host cannot use KVM, as far as that is known without the probe; empty if nothing is known."""
+    if not has_virtualisation(_CPU_INFO.read_text()):
+        return "the CPU has neither the svm nor the vmx flag"
+    if not os.access(_KVM_DEVICE, os.R_OK | os.W_OK):
+        return f"{_KVM_DEVICE} is missing or not accessible to this user"
+    return _model_obstacle()
+
+
+def _model_obstacle() -> str:
+    """QEMU would start a guest without the features that its host lacks."""
+    missing = sorted(MODEL_FLAGS - flags_in(_CPU_INFO.read_text()))
+    return f"the CPU lacks {', '.join(missing)}, which every guest must have" if missing else ""
+
+
 def has_virtualisation(cpu_info: str) -> bool:
     """Return whether `/proc/cpuinfo` shows a CPU with hardware virtualisation."""
-    flags = (line.partition(":")[2].split() for line in cpu_info.splitlines() if line.startswith("flags"))
-    return any(_KVM_FLAGS.intersection(words) for words in flags)
+    return not _KVM_FLAGS.isdisjoint(flags_in(cpu_info))
 
 
 def boot_probe(
@@ -186,7 +202,7 @@ def _probe_command(kernel: Path, initrd: Path, accelerator: str, emulator: str) 
         emulator,
         *("-accel", accelerator),
         *("-machine", "q35"),
-        *("-cpu", "host" if accelerator == "kvm" else "qemu64"),
+        *("-cpu", QEMU_CPU),
         *("-m", "128"),
         *("-kernel", str(kernel)),
         *("-initrd", str(initrd)),

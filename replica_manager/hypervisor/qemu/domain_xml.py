@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 
 from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
+from replica_manager.hypervisor.processor import ADDED_FEATURES, BASE_MODEL, HIDDEN_FEATURES
 
 CHANNEL_NAME: Final = "org.spare.0"
 """The name under which the wrapper finds the virtio-serial port in the guest."""
@@ -28,9 +29,6 @@ MEMORY_MIB_MIN: Final = 64
 
 _BASE_CMDLINE: Final = "console=ttyS0 quiet panic=1 random.trust_cpu=on net.ifnames=0"
 """With `panic=1`, a guest reboots 1 s after a kernel panic. That stops the virtual machine, so the server notices."""
-
-_HIDDEN_FEATURES: Final = ("vmx", "svm", "rdrand", "rdseed")
-"""Nested virtualisation exposes more of the hypervisor, and the processor's random numbers bypass the shim."""
 
 OVERLAY_GROUP: Final = "overlay"
 BASE_GROUP: Final = "base"
@@ -108,7 +106,7 @@ def domain_xml(spec: DomainSpec, settings: MachineSettings) -> str:
     ElementTree.SubElement(ElementTree.SubElement(domain, "memoryBacking"), "nosharepages")
     _leaf(domain, "vcpu", str(spec.vcpu_count))
     _add_boot(domain, spec)
-    _add_processor(domain, settings)
+    _add_processor(domain, spec, settings)
     for occasion in ("on_poweroff", "on_reboot", "on_crash"):
         _leaf(domain, occasion, "destroy")
     _add_devices(ElementTree.SubElement(domain, "devices"), spec, settings)
@@ -181,15 +179,16 @@ def _add_boot(domain: ElementTree.Element, spec: DomainSpec) -> None:
     _leaf(boot, "cmdline", kernel_cmdline(spec))
 
 
-def _add_processor(domain: ElementTree.Element, settings: MachineSettings) -> None:
+def _add_processor(domain: ElementTree.Element, spec: DomainSpec, settings: MachineSettings) -> None:
     ElementTree.SubElement(ElementTree.SubElement(domain, "features"), "acpi")
-    if settings.domain_type == "kvm":
+    if settings.domain_type == "kvm" and not spec.has_common_processor:
         processor = ElementTree.SubElement(domain, "cpu", mode="host-passthrough", check="none")
     else:
-        # A guest boots 0.2 to 0.3 s faster on this model than on `maximum`, whose features TCG has to emulate.
         processor = ElementTree.SubElement(domain, "cpu", mode="custom", match="exact", check="none")
-        _leaf(processor, "model", "qemu64")
-    for name in _HIDDEN_FEATURES:
+        _leaf(processor, "model", BASE_MODEL, fallback="forbid")
+    for name in ADDED_FEATURES if spec.has_common_processor else ():
+        ElementTree.SubElement(processor, "feature", policy="require", name=name)
+    for name in HIDDEN_FEATURES:
         ElementTree.SubElement(processor, "feature", policy="disable", name=name)
     ElementTree.SubElement(domain, "clock", offset="utc")
 

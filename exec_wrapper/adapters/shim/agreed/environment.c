@@ -16,6 +16,7 @@ static bool read_kept(struct kept *list, const char *text) {
 static char list_separator(const char *variable) {
     size_t size = strcspn(variable, "=");
     if (memmem(variable, size, "OPT", 3)) return ' ';
+    if (!strncmp(variable, "GODEBUG=", size + 1)) return ',';
     static const char *const endings[] = {"PATH=", "LIB=", "PRELOAD=", "TUNABLES="};
     for (size_t index = 0; index < sizeof endings / sizeof *endings; index++)
         if (memmem(variable, size + 1, endings[index], strlen(endings[index]))) return ':';

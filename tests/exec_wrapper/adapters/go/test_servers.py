@@ -188,3 +188,15 @@ def test_a_daemon_gives_equal_results(cell: DaemonCell) -> None:
         done = cell.ask("open(os.environ['DATA'] + '/done').readlines()")
     assert [line.split()[0] for line in done] == ["job-0", "job-1", "job-2"]
     assert cell.void_count == 0
+
+
+@pytest.mark.long
+def test_arithmetic_is_that_of_a_processor_without_fused_multiply_add(sites: Sites) -> None:
+    program = built(SITE, NEWEST).read_bytes()
+    replies = [
+        execute(sites.start(offline.set_up(describe(sites, program, **variables))), get("/arithmetic")).reply
+        for variables in ({}, {"GODEBUG": "cpu.avx=off"}, {"GODEBUG": "cpu.fma=on"})
+    ]
+    usual, without, fused = map(body, replies)
+    assert usual == without
+    assert (fused != usual) == (" fma " in Path("/proc/cpuinfo").read_text())

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from replica_manager.hypervisor.interface import DomainRefused
 from replica_manager.hypervisor.qemu import acceleration
 from replica_manager.hypervisor.qemu.acceleration import (
     PROBE_MARK,
@@ -26,7 +27,7 @@ from replica_manager.hypervisor.qemu.acceleration import (
 from tests.replica_manager.hypervisor.tiny_guest import kernel
 
 AMD = "processor\t: 0\nflags\t\t: fpu vme svm lm\nbogomips\t: 5000\n"
-INTEL = "flags\t\t: fpu vmx\n"
+INTEL = "flags\t\t: fpu vmx pni ssse3 sse4_1 sse4_2 popcnt cx16 lahf_lm aes pclmulqdq\n"
 NESTED = "model name\t: svm vmx\nflags\t\t: fpu vme lm svm_lock\n"
 
 
@@ -198,3 +199,12 @@ def archive_entries(archive: bytes) -> list[tuple[str, int, bytes]]:
         entries.append((archive[name_start : name_start + fields[11] - 1].decode(), fields[1], content))
         position = -(-(content_start + fields[6]) // 4) * 4
     return entries
+
+
+@pytest.mark.usefixtures("kvm_host")
+def test_a_processor_that_lacks_a_feature_of_the_guests_is_not_used(tmp_path: Path) -> None:
+    (tmp_path / "cpuinfo").write_text(INTEL.replace(" aes", ""))
+    choice = asyncio.run(AccelerationChooser("auto", tmp_path / "choice.json").explain(tmp_path))
+    assert choice == AccelerationChoice("qemu", "the CPU lacks aes, which every guest must have")
+    with pytest.raises(DomainRefused, match="lacks aes"):
+        asyncio.run(AccelerationChooser("kvm", tmp_path / "choice.json").choose(tmp_path))

@@ -101,14 +101,23 @@ def test_every_end_of_the_guest_ends_the_machine(spec: DomainSpec) -> None:
     assert [domain.findtext(tag) for tag in ("on_poweroff", "on_reboot", "on_crash")] == ["destroy"] * 3
 
 
+def test_the_processor_is_the_same_with_kvm_and_without(spec: DomainSpec) -> None:
+    emulated, accelerated = (parsed(spec, domain_type).find("cpu") for domain_type in ("qemu", "kvm"))
+    assert ElementTree.tostring(emulated) == ElementTree.tostring(accelerated)
+    assert (accelerated.get("mode"), accelerated.findtext("model")) == ("custom", "qemu64")
+    required = {feature.get("name") for feature in accelerated.iterfind("feature[@policy='require']")}
+    assert required >= {"cx16", "lahf_lm", "popcnt", "pni", "sse4.1", "sse4.2", "ssse3", "aes"}
+
+
 @pytest.mark.parametrize(
     ("domain_type", "mode", "model"), [("qemu", "custom", "qemu64"), ("kvm", "host-passthrough", None)]
 )
-def test_the_processor_fits_the_acceleration(
+def test_an_image_of_an_earlier_release_keeps_its_processor(
     spec: DomainSpec, domain_type: DomainType, mode: str, model: str | None
 ) -> None:
-    """TCG is fastest with a plain processor, KVM with the host's."""
-    domain = parsed(spec, domain_type)
+    """During an upgrade, its domains vote against those of servers that still run that release."""
+    domain = parsed(dataclasses.replace(spec, has_common_processor=False), domain_type)
+    assert domain.find("cpu/feature[@policy='require']") is None
     processor = domain.find("cpu")
     assert processor is not None
     assert domain.get("type") == domain_type

@@ -31,6 +31,7 @@ def inspect(layout: Any, _names: list[str]) -> dict[str, Any]:
     host = {
         "architecture": run("dpkg", "--print-architecture").stdout.strip(),
         "python": ".".join(installed("python3").split(".")[:2]),
+        "cpu_info": read(Path("/proc/cpuinfo")).partition("\n\n")[0],
         "version": installed(PACKAGE),
         "build": build_of(layout),
         "missing_packages": [name for name in layout["packages"] if not installed(name)],
