@@ -81,7 +81,7 @@ def check(settings: Settings, output: str) -> int:
 
 @cell.command()
 @config_option
-@click.option("--fresh", is_flag=True, help="Delete the cell's existing state first.")
+@click.option("--fresh", is_flag=True, help="Set the cell's existing state aside first.")
 @restart_options
 @click.option(
     "--import",

@@ -88,7 +88,7 @@ def restart_options(function: Callable[..., int]) -> Callable[..., int]:
 def require_restart_options(config: "Config", without: tuple[int, ...], *, fresh: bool, accept_loss: bool) -> None:
     """Reject invalid or conflicting restart options."""
     if fresh and (without or accept_loss):
-        raise click.UsageError("--fresh deletes the state, so it cannot be combined with --without or --accept-loss")
+        raise click.UsageError("--fresh replaces the state, so it cannot be combined with --without or --accept-loss")
     require_servers(config, without, "--without")
     if len(set(without)) == len(config.server):
         raise click.BadParameter("at least one server must remain", param_hint="--without")
@@ -96,9 +96,7 @@ def require_restart_options(config: "Config", without: tuple[int, ...], *, fresh
 
 @click.command()
 @click.option("--stop", is_flag=True, help="Stop the cell, and keep its state.")
-@click.option(
-    "--fresh", is_flag=True, help="Start the cell empty. Hosts set the former state aside; one machine deletes it."
-)
+@click.option("--fresh", is_flag=True, help="Start the cell empty, and set its former state aside.")
 @restart_options
 @click.option("--role-step", type=click.Choice(["layout", "plan", "finish", "record"]), hidden=True)
 @host_options

@@ -74,7 +74,7 @@ def archive_last_updates(config: Config, report: Reporter, note: Reporter) -> No
     if not config.backup.is_archiving:
         return
     if not has_running_server(config):
-        report("note: no server answers, so writes that the cell had not archived are given up")
+        report("note: no server answers, so writes that the cell had not archived stay only in its logs and disks")
         return
     repository = open_repository(config, note)
     try:
@@ -83,7 +83,7 @@ def archive_last_updates(config: Config, report: Reporter, note: Reporter) -> No
     except ControlError as error:
         message = f"cell {config.cell.name} was not replaced, because its newest writes cannot be archived: {error}"
         there = f"in the directory of {config.cell.name}"  # `spare standby create` runs in that of another cell.
-        hint = f"save them with `spare backup` {there}, or lose them with `spare deploy --stop` {there}"
+        hint = f"save them with `spare backup` {there}, or leave them unarchived with `spare deploy --stop` {there}"
         raise BackupError(message, f"{hint}; then repeat the command") from error
 
 

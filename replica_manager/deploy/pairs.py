@@ -22,6 +22,7 @@ from replica_manager.deploy.hosts.pair_records import deploy_records
 from replica_manager.deploy.hosts.playbook import Report
 from replica_manager.deploy.hosts.sharing import claims_of, require_no_conflict
 from replica_manager.deploy.interface import Deployment, Operator, Options
+from replica_manager.deploy.last_writes import replace_state
 from replica_manager.deploy.machine.follower_process import start_follower
 from replica_manager.deploy.machine.proxy_process import restart_proxy
 from replica_manager.records.standby_pair import (
@@ -71,7 +72,7 @@ def create(
             advice = "to replace it, first run `spare standby detach`"
             cells.report(f"warning: the standby {name} keeps its state; {advice}")
         is_replaced = is_new and _replaces_state(standby, fresh=fresh)
-        plan = [f"stop cell {name} and discard its state, with any writes that {own} lacks"] * is_replaced
+        plan = [f"stop cell {name} and set its state aside, with any writes that {own} lacks"] * is_replaced
         plan += [f"start cell {name} from a backup of {own}"] * is_new + [f"copy the updates of {own} to {name}"]
         plan += [f"make {own} answer only while {name} and the follower run"] * waits
         if not (operator if is_replaced else operator.confirmed()).confirm(plan):
@@ -100,7 +101,7 @@ def _replaces_state(standby: Deployment, *, fresh: bool) -> bool:
 def _start(primary: Config, standby: Deployment, state: ImportedState, *, fresh: bool) -> None:
     if standby.config.cell.kind == "hosts":
         share_account(primary, standby.config)
-    standby.replace_state(state, lambda _: True, fresh=fresh)
+    replace_state(standby, state, f"start it from a backup of {primary.cell.name}", fresh=fresh)
 
 
 def _connect(cells: Cells, options: Options, pair: Pair) -> None:

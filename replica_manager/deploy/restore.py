@@ -10,9 +10,10 @@ from typing import NamedTuple
 from replica_manager.admin.hostile_text import safe_text
 from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.config.schema import Config
-from replica_manager.deploy.archive import archive_last_updates, state_until
+from replica_manager.deploy.archive import state_until
 from replica_manager.deploy.import_state import read_import
 from replica_manager.deploy.interface import Deployment, Operator
+from replica_manager.deploy.last_writes import replace_state
 from replica_manager.hypervisor.boot_image import runs_command
 from replica_manager.records.state_files.errors import StateUnfit
 from replica_manager.records.state_files.fitting import ImportedState, clock_warning
@@ -47,15 +48,8 @@ def restore(deployment: Deployment, source: Source, *, fresh: bool) -> bool:
         deployment.replaces_state(fresh=fresh)  # before the replay, which may take long
     with _checked_state(config, operator, source) as state:
         operator.note(_examine(state.path, config))
-
-        def prepare_stop(steps: list[str]) -> bool:
-            if not operator.confirm([*steps, f"start it from {state.path.name}, without the writes since then"]):
-                return False
-            if source.path is None:  # A restore from a file must work without the repository.
-                archive_last_updates(config, operator.progress(), operator.note)
-            return True
-
-        is_healthy = deployment.replace_state(state, prepare_stop, fresh=fresh)
+        step = f"start it from {state.path.name}, without the writes since then"
+        is_healthy = replace_state(deployment, state, step, fresh=fresh, needs_archive=source.path is None)
     if not operator.dry_run:
         operator.show(f"cell {config.cell.name} is restored from {state.path.name}\ndigest {state.digest}")
     return is_healthy

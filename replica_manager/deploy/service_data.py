@@ -11,6 +11,7 @@ from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.config.schema import Config
 from replica_manager.deploy.import_state import read_import
 from replica_manager.deploy.interface import Deployment, Operator
+from replica_manager.deploy.last_writes import replace_state
 from replica_manager.deploy.machine.former_state import require_settled
 from replica_manager.deploy.machine.state_disks import attach_state_disks
 from replica_manager.protocol.control_errors import ControlUnavailable, RequestRefused
@@ -85,9 +86,7 @@ def import_data(deployment: Deployment, data: SiteData, *, fresh: bool) -> bool:
     with scratch_directory(config.path.parent) as scratch:
         file = scratch.absolute() / "imported.state"
         state = read_import(config, file, write(file), lambda _: None)
-        return deployment.replace_state(
-            state, lambda steps: operator.confirm([*steps, "start it with the imported data"]), fresh=fresh
-        )
+        return replace_state(deployment, state, "start it with the imported data", fresh=fresh)
 
 
 class Dump:

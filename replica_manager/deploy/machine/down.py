@@ -19,6 +19,7 @@ from replica_manager.protocol.control_errors import ForeignDirectory, ProcessErr
 from replica_manager.records.events.wording import counted
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.domains.disks import foreign_owner, mark_of
+from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.state.presence import record_presence, recorded_presence, remove_needless_record
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
@@ -131,7 +132,7 @@ def take_down_whole(config: Config, network: CellNetwork, report: Reporter, *, p
 
 
 def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
-    """Return the paths that `--fresh` deletes: agreement logs and domain disks, but not keys, process logs or events.
+    """Return the paths that `--fresh` replaces: agreement logs and domain disks, but not keys, process logs or events.
 
     The served marker comes first. If the deletion is interrupted, the next start then treats the cell as new and
     deletes the rest. With `prefix`, return the files whose names are these names with `prefix` in front.
@@ -144,7 +145,7 @@ def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
         return []
     members = sorted(path for name in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(prefix + name))
     served = [mark for mark in (paths.state_dir / (prefix + SERVED_MARK),) if mark.exists()]
-    return [*served, *members, *_domain_disks(config, prefix)]
+    return [path for path in (*served, *members, *_domain_disks(config, prefix)) if f".{FORMER_CELL}-" not in path.name]
 
 
 def require_no_linked_member(config: Config) -> None:

@@ -1,5 +1,9 @@
-"""Keeps the state of a one-machine cell until the cell that replaces it has loaded its state file.
+"""Keeps the state of a one-machine cell that is replaced, until its last write is safe elsewhere.
 
+Only an upgrade can show that: it exports the state in a pause that outlasts a crash. Any other command leaves the logs
+and disks as `NAME.former-cell-TIME`, with one time for all. Only an operator deletes those.
+
+While a new cell loads its state file, the former state is *hidden*, so that a failure can put it back.
 Each log and disk gets `FORMER_PREFIX` before its name. The served marker is renamed last and put back first, so the
 markers show how far an interrupted command has come:
 
@@ -13,6 +17,7 @@ markers show how far an interrupted command has come:
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
@@ -23,7 +28,7 @@ from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.up import clear_leftovers, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
-from replica_manager.server.storage.clean_stop import FORMER_CELL, aside_path
+from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 _SIGNING_FILES = (MEMBERSHIP, HANDOVERS, "signing")
@@ -31,8 +36,8 @@ _SIGNING_FILES = (MEMBERSHIP, HANDOVERS, "signing")
 
 
 @contextmanager
-def kept_until_replaced(config: Config, report: Reporter) -> Iterator[None]:
-    """Hide the state of a stopped cell that has served, and delete it only if the block succeeds."""
+def kept_until_replaced(config: Config, report: Reporter, *, is_saved: bool = False) -> Iterator[None]:
+    """Hide the state of a stopped cell that has served. If the block succeeds, keep it, or delete it if `is_saved`."""
     shared_files = _shared_files(config)
     try:
         for path in reversed([*plan_fresh(config), *shared_files]):
@@ -43,7 +48,37 @@ def kept_until_replaced(config: Config, report: Reporter) -> Iterator[None]:
     except BaseException:
         settle(config, report)
         raise
-    _delete(reversed(_former_files(config)))
+    if is_saved:
+        _delete(reversed(_former_files(config)))
+    else:
+        _keep_hidden(config, report)
+
+
+def keep_state(config: Config, report: Reporter) -> None:
+    """Take the logs and disks of a stopped cell out of use, so that it can start without them."""
+    suffix = _suffix(datetime.now(UTC))
+    for path in _shared_files(config):
+        _copy(path, path.with_name(path.name + suffix))
+    for path in plan_fresh(config):
+        _rename(path, path.with_name(path.name + suffix))
+    report(_kept_text(suffix))
+
+
+def _keep_hidden(config: Config, report: Reporter) -> None:
+    """Give the hidden files their lasting names. The marker has the time, so an interrupted run is continued."""
+    former = _former_files(config)
+    suffix = _suffix(datetime.fromtimestamp(former[0].stat().st_ctime, UTC))
+    for path in reversed(former):
+        _rename(path, path.with_name(_original(path).name + suffix))
+    report(_kept_text(suffix))
+
+
+def _suffix(moment: datetime) -> str:
+    return f".{FORMER_CELL}-{moment:%Y%m%dT%H%M%S%f}"
+
+
+def _kept_text(suffix: str) -> str:
+    return f"the former logs and disks are kept as *{suffix} until you delete them; see `spare disks list`"
 
 
 def has_state(config: Config) -> bool:
@@ -76,9 +111,8 @@ def settle(config: Config, report: Reporter) -> None:
             # The new cell may answer its first client until it is stopped, so read the marker again afterwards.
             clear_leftovers(config, network_of(config), report)
         if has_served(paths):
-            for path in reversed(former):
-                _rename(path, aside_path(_original(path), FORMER_CELL))
-            report(f"the new state is in use; the former logs and disks are kept as *.{FORMER_CELL}-*")
+            report("the new state is in use")
+            _keep_hidden(config, report)
             return
         _delete([*plan_fresh(config), *_shared_files(config)])
     for path in former:

@@ -22,7 +22,7 @@ from replica_manager.deploy.machine.former_state import has_state, hidden_state,
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.procedures import (
     cell_lock,
-    deletion_lines,
+    replacement_lines,
     require_outside,
     start_cell,
     start_locked,
@@ -38,7 +38,6 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.status import NO_STATUS
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.server.domains.disks import find_unused
-from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.state.standby.roles import require_may_start
 from replica_manager.state.starting import Disks
 
@@ -197,7 +196,7 @@ class OneMachine:
 
     def _replacement_steps(self) -> list[str]:
         stop = [f"stop cell {self.config.cell.name}"] if has_running_member(self.config) else []
-        return [*stop, *deletion_lines(self._old_state())]
+        return [*stop, *replacement_lines(self._old_state())]
 
     def _stop_locked(self, operator: Operator) -> None:
         stop_locked(started_config(self.config, purge=False), operator, purge=False)
@@ -208,14 +207,13 @@ class OneMachine:
                 raise no_longer_paused(f"server {server}")
 
     def plan_upgrade(self, image: str, steps: list[str], file: Path) -> list[str]:
-        """See `Deployment`. An upgrade deletes all logs and disks, but saves only the running state."""
+        """See `Deployment`. An upgrade deletes the members' directories, but saves only the running state."""
         config = self.config
         check_start(config, fresh=True, imports=True)
         require_outside(file, self._old_state(), self.operator)
         unused = [disk for server in config.server for disk in find_unused(config, server.id)]
-        found = [disk.path for disk in unused if disk.is_of_former_cell]
-        found += [path for path in plan_fresh(config) if f".{FORMER_CELL}-" in path.name]
-        if found:
+        deleted = set(plan_fresh(config))
+        if found := [disk.path for disk in unused if disk.is_of_former_cell and deleted & set(disk.path.parents)]:
             paths = ", ".join(map(str, dict.fromkeys(found)))
             message = f"the upgrade would delete files that may have writes which the cell lacks: {paths}"
             raise ProcessError(message, "move them out of the cell's directories, or delete them if they may be lost")

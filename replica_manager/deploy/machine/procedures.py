@@ -18,7 +18,7 @@ from replica_manager.deploy.interface import Operator
 from replica_manager.deploy.machine.directories import require_own, require_unmoved
 from replica_manager.deploy.machine.down import discard, plan_down, plan_fresh, take_down
 from replica_manager.deploy.machine.follower_process import note_missing_follower
-from replica_manager.deploy.machine.former_state import has_state, hidden_state, kept_until_replaced, settle
+from replica_manager.deploy.machine.former_state import has_state, hidden_state, keep_state, kept_until_replaced, settle
 from replica_manager.deploy.machine.lock import at_work
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.proxy_process import gateway_url, has_plain_proxy, is_gateway_current, start_proxy
@@ -56,8 +56,8 @@ def start_cell(
 ) -> bool:
     """Start a cell, or what a running one lacks. Return False if it is still degraded.
 
-    A new cell loads `import_file`, which must have the `digest` unless that is empty. `fresh` deletes the former state,
-    but not before the new cell has loaded that file.
+    A new cell loads `import_file`, which must have the `digest` unless that is empty. `fresh` sets the former state
+    aside; see `former_state`.
     """
     require_own(config)  # before locking: another cell's lock may be held by a command that waits at a prompt
     with cell_lock(config, operator):
@@ -152,18 +152,20 @@ def start_locked(
         require_outside(imported.path, old_state, operator)
     if operator.dry_run:
         loading = [] if imported is None else [f"load the state in {imported.path} into every domain"]
-        for line in (*deletion_lines(old_state), *_risk_lines(config, restart), *_up_lines(config), *loading):
+        for line in (*replacement_lines(old_state), *_risk_lines(config, restart), *_up_lines(config), *loading):
             operator.show(f"would {line}")
         return True
     if risks := _risk_lines(config, restart):
         operator.confirm(risks)
     if old_state:
-        _prepare_deletion(config, operator, old_state)
+        _prepare_replacement(config, operator, old_state)
         if imported is not None and has_served(CellPaths.of(config)):
-            with kept_until_replaced(config, operator.progress()):
+            with kept_until_replaced(config, operator.progress(), is_saved=bool(restart.pause_id)):
                 return _start(config, operator, restart, imported)
+        if find_disks(config) in (Disks.STATE, Disks.REMAINS):
+            keep_state(config, operator.progress())
         record_presence(config, operator.progress(), has_state=imported is not None and not imported.is_first)
-        discard(old_state)
+        discard(old_state)  # What is left has answered no client.
         for event_file in sorted(CellPaths.of(config).supervisor_event_file.parent.glob("*events*.jsonl")):
             set_aside(event_file)
     return _start(config, operator, restart, imported)
@@ -236,19 +238,19 @@ def _warn_of_pause(config: Config, report: Reporter) -> bool:
     return is_paused
 
 
-def deletion_lines(old_state: Sequence[Path]) -> list[str]:
-    """Describe the deletion of these directories for a plan."""
-    return [f"delete {path} with everything in it" for path in old_state]
+def replacement_lines(old_state: Sequence[Path]) -> list[str]:
+    """Describe for a plan what becomes of these logs and disks."""
+    return [f"set {path} aside" for path in old_state]
 
 
 def require_outside(file: Path, old_state: Sequence[Path], operator: Operator) -> None:
-    """Refuse a state file that would be deleted with the state that it replaces."""
+    """Refuse a state file that would be moved with the state that it replaces."""
     if any(file.resolve().is_relative_to(path.resolve()) for path in old_state):
-        raise operator.usage_error(f"--fresh would delete {file}; move it out of the cell's directories")
+        raise operator.usage_error(f"--fresh would set {file} aside; move it out of the cell's directories")
 
 
-def _prepare_deletion(config: Config, operator: Operator, old_state: Sequence[Path]) -> None:
-    operator.confirm(deletion_lines(old_state))
+def _prepare_replacement(config: Config, operator: Operator, old_state: Sequence[Path]) -> None:
+    operator.confirm(replacement_lines(old_state))
     if is_running(config):  # the supervisor may have restarted members during the prompt
         raise _running_error(config, operator)
     # Clean up first: a killed cell may still have processes and mounts in these directories.

@@ -51,6 +51,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
+from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.state.presence import (
     checked_start,
@@ -76,7 +77,8 @@ def find_disks(config: Config) -> Disks:
     """Return what the disks of a one-machine cell hold."""
     paths = CellPaths.of(config)
     if has_served(paths):
-        return Disks.STATE if any(map(_has_content, paths.state_dir.glob("s[0-9]*"))) else Disks.REMAINS
+        servers = (path for path in paths.state_dir.glob("s[0-9]*") if f".{FORMER_CELL}-" not in path.name)
+        return Disks.STATE if any(map(_has_content, servers)) else Disks.REMAINS
     if (mark := paths.state_dir / BOOTSTRAP_MARK).exists():
         return Disks.UNFINISHED_RESTORE if mark.read_bytes() else Disks.UNFINISHED_BOOTSTRAP
     is_discarded = recorded_presence(config) is False  # The deletion may have been interrupted.

@@ -180,6 +180,7 @@ def find_unused(config: Config, server: int) -> list[Unused]:
     storage = DomainStorage(config, server)
     found = [Unused(disk, domain) for disk, domain in storage.disks()]
     places = [(directory, f"s{server}.g*") for directory in storage.directories]
+    places.append((Path(config.cell.state_dir), f"s{server}.*"))  # the server's whole directory, of a former cell
     for directory, pattern in (*places, (CellPaths.of(config).state("server", server), "*log.*")):
         with contextlib.suppress(OSError):  # the disk may have failed
             matches = [(path, _SET_ASIDE.fullmatch(path.name)) for path in directory.glob(pattern)]
