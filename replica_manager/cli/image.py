@@ -357,6 +357,7 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
                 needed.add(boot_image(config, server.id, name).image_id)
         for directory in filter(Path.exists, map(Path, server.storage)):
             needed.update(map(_image_of, directory.iterdir()))
+        needed.update(map(_image_of, Path(config.cell.state_dir).glob(f"s{server.id}.former-cell-*/*/s{server.id}.g*")))
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]
 
 

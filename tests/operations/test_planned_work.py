@@ -108,7 +108,7 @@ def test_deploy_starts_changes_empties_and_removes_a_one_machine_cell(make_cell:
     edit(cell, "[updates]\nrefresh_updates_max = 1\n")
     assert "would reload server 0" in cell.ok("deploy", "--dry-run")
     assert "server 0 has reloaded updates.refresh_updates_max" in cell.ok("deploy")
-    assert "would delete" in cell.ok("deploy", "--fresh", "--dry-run")
+    assert "s0 aside" in cell.ok("deploy", "--fresh", "--dry-run")
     assert "pass --yes" in cell.spare("deploy", "--fresh")[2]
     assert pids(cell) == before
 

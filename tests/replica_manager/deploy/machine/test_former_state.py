@@ -1,6 +1,7 @@
 """The former state of a cell outlasts a replacement that fails or is interrupted."""
 
 import itertools
+import re
 import shutil
 from pathlib import Path
 from unittest.mock import Mock
@@ -13,12 +14,14 @@ from replica_manager.cli.root import spare
 from replica_manager.config.paths import SERVED_MARK, mark_served
 from replica_manager.deploy.machine import former_state, lock, procedures
 from replica_manager.deploy.machine.directories import claim
+from replica_manager.deploy.machine.down import plan_fresh
 from replica_manager.deploy.machine.former_state import kept_until_replaced, settle
-from replica_manager.deploy.machine.up import bring_up
+from replica_manager.deploy.machine.up import bring_up, find_disks
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.events.file import EventFile, alarm_ages_s, mark_alarm
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.state.backups import writing
+from replica_manager.state.starting import Disks
 from tests.replica_manager.deploy.machine.fake_members import FILE, Cell
 from tests.replica_manager.records.state_files.memory_file import file_of
 
@@ -48,8 +51,8 @@ def files(cell: Cell) -> dict[str, str]:
     return {str(path.relative_to(cell.directory)): path.read_text() for path in paths}
 
 
-def replace(cell: Cell, *, serves: bool, fails: bool) -> None:
-    with kept_until_replaced(cell.config, cell.lines.append):
+def replace(cell: Cell, *, serves: bool, fails: bool, is_saved: bool = False) -> None:
+    with kept_until_replaced(cell.config, cell.lines.append, is_saved=is_saved):
         assert {name for name in STATE if name in files(cell)} == {name for name in STATE if "keys" in name}
         write_state(cell, "new")
         if serves:
@@ -58,10 +61,44 @@ def replace(cell: Cell, *, serves: bool, fails: bool) -> None:
             raise ProcessError("the start has failed")
 
 
-def test_a_replacement_that_succeeds_leaves_only_the_new_state(cell: Cell) -> None:
+def kept(cell: Cell) -> dict[str, dict[str, str]]:
+    """Return the kept files of `STATE` under their former names, by the time of their replacement."""
+    found: dict[str, dict[str, str]] = {}
+    for name, text in files(cell).items():
+        if (suffix := re.search(r"\.former-cell-\w+", name)) and (original := name.replace(suffix[0], "")) in STATE:
+            found.setdefault(suffix[0], {})[original] = text
+    return found
+
+
+def test_a_state_that_is_saved_elsewhere_is_deleted(cell: Cell) -> None:
     before = files(cell)
-    replace(cell, serves=True, fails=False)
+    replace(cell, serves=True, fails=False, is_saved=True)
     assert files(cell) == before | dict.fromkeys(STATE, "new")
+
+
+def test_a_replaced_state_outlasts_later_replacements(cell: Cell) -> None:
+    replace(cell, serves=True, fails=False)
+    assert list(kept(cell).values()) == [dict.fromkeys(STATE, "old")]
+    replace(cell, serves=True, fails=False, is_saved=True)
+    assert list(kept(cell).values()) == [dict.fromkeys(STATE, "old")]
+    listed = CliRunner().invoke(spare, ["disks", "list", "-o", "json", "-c", str(cell.config.path)]).stdout
+    assert all(f"{name}.former-cell-" in listed for name in ("state/s0", "a/s0.g1"))
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_an_empty_start_keeps_the_state(cell: Cell, monkeypatch: pytest.MonkeyPatch, has_marker: bool) -> None:
+    if not has_marker:
+        (cell.paths.state_dir / SERVED_MARK).unlink()
+    monkeypatch.setattr(procedures, "_start", lambda *_: True)
+    assert CliRunner().invoke(spare, ["deploy", "--fresh", "--yes", "-c", str(cell.config.path)]).exit_code == 0
+    assert list(kept(cell).values()) == [dict.fromkeys(STATE, "old")]
+    assert not plan_fresh(cell.config)
+
+
+def test_a_kept_state_does_not_hide_the_loss_of_the_present_one(cell: Cell) -> None:
+    replace(cell, serves=True, fails=False)
+    shutil.rmtree(cell.paths.state("server", 0))
+    assert find_disks(cell.config) is Disks.REMAINS
 
 
 def test_both_states_are_kept_if_the_new_cell_has_answered_before_it_fails(cell: Cell) -> None:
@@ -149,7 +186,7 @@ def test_the_plan_of_a_restore_includes_a_hidden_state(cell: Cell) -> None:
     ("command", "code", "text"),
     [
         ("cell up --dry-run", 0, "would undo the unfinished restore"),
-        ("cell up --fresh --dry-run", 0, "former-s0 with everything in it"),
+        ("cell up --fresh --dry-run", 0, "former-s0 aside"),
         ("disks list", 0, "former-s0.g1"),
         ("image prune --yes", 1, "has not finished"),
         ("service dump rescued", 1, "has not finished"),
@@ -181,11 +218,11 @@ def test_a_restore_keeps_the_lock_between_the_stop_and_the_start(cell: Cell, mon
     at_work.assert_called_once()
 
 
-def test_an_import_refuses_a_file_that_it_would_delete(cell: Cell) -> None:
+def test_an_import_refuses_a_file_that_it_would_set_aside(cell: Cell) -> None:
     file = cell.paths.state_dir / "s0.state"
     file.write_bytes(file_of([b"data"], StateHead("proc", "", 1, 256 * 1024, 7, 0, 0)))
     result = CliRunner().invoke(spare, ["state", "import", str(file), "--fresh", "--yes", "-c", str(cell.config.path)])
-    assert "--fresh would delete" in result.stderr
+    assert "--fresh would set" in result.stderr
     assert file.exists()
 
 
