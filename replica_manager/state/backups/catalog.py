@@ -380,6 +380,16 @@ class Catalog:
     def reasons_to_keep(self, rules: BackupSection) -> dict[Base, list[str]]:
         """Return the reasons to keep each base. The last of a former timeline may be the last copy of its data."""
         reasons = dict(zip(self.bases, reasons_to_keep(self.as_backups(), rules).values(), strict=True))
+        backups = dict(zip(self.bases, self.as_backups(), strict=True))
+        for timeline in self.timelines:
+            # A copy of the cell has begun the timelines that this one has outlasted. Its backups take no place here.
+            newest = max(item.newest for item in self.contents if item.timeline == timeline)
+            own = [base for base in self.bases if base.timeline <= timeline]
+            if any(timeline < other <= newest for other in self.timelines):
+                for base, why in zip(
+                    own, reasons_to_keep([backups[base] for base in own], rules).values(), strict=True
+                ):
+                    reasons[base] += [reason for reason in why if reason not in reasons[base]]
         for timeline in self.timelines[:-1]:
             for base in [base for base in self.bases_of(timeline) if base.load != "failed"][-1:]:
                 reasons[base].append("timeline")

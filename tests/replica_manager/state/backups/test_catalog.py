@@ -135,6 +135,12 @@ def test_a_former_timeline_keeps_its_last_backup_and_the_updates_after_it() -> N
     assert spans(found.expired(ONLY_LAST)) == [1, (5, 20)]
 
 
+def test_the_backups_of_a_copy_make_none_of_the_real_cell_expire() -> None:
+    copies = (base(number, number, NEW) for number in (4, 5, 6))
+    found = catalog(base(1, 11), base(2, 31), base(3, 41), replace(volume(5, 50), newest=NEW), *copies)
+    assert spans(found.expired(replace(ONLY_LAST, keep_last=2))) == [1, 4]
+
+
 def test_the_backup_before_a_reset_stays_after_archiving_was_switched_off() -> None:
     found = catalog(base(1, 11), base(2, 400, 0), base(3, 500, 0), base(4, 2, 0), base(5, 3, 0), base(6, 4, 0))
     assert spans(found.expired(ONLY_LAST)) == [2, 5]
