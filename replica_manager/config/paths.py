@@ -20,6 +20,8 @@ SERVED_MARK = ".spare-served"
 """Marks the state directory of a cell that has served. Its logs may contain acknowledged requests."""
 BOOTSTRAP_MARK = ".spare-bootstrap"
 """Marks the state directory until a new cell was seen to serve. It is empty if the cell may begin empty."""
+CATCHING_UP_MARK = ".spare-catching-up"
+"""Marks the state directory from a start after a crash until the cell serves. The disks may lag behind the logs."""
 FORMER_PREFIX = "former-"
 """Begins the names of the logs and disks that `former_state` keeps while a new cell loads a state file."""
 SOCKET_PATH_BYTES_MAX = 107

@@ -22,7 +22,8 @@ from replica_manager.state.export import export_state
 from replica_manager.state.loading import running_images
 from replica_manager.state.moving import Commands, Mover, Target, find_sources, require_absent, scratch_directory
 from replica_manager.state.nfs.moving import NfsMover, command_quota_bytes, find_tree
-from replica_manager.state.rescue.disks import Rescue, local_disks, may_have_uncommitted_writes, unreadable_storage
+from replica_manager.state.rescue.completeness import doubt_of_disks
+from replica_manager.state.rescue.disks import Rescue, local_disks, unreadable_storage
 from replica_manager.state.rescue.nfs_disks import rescue_tree
 from replica_manager.state.standby.roles import require_unpaired
 
@@ -147,21 +148,21 @@ class Dump:
         lines = [f"The data is from {source.disk.name}, and has every write before request {source.cursor}."]
         if rescued.confirmed_by:
             lines.append(f"The same data is on {', '.join(disk.name for disk in rescued.confirmed_by)}.")
-        if len(rescued.confirmed_by) < config.cell.f:
+        if is_unconfirmed := len(rescued.confirmed_by) < config.cell.f:
             lines.append("warning: too few other disks confirm it, so a faulty domain could have changed it")
-        if config.cell.kind == "hosts":
-            lines.append("warning: the disks of another server may reach further; compare the output on each host")
         gaps = [] if are_named else list(unreadable_storage(config))
+        if config.cell.kind == "hosts":
+            gaps.append("the disks of another host may reach further")
         if not source.is_live:
             gaps.append("the disk has only a journal")
-        if is_in_logs := may_have_uncommitted_writes(config):
-            unclean = "selective and a server is running or has not stopped cleanly"
-            gaps.append(f"execution is {'tentative' if config.byzantine.tentative else unclean}")
+        flushes = not isinstance(mover, NfsMover)
+        if doubt := doubt_of_disks(config, source.cursor, self._directory.parent, flushes=flushes):
+            gaps.append(doubt)
         lines += [f"warning: {gap}, so later writes may be missing" for gap in gaps]
-        if is_in_logs and not are_named:
+        if doubt and not are_named:
             lines.append("To get them from the servers' logs, start the cell and dump it again.")
         self._operator.note("\n".join(lines))
-        return self._has_all_paths(mover) and not gaps
+        return self._has_all_paths(mover) and not gaps and (are_named or not is_unconfirmed)
 
     def _mover(self, image: str) -> Mover | NfsMover:
         return open_mover(self._config, self._operator, image, self._paths)

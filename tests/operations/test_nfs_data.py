@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,17 +19,22 @@ from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE
 from exec_wrapper.protocol.nfs.payloads import Call, encode_payload
 from exec_wrapper.protocol.nfs.rpc import encode_call
 from exec_wrapper.protocol.wire import SEED_BYTES
+from exec_wrapper.records.redo import REDO_SUFFIX
 from images.services.front_key import public_half, signing_keys
 from images.services.secrets import create_secret
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.client.nfs_client import NfsClient, NfsError, over_tcp
+from replica_manager.deploy.machine import up
 from replica_manager.deploy.machine.cell import ignore, kill_and_wait, spare_command
+from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.up import bring_up
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.archive.segment import Kind, Record, Segment
 from replica_manager.records.standby_pair import Pair
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.records.state_files.state_disk import StateFileWriter
 from replica_manager.records.state_files.state_file import StateHead
+from replica_manager.server.storage.clean_stop import CLEAN
 from replica_manager.state.standby.warm import WarmTarget
 from tests.exec_wrapper.nfs.calls import ADDRESS, LABEL, ROOT, changes, encode
 from tests.operations.live_cell import UNSUPERVISED, LiveCell
@@ -204,6 +210,39 @@ def test_a_dump_warns_if_it_finds_only_the_passive_disks(make_cell: Callable[...
     code, _, said = cell.spare("service", "dump", str(tmp_path / "dump"))
     assert code == ExitCode.DEGRADED, said
     assert all(f"warning: {directory} cannot be read" in said for directory in lost)
+
+
+@pytest.mark.long
+def test_a_dump_fails_while_the_disks_lag_behind_the_logs(
+    make_cell: Callable[..., LiveCell], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cell = nfs_cell(make_cell, tmp_path, "spare")
+    cell.up()
+    with mounted(cell, tmp_path) as client:
+        client.write_file("first", b"acknowledged")
+        cell.ok("checkpoint")
+        client.write_file("last", b"acknowledged")
+        kill_and_wait(cell.processes())
+    cell.down()
+    cell.ok("service", "dump", str(tmp_path / "killed"))
+    assert (tmp_path / "killed/files/last").read_bytes() == b"acknowledged"
+    for file in cell.paths.state_dir.rglob(f"*{REDO_SUFFIX}"):  # A power cut loses what was not synced.
+        file.write_bytes(b"")
+    code, _, said = cell.spare("service", "dump", str(tmp_path / "cut"))
+    assert (code, (tmp_path / "cut/files/last").exists()) == (ExitCode.DEGRADED, False), said
+
+    monkeypatch.setattr(up, "start_member", Mock(side_effect=ProcessError("no server starts")))
+    with pytest.raises(ProcessError):
+        up.bring_up(cell.config, network_of(cell.config), print)
+    for server in cell.servers:
+        (cell.paths.state("server", server) / CLEAN).touch()  # as after a start that fails later
+    assert cell.spare("service", "dump", str(tmp_path / "failed"))[0] == ExitCode.DEGRADED
+    monkeypatch.undo()
+
+    cell.up()
+    cell.down()
+    cell.ok("service", "dump", str(tmp_path / "started"))
+    assert (tmp_path / "started/files/last").read_bytes() == b"acknowledged"
 
 
 def test_a_dump_warns_after_a_crash_with_selective_execution(

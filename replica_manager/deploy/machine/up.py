@@ -1,5 +1,6 @@
 """Starts a one-machine cell (keys, disks, networks and a detached process per member) and waits until it serves."""
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -10,7 +11,14 @@ import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, CellPaths, MemberKind, mark_served
+from replica_manager.config.paths import (
+    BOOTSTRAP_MARK,
+    CATCHING_UP_MARK,
+    SERVED_MARK,
+    CellPaths,
+    MemberKind,
+    mark_served,
+)
 from replica_manager.config.schema import Config
 from replica_manager.deploy.import_state import confirm_import, import_words
 from replica_manager.deploy.machine.cleanup import has_leftovers
@@ -51,7 +59,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
-from replica_manager.server.storage.clean_stop import FORMER_CELL
+from replica_manager.server.storage.clean_stop import CLEAN, FORMER_CELL
 from replica_manager.services.cell_gateway import configured_gateway
 from replica_manager.state.presence import (
     checked_start,
@@ -62,7 +70,7 @@ from replica_manager.state.presence import (
 )
 from replica_manager.state.standby.roles import require_durable_pair
 from replica_manager.state.starting import Disks, Start
-from replica_manager.system.durable_files import remove_mark, replace_file
+from replica_manager.system.durable_files import make_mark, remove_mark, replace_file
 
 START_MARGIN_S = 60.0
 """Time allowed in addition to `boot_ms`, for keys, the first connections between servers and the first agreement."""
@@ -190,6 +198,7 @@ def bring_up(
         if imported is not None:  # Until now, the former state could have been put back.
             forget_promotion(config)
         remove_mark(paths.state_dir / BOOTSTRAP_MARK)
+        remove_mark(paths.state_dir / CATCHING_UP_MARK)
         if restart.is_paused:
             return state
         if not fault_model(config.cell).has_membership:  # there, an absent server stays a member
@@ -300,6 +309,8 @@ def _start(
         require_compatible_mode(config)
         require_complete_logs(config, restart)  # after mounting: the log markers are on those disks
         reset_witnesses(config, restart)
+        if not all(os.path.exists(paths.state("server", server.id) / CLEAN) for server in config.server):
+            make_mark(paths.state_dir / CATCHING_UP_MARK)  # A failed start stops the servers cleanly.
         report("restarting the cell from its disks")
     set_pause(config, restart, is_new=is_new)
     network.up(report)

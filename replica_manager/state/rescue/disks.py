@@ -5,7 +5,6 @@ A domain flushes each change to its stores' own files before it votes, and recor
 reaches furthest has every acknowledged write. No vote covers a disk; comparing it with the others replaces that.
 """
 
-import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
@@ -27,7 +26,7 @@ from replica_manager.admin.members import servers_of
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.cell.copies import copies
-from replica_manager.core.cell.effects import RequestDecided
+from replica_manager.core.cell.effects import Effect, RequestDecided
 from replica_manager.core.cell.entries import Settle
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.cell.transitions.apply import apply
@@ -37,7 +36,7 @@ from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.server.domains.disks import Unused, find_unused
 from replica_manager.server.ordering.paxos import decided_entries
 from replica_manager.server.settings import core_settings
-from replica_manager.server.storage.clean_stop import CLEAN, LOG
+from replica_manager.server.storage.clean_stop import LOG
 from replica_manager.server.storage.member_log import open_log
 from replica_manager.server.storage.stored_state import read_checkpoint
 from replica_manager.services.errors import ServiceError
@@ -74,7 +73,7 @@ def local_disks(config: Config) -> list[Path]:
 
 def unreadable_storage(config: Config) -> Iterator[str]:
     """Describe each directory in which `local_disks` may have missed the latest copy."""
-    local = _local_servers(config)
+    local = local_servers(config)
     problems = [list(_unreadable(config, server.storage)) for server in config.server if server.id in local]
     # With pbft and rebft, f + 1 servers have each acknowledged write. Otherwise, one server may have all its copies.
     if config.cell.mode == "spare" or len(config.server) - problems.count([]) > config.cell.f:
@@ -92,23 +91,13 @@ def _unreadable(config: Config, storage: Sequence[str]) -> Iterator[str]:
             yield f"{directory} cannot be read ({error.strerror})"
 
 
-def may_have_uncommitted_writes(config: Config) -> bool:
-    """Return whether the disks may lack acknowledged writes, which are then only in the servers' logs.
-
-    With selective execution, domains commit a write after its reply, at the latest in a clean stop. With tentative
-    execution, even a clean stop can leave an answered write undecided.
-    """
-    marks = [CellPaths.of(config).state("server", server) / CLEAN for server in _local_servers(config)]
-    is_unclean = config.byzantine.execution == "selective" and not all(map(os.path.exists, marks))
-    return is_unclean or config.byzantine.tentative
-
-
-def _local_servers(config: Config) -> list[int]:
+def local_servers(config: Config) -> list[int]:
+    """Return the servers whose files are on this machine."""
     return [server.number for server in servers_of(config) if is_local(config, server)]
 
 
 def _local_files(config: Config) -> list[Unused]:
-    return [disk for server in _local_servers(config) for disk in find_unused(config, server)]
+    return [disk for server in local_servers(config) for disk in find_unused(config, server)]
 
 
 class Rescue:
@@ -246,18 +235,19 @@ class _KeepsChanging(ServiceError):
 # best-effort determinism, the log holds every later update. Other cells have only requests in their logs.
 
 
-def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch: Path) -> bool:
-    """Append the updates that the server has voted for, if its log reaches back to the journal. It works on a copy.
+class ReadLog(NamedTuple):
+    """What a server's log holds."""
 
-    Return False if the log shows that the domain does not hold the state. A domain that never loaded a snapshot has
-    the journal of its image, to which the updates do not belong.
+    cell: CellState
+    """The state after the last entry."""
+    first: int
+    """The sequence number that follows the log's checkpoint."""
+    effects: list[tuple[int, Effect]]
+    """Those of the entries from there on, each with its sequence number."""
 
-    Raises:
-        StorageError, LookupError, OSError: the log cannot be read.
-    """
-    if not fault_model(config.cell).has_cell_state:
-        return True
-    server = int(server_of(domain))
+
+def read_log(config: Config, server: int, scratch: Path) -> ReadLog:
+    """Apply every entry that a server has voted for. It works on a copy. Raises like `complete_journal`."""
     for file in CellPaths.of(config).state("server", server).glob(f"{LOG}*"):
         shutil.copy(file, scratch)
     log = open_log(scratch, "none", accepts_loss=True)
@@ -271,13 +261,28 @@ def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch
             mode.f, settings.client_table_entries_max, settings.clock_start_us, mode.name, mode.determinism
         )
         first = cell.sequence + 1
-        effects = (
-            effect
+        effects = [
+            (delivery.sequence, effect)
             for delivery in decided_entries(config, log)
             if delivery.sequence > cell.sequence
             for effect in apply(cell, delivery.sequence, delivery.entry)
-        )
-        decisions = [effect.decision for effect in effects if isinstance(effect, RequestDecided)]
+        ]
+    return ReadLog(cell, first, effects)
+
+
+def complete_journal(config: Config, domain: DomainId, journal: Journal, scratch: Path) -> bool:
+    """Append the updates that the server has voted for, if its log reaches back to the journal. It works on a copy.
+
+    Return False if the log shows that the domain does not hold the state. A domain that never loaded a snapshot has
+    the journal of its image, to which the updates do not belong.
+
+    Raises:
+        StorageError, LookupError, OSError: the log cannot be read.
+    """
+    if not fault_model(config.cell).has_cell_state:
+        return True
+    cell, first, effects = read_log(config, int(server_of(domain)), scratch)
+    decisions = [effect.decision for _, effect in effects if isinstance(effect, RequestDecided)]
     if domain not in {*cell.revival.ended, *(record.domain for record in copies(cell))}:
         return False
     updates = [decision for decision in decisions if isinstance(decision, Settle) and decision.update]

@@ -1,7 +1,7 @@
 """Dumps the tree of an NFS site from the disks of its domains. As in `disks`, the latest copy wins.
 
 A domain writes each change to its database or its redo file before it votes, but syncs only now and then. After a power
-cut, the last acknowledged writes may thus be only in the servers' logs, which are not read here.
+cut, the last acknowledged writes may thus be only in the servers' logs; see `completeness`.
 """
 
 import hashlib
@@ -61,7 +61,6 @@ def rescue_tree(
         equals = {copy: [other.disk for other in digests if digests[other] == digests[copy]] for copy in digests}
         source = max(digests, key=lambda copy: (copy.cursor, len(equals[copy])))
         paths = mover.dump_rows(_rows(stores[digests[source]]), directory)
-    tell("note: after a power cut or a crash of the domains, the last writes may be only in the servers' logs")
     return Rescued(paths, source, [disk for disk in equals[source] if disk != source.disk])
 
 
