@@ -24,6 +24,7 @@ Never: guesses the meaning of a newer version.
 | 6 | 0.5.0 | checked requests, which the log refuses while the cell has several images |
 | 6 | 0.5.0 | proxies can continue an NFS listing that has an end |
 | 7 | unreleased | the entries with tags from 120 on |
+| 7 | unreleased | a recovery is incomplete without a server that is out of the cell |
 
 Version 7 may change until it is released. A released version never changes, and is recorded in
 `tests/upgrade/recorded/`.
@@ -112,6 +113,9 @@ LISTING_ENDS_SINCE = 6
 
 CHECKED_REQUESTS_SINCE = 6
 """The first protocol version that has checked requests."""
+
+ABSENT_FROM_RECOVERY_SINCE = 7
+"""The first protocol version in which a recovery counts a server that is out of the cell as skipped."""
 
 FIRST_VERSION_OF_SETTLEMENT = 3
 """The first protocol version that has best-effort determinism."""

@@ -166,7 +166,7 @@ class Recoveries:
             renewal.fresh = ""
 
     def note_left(self, server: int) -> None:
-        """Remove a server that has left from the recovery. It will rejoin with fresh domains in any case."""
+        """Remove a server that has left from the recovery, without counting it as skipped."""
         renewal = None if self.current is None else self.current.of_server(server)
         if self.current is not None and renewal is not None:
             self.current.renewals.remove(renewal)

@@ -178,8 +178,9 @@ class ProactiveRecovery:
         """Whether the next recovery should begin as soon as nothing, such as a roll-out, blocks it."""
         settings, debt = self._settings, self._cell.recoveries.debt
         rested_ms = now_ms - self._rested_since_ms
-        # The last `debt` recoveries were incomplete, so repeat early, with exponential backoff.
-        if 0 < debt <= FOLLOW_UPS_MAX:
+        # The last `debt` recoveries were incomplete, so repeat early, with exponential backoff. Without one of the
+        # servers, the repetition would be incomplete too.
+        if 0 < debt <= FOLLOW_UPS_MAX and len(self._cell.live_servers) == self._cell.mode.server_count:
             return rested_ms >= FOLLOW_UP_MS << (debt - 1)
         return 0 < settings.updates <= self._updates or 0 < settings.interval_ms <= rested_ms + self._earlier_ms
 

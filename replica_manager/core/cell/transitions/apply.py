@@ -92,6 +92,7 @@ from replica_manager.core.cell.transitions.recovery import (
     apply_booted,
     apply_switch,
     follow,
+    note_absent,
 )
 from replica_manager.core.cell.transitions.restart import (
     apply_reboot,
@@ -329,7 +330,7 @@ def _apply_left(cell: CellState, sequence: int, server: int, *, is_fenced: bool)
     assert not any(one.is_counted for one in cell.domains_of(server)), "L9: no vote of a departed server counts"
     cell.roles_changed_at = sequence
     effects.append(MembershipChanged(cell.live_servers, cell.f_prime, cell.threshold, server))
-    cell.recoveries.note_left(server)
+    note_absent(cell, server)
     note_left(cell, server)
     effects += follow(cell, sequence, tuple(effects))
     return (*effects, *abort_skips(cell), *maybe_open_round(cell, sequence))

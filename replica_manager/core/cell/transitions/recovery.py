@@ -27,8 +27,9 @@ from replica_manager.core.cell.transitions.images import is_last_on_its_image, w
 from replica_manager.core.cell.transitions.rollout import judge, may_recover, maybe_end, note_step_ended, plan_of
 from replica_manager.protocol.identifiers import DomainId, server_of
 from replica_manager.protocol.image_sets import images_in
-from replica_manager.protocol.reasons import NEXT_GENERATION, SWITCHED, SWITCHED_TO_IMAGE
+from replica_manager.protocol.reasons import LEFT_THE_CELL, NEXT_GENERATION, SERVER_ABSENT, SWITCHED, SWITCHED_TO_IMAGE
 from replica_manager.protocol.roles import DomainRecord, Role
+from replica_manager.protocol.version import ABSENT_FROM_RECOVERY_SINCE
 
 
 def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:
@@ -44,7 +45,20 @@ def apply_begun(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[E
         return (RecoveryRefused(entry.token),)
     kind = RESILIENT if recoveries.owes_comparison else entry.kind
     begun = recoveries.begin(kind, entry.token, cell.live_servers, sequence)
+    if cell.version >= ABSENT_FROM_RECOVERY_SINCE:
+        absent = (server for server in range(cell.mode.server_count) if not cell.is_live(server))
+        begun.given_up += [(server, SERVER_ABSENT.format(server=server)) for server in absent]
     return (RecoveryBegan(begun.number, begun.kind, begun.token), *revoke_all(cell, sequence))
+
+
+def note_absent(cell: CellState, server: int) -> None:
+    """Go on without a server that has left. It may return with its former disks, so the recovery is incomplete."""
+    current = cell.recoveries.current
+    renewal = None if current is None else current.of_server(server)
+    if current is not None and renewal is not None and not current.place and cell.version >= ABSENT_FROM_RECOVERY_SINCE:
+        current.skip_server(renewal, LEFT_THE_CELL)
+    else:
+        cell.recoveries.note_left(server)
 
 
 def _begin_step(cell: CellState, sequence: int, entry: RecoveryBegun) -> tuple[Effect, ...]:

@@ -110,7 +110,7 @@ def test_a_step_of_a_roll_out_ends_with_its_next_generation() -> None:
     assert recoveries.debt == 0
 
 
-def test_a_departure_does_not_make_a_recovery_incomplete() -> None:
+def test_a_server_that_is_only_removed_does_not_make_a_recovery_incomplete() -> None:
     """It comes back with fresh domains in any case."""
     recoveries, recovery = begun()
     recoveries.note_left(0)

@@ -400,3 +400,11 @@ def test_the_timeout_of_a_recovery_resumes_when_the_first_domain_is_loaded() -> 
     bench.begin(Renewal(0, FRESH), Renewal(1, "s1.g3", is_filled=True), point=5)
     assert bench.tick(START_MS) == []
     assert bench.tick(START_MS + 5_000) == [RecoveryAborted(1, "no progress for 5 s")]
+
+
+def test_an_incomplete_recovery_is_repeated_only_with_all_servers() -> None:
+    bench = Bench()
+    bench.cell.recoveries.debt = 1
+    assert bench.recovery.is_due(START_MS + 10_000)
+    bench.cell.members[1].is_live = False
+    assert not bench.recovery.is_due(START_MS + 10_000)

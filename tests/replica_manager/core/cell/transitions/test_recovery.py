@@ -345,12 +345,23 @@ def test_without_a_recovery_there_is_nothing_to_abort() -> None:
     assert cell.order(RecoveryAborted(0, "late")) == ()
 
 
-def test_a_server_that_leaves_takes_no_part_any_more() -> None:
+@pytest.mark.parametrize(("version", "skipped"), [(6, ()), (7, ((1, "it left the cell"),))])
+def test_a_server_that_leaves_is_skipped(version: int, skipped: tuple[tuple[int, str], ...]) -> None:
     cell = filled()
+    cell.state.version = version
     cell.switch(FRESH_0)
     cell.order(Stopped(A0, "replaced", 0, 0))
     effects = cell.order(ServerLeft(1, True))
-    assert RecoveryEnded(1, LIGHTWEIGHT, 5, (0,), ()) in effects
+    assert RecoveryEnded(1, LIGHTWEIGHT, 5, (0,), skipped) in effects
+    assert cell.state.recoveries.debt == len(skipped)
+
+
+@pytest.mark.parametrize(("version", "skipped"), [(6, []), (7, [(1, "server 1 is not in the cell")])])
+def test_a_server_that_is_out_of_the_cell_is_skipped(version: int, skipped: list[tuple[int, str]]) -> None:
+    cell = Cell()
+    cell.state.version = version
+    cell.order(ServerLeft(1, True))
+    assert cell.begin().given_up == skipped
 
 
 def test_an_entry_without_effect_makes_no_other_entry_stale() -> None:
