@@ -10,6 +10,7 @@ from replica_manager.admin.connections import connect
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control, Resolution
+from replica_manager.protocol.reasons import NOT_OPEN, display_reason
 
 TIMEOUT_S = 30.0
 REQUEST_LIMIT_S = 120.0
@@ -24,6 +25,10 @@ Confirm = Callable[[Sequence[str]], bool]
 
 class UnknownDomain(ControlError):
     """Raised when no server reports the domain that a command names."""
+
+
+class Interrupted(ControlUnavailable):
+    """Raised when the cell stops while a command waits for the end of its work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +87,11 @@ def resolve_all(config: Config, first: int, last: int, action: Resolution, tell:
     Raises:
         RequestRefused: no request was resolved, because none is open or the cell cannot skip any. The error has the
             reason for `first`.
+        ControlError: some were resolved, but others stay open.
         ControlTimeout, ControlUnavailable: as for `order`.
     """
     resolved: list[int] = []
+    still_open: list[RequestRefused] = []
     refusal: RequestRefused | None = None
     hung = find_hung(config)
     for sequence in range(last, first - 1, -1):
@@ -96,10 +103,15 @@ def resolve_all(config: Config, first: int, last: int, action: Resolution, tell:
             if error.code != "no_effect":
                 raise
             refusal = error
+            if not str(error).endswith(display_reason(NOT_OPEN)):
+                still_open.append(error)
         else:
             resolved.append(sequence)
     if refusal is not None and not resolved:
         raise refusal
+    if still_open:
+        message = f"{action} was applied to {len(resolved)} of the requests, but refused for {len(still_open)}"
+        raise ControlError(f"{message}; {still_open[-1]}", still_open[-1].hint)
     return sorted(resolved)
 
 

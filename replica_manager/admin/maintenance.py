@@ -33,6 +33,15 @@ def leave_from_afar(config: Config, server: int, report: Reporter, limit_s: floa
         report(f"server {server} does not respond and is already out of the cell; it rejoins when it starts")
         return
     report(f"server {server} is leaving")
+    wait_until_left(config, server, limit_s)
+
+
+def wait_until_left(config: Config, server: int, limit_s: float = LEAVE_S) -> None:
+    """Wait until the cell goes on without `server`. That its process has ended does not show this: it may have crashed.
+
+    Raises:
+        ControlTimeout: no other server confirms it in time.
+    """
     if not wait_for(lambda: _has_left(look_at_servers(config), server), limit_s, POLL_S):
         message = f"no other server has confirmed within {limit_s:g} s that server {server} has left"
         raise ControlTimeout(message, "see `spare status`")
@@ -63,7 +72,8 @@ def is_confirmed_to_serve(view: CellView, server: int) -> bool:
     """
     if view.answers.get(server, NO_STATUS).needs_key:
         message = f"server {server} is running, but has no key that it may vote with"
-        raise RequestRefused("not_ready", message, "run `spare cell reconfigure`, which gives it one")
+        hint = f"`spare keys refresh s{server}` gives it one; for a new member, run `spare cell reconfigure`"
+        raise RequestRefused("not_ready", message, hint)
     if not view.verdict:
         _require_role(view, server)
     return view.state_of(server) in (*SERVES, STANDBY)

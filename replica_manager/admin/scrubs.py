@@ -95,10 +95,11 @@ class DiskChecks(NamedTuple):
 
 
 def check_disks(config: Config, timeout_s: float) -> DiskChecks:
-    """Have all servers check their domains' disks at full speed, except those that are down or of an older release."""
-    servers = [server for server, answer in look(config).answers.items() if answer.scheduled_since_s]
+    """Have all servers check their domains' disks at full speed, except those of an older release."""
+    view = look(config)
+    servers = [server for server, answer in view.answers.items() if answer.scheduled_since_s]
     checks, errors = ask_all(config, Control.check_disks(), servers, timeout_s=timeout_s)
-    results = [(f"s{server}", (SCRUB_FAILED, str(error))) for server, error in errors.items()]
+    results = [(f"s{server}", (SCRUB_FAILED, str(error))) for server, error in {**view.silent, **errors}.items()]
     for server, disks in checks.items():  # A server speaks only for its own domains.
         results += [disk for disk in disks.items() if disk[0].startswith(f"s{server}.")]
     results.sort()

@@ -12,7 +12,15 @@ from msgspec.structs import replace
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import CellView, connect_to_servers, look_at_servers
-from replica_manager.admin.commands import REQUEST_LIMIT_S, TIMEOUT_S, Checkpoint, Confirm, order, send_command
+from replica_manager.admin.commands import (
+    REQUEST_LIMIT_S,
+    TIMEOUT_S,
+    Checkpoint,
+    Confirm,
+    Interrupted,
+    order,
+    send_command,
+)
 from replica_manager.admin.connections import connect
 from replica_manager.admin.disputes.collection import list_disputes
 from replica_manager.admin.events.reader import EVENTS_AT_ONCE_MAX, EventQuery, read_events
@@ -21,7 +29,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Control, OutboxAction, Resolution
 from replica_manager.protocol.control_results import Acknowledged
 from replica_manager.protocol.image_sets import images_in, next_image_set
-from replica_manager.protocol.reasons import display_reason
+from replica_manager.protocol.reasons import LEFT_THE_CELL, display_reason
 from replica_manager.protocol.status import NO_STATUS, EndedRecovery, Recovery, RollOut
 from replica_manager.records.events.wording import renewal_text
 from replica_manager.records.processes import Reporter
@@ -30,6 +38,8 @@ from replica_manager.system.host_load import LoadTimer
 POLL_S = 0.3
 PARTS_REPORT_S = 10.0
 """Progress that differs only in the number of parts or votes is reported at this interval."""
+DOWN_S = 10.0
+"""A wait ends if no server has run for this long. Servers that restart by themselves are back sooner."""
 _STAGES = {"booting": "booting new domains", "filling": "transferring the state", "switching": "switching over"}
 _PART_COUNTS = re.compile(r"\d+ of \d+ (parts|votes)")
 
@@ -181,11 +191,10 @@ def recover(config: Config, report: Reporter, limit_s: float, *, is_resilient: b
     report(f"recovery {number} has started")
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     latest, shown_s = "", 0.0
-    while timer.left_s():
-        view = look_at_servers(config)
+    for view in _views(config, timer, f"recovery {number}", "start the cell, and run `spare recover` again"):
         for answer in view.answers.values():
             if answer.last_recovery and answer.last_recovery.number == number:
-                return answer.last_recovery
+                return _with_absent_servers(config, answer.last_recovery)
         text = recovery_text(merged_recovery(view))
         if text and text != latest:
             is_same_step = _PART_COUNTS.sub("", text) == _PART_COUNTS.sub("", latest)
@@ -194,11 +203,28 @@ def recover(config: Config, report: Reporter, limit_s: float, *, is_resilient: b
                 shown_s = time.monotonic()
             latest = text
             timer.restart()
-        time.sleep(POLL_S)
     raise ControlTimeout(
         f"recovery {number} has not finished after {limit_s:g} s: {latest}",
         "the recovery continues; see `spare status`",
     )
+
+
+def _with_absent_servers(config: Config, ended: EndedRecovery) -> EndedRecovery:
+    """Count each server as skipped that was not renewed. Below protocol version 7, the cell omits an absent one."""
+    absent = {str(server.id): LEFT_THE_CELL for server in config.server if server.id not in ended.renewed}
+    return EndedRecovery.parse({**ended.document, "given_up": absent | dict(ended.given_up)})
+
+
+def _views(config: Config, timer: LoadTimer, work: str, hint: str) -> Iterator[CellView]:
+    """Yield the servers' status at intervals, until the timer expires. Raise `Interrupted` if the cell is down."""
+    seen_s = time.monotonic()
+    while timer.left_s():
+        yield (view := look_at_servers(config))
+        if view.answers or any(isinstance(error, ControlTimeout) for error in view.silent.values()):
+            seen_s = time.monotonic()
+        elif time.monotonic() - seen_s >= DOWN_S:
+            raise Interrupted(f"{work} was interrupted: no server of cell {config.cell.name} responds", hint)
+        time.sleep(POLL_S)
 
 
 def merged_recovery(view: CellView) -> Recovery | None:
@@ -268,8 +294,7 @@ def wait_for_end(config: Config, number: int, report: Reporter, limit_s: float, 
     """
     timer = LoadTimer(limit_s, is_fixed=is_fixed)
     latest, shown, shown_s = "", "", 0.0
-    while timer.left_s():
-        view = look_at_servers(config)
+    for view in _views(config, timer, f"roll-out {number}", "it continues once the cell runs; see `spare status`"):
         for answer in view.answers.values():
             ended = next((row for row in answer.roll_outs if row.number == number), None)
             if ended is not None:
@@ -281,7 +306,6 @@ def wait_for_end(config: Config, number: int, report: Reporter, limit_s: float, 
         if latest != shown and (not is_same_step or time.monotonic() - shown_s >= PARTS_REPORT_S):
             report(latest)
             shown, shown_s = latest, time.monotonic()
-        time.sleep(POLL_S)
     raise ControlTimeout(
         f"roll-out {number} has not finished after {limit_s:g} s: {latest}",
         "the roll-out continues; see `spare status`",

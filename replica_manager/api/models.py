@@ -347,8 +347,8 @@ class Operation(Model):
     id: int
     title: str
     started_at_us: int
-    state: Literal["running", "succeeded", "failed", "refused"]
-    """`refused` means that the cell was not changed."""
+    state: Literal["running", "succeeded", "failed", "refused", "interrupted"]
+    """`refused` means that the cell was not changed, and `interrupted` that it has stopped meanwhile."""
     progress: list[str]
     result: list[Finding]
     """The outcome, or the reason and the next step; empty while it runs."""

@@ -5,7 +5,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
+from replica_manager.admin.commands import Interrupted
 from replica_manager.admin.connections import via
 from replica_manager.admin.drill_report import summary_rows
 from replica_manager.admin.drills import run_drill
@@ -23,8 +25,18 @@ RECOVERY_MARGIN_S = 300.0
 """Time without progress that is allowed in addition to one boot per server."""
 
 Report = Callable[[str], None]
-Outcome = tuple[bool, Sequence[tuple[str, str]]]
-"""Whether an operation succeeded, and the label and text of each finding."""
+
+
+class Outcome(NamedTuple):
+    """What an operation has done."""
+
+    is_success: bool
+    rows: Sequence[tuple[str, str]]
+    """The label and text of each finding."""
+    title: str = ""
+    """Replaces the title, which names what was asked for."""
+
+
 Action = Callable[[Report], Outcome]
 
 
@@ -57,10 +69,10 @@ class Operations:
             number, now_us = last.id + 1 if last else 1, time.time_ns() // 1000
             started = Operation(id=number, title=title, started_at_us=now_us, state="running", progress=[], result=[])
             self._recent.appendleft(started)
-        threading.Thread(target=self._run, args=(action, client), daemon=True).start()
+        threading.Thread(target=self._run, args=(title, action, client), daemon=True).start()
         return started
 
-    def _run(self, action: Action, client: str) -> None:
+    def _run(self, title: str, action: Action, client: str) -> None:
         progress: deque[str] = deque(maxlen=PROGRESS_LINES_MAX)
 
         def report(line: str) -> None:
@@ -69,15 +81,18 @@ class Operations:
 
         try:
             with via(f"dashboard {client}"):
-                is_success, rows = action(report)
+                outcome = Outcome(*action(report))
+            is_success, rows, title = outcome.is_success, outcome.rows, outcome.title or title
             state = "succeeded" if is_success else "failed"
         except ControlError as error:
             state = "refused" if isinstance(error, RequestRefused) else "failed"
+            state = "interrupted" if isinstance(error, Interrupted) else state
             rows = [("reason", str(error)), *(("next step", line) for line in locate_pages(error.hint).splitlines())]
         except Exception:  # otherwise the operation would count as running forever
             logging.getLogger(__name__).exception("an operation failed")
             state, rows = "failed", [("reason", "internal error; see the dashboard's log and `spare status`")]
-        self._update(state=state, result=[Finding(label=label, text=masked_text(text)) for label, text in rows])
+        result = [Finding(label=label, text=masked_text(text)) for label, text in rows]
+        self._update(title=title, state=state, result=result)
 
     def _update(self, **changes: object) -> None:
         with self._lock:
@@ -93,11 +108,10 @@ def recovery(config: Config, request: RecoveryRequest) -> Action:
         outcome = operations_of(config).recover(config, report, limit_s, is_resilient=is_resilient, is_fixed=False)
         renewed = ", ".join(f"server {server}" for server in sorted(outcome.renewed)) or "no server"
         skipped = [("skipped", f"server {server}: {display_reason(why)}") for server, why in outcome.given_up.items()]
-        return not skipped, [
-            ("recovery", str(outcome.number or outcome.recovery)),
-            ("renewed", renewed),
-            *skipped,
-        ]
+        rows = [("recovery", str(outcome.number or outcome.recovery)), ("renewed", renewed), *skipped]
+        if outcome.recovery != request.kind:
+            rows.append(("note", f"the cell ran a {outcome.recovery} recovery in place of a {request.kind} one"))
+        return Outcome(not skipped, rows, f"{outcome.recovery.capitalize()} recovery")
 
     return run
 
@@ -107,6 +121,6 @@ def drill(config: Config, request: DrillRequest) -> Action:
 
     def run(report: Report) -> Outcome:
         outcome = run_drill(config, request.kind, request.domain, report)
-        return outcome.is_masked, summary_rows(outcome)
+        return Outcome(outcome.is_masked, summary_rows(outcome))
 
     return run

@@ -15,6 +15,7 @@ from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked_report, confirmed, shortened
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.commands import REQUEST_LIMIT_S, Checkpoint, Confirm, UnknownDomain
+from replica_manager.admin.events.reader import Event, valid_events
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
@@ -33,6 +34,8 @@ RETIRE_MARGIN_S = 120.0
 """Time allowed in addition to `boot_ms` and `state_ms`."""
 SKIP_MARGIN_S = 30.0
 """Time allowed in addition to `boot_ms`."""
+SKIPS_MAX = 100
+"""How many of its latest skips a server is asked for."""
 _LOST = "reply_lost"
 """The outcome on a server that has restarted or loaded its state since. It is no vote."""
 
@@ -150,9 +153,10 @@ def resolve(config: Config, sequence: int, action: Resolution) -> Mapping[str, A
     """
     if action == "skip":
         _require_quorum(config, sequence)
+        earlier = _skips(config, sequence)
     told = ask_servers(config, Control.resolve(sequence=sequence, action=action))
     if action == "skip":
-        _await_skip(config, sequence)
+        _await_skip(config, sequence, earlier)
     return {"sequence": sequence, "action": action, "servers": sorted(told)}
 
 
@@ -167,21 +171,51 @@ def _require_quorum(config: Config, sequence: int) -> None:
         raise ControlError(message, "start them, and repeat the command; if they are lost for good, restore a backup")
 
 
-def _await_skip(config: Config, sequence: int) -> None:
-    """Wait until `f + 1` servers are past the operation. Raises `ControlError` if they have executed it instead."""
+def _await_skip(config: Config, sequence: int, earlier: Mapping[int, int]) -> None:
+    """Wait until `f + 1` servers are past the operation. Raises `ControlError` unless as many confirm the skip.
+
+    `earlier` is the result of `_skips` from before the order.
+    """
     hint = f"the servers keep the order, and may still skip it; see `spare status` and `spare explain {sequence}`"
     for _ in polls(config.timeouts.boot_ms / 1000 + SKIP_MARGIN_S, lambda: f"request {sequence} is not skipped", hint):
         verdict = look_at_servers(config).verdict
         if verdict and verdict.facts and verdict.facts.stable >= sequence:
             break
-    with contextlib.suppress(RequestRefused):  # A busy cell may have dropped the result already.
-        if explain(config, sequence)["outcome"] == "stable":
-            raise ControlError(f"request {sequence} was not skipped, because a retry has executed it", "nothing to do")
+    assert verdict is not None
+    outcome = "unconfirmed"
+    with contextlib.suppress(RequestRefused):
+        outcome = explain(config, sequence)["outcome"]
+    if outcome == "unconfirmed":  # A busy cell has dropped the result already, but a skip leaves an event.
+        skips = _skips(config, sequence)
+        claims = sum(time_us not in (0, earlier.get(server)) for server, time_us in skips.items())
+        if claims >= verdict.needed:
+            return
+        if claims or len(skips) < len(config.server):
+            message = f"the cell is past request {sequence}, but too few servers confirm that it was skipped"
+            raise ControlError(message, "a retry may have executed it; see `spare events -k request_skipped`")
+    if outcome != "skipped":
+        raise ControlError(f"request {sequence} was not skipped, because a retry has executed it", "nothing to do")
+
+
+def _skips(config: Config, sequence: int) -> dict[int, int]:
+    """Return when each server that answers has last skipped an operation with this number; 0 if it has not."""
+    call = Control.events(limit=SKIPS_MAX, kinds=["request_skipped"])
+    return {
+        server: max((one["at_us"] for one in valid_events(events) if _is_skip(one, sequence)), default=0)
+        for server, events in ask_servers(config, call).items()
+    }
+
+
+def _is_skip(event: Event, sequence: int) -> bool:
+    return event["kind"] == "request_skipped" and (event.get("data") or {}).get("sequence") == sequence
 
 
 def accept_clocks(config: Config, servers: Iterable[int]) -> float:
-    """Have these servers trust their clocks. Raises `ControlError` if all refuse, as while the service is ahead."""
-    ask_servers(config, Control.accept_clock(), servers)
+    """Have these servers trust their clocks. Raises `ControlError` if one refuses, as while the service is ahead."""
+    asked = set(servers)
+    if others := sorted(asked - ask_servers(config, Control.accept_clock(), asked).keys()):
+        names = ", ".join(f"s{server}" for server in others)
+        raise ControlError(f"these servers have not accepted their clocks: {names}", "see `spare status`")
     return 0
 
 

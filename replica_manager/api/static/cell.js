@@ -11,7 +11,7 @@ const STATE_LEVELS = {
 const STANDBY_LEVELS = { following: "ok", lagging: "warning", silent: "critical", refused: "critical" };
 const JOINING = ["starting", "restarting", "returning", "learning", "maintenance"];
 const FREE_SHARE_MIN = 0.1; // as in the alert SpareDiskLow
-const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning" };
+const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning", interrupted: "warning" };
 
 export function guarantee({ level, headline, detail }, conditions) {
   const item = ({ effect, text }) => h("li", { key: text }, status(CONDITION_LEVELS[effect] ?? "info", ""), text);

@@ -8,7 +8,7 @@ from replica_manager.admin.byzantine.orders import polls
 from replica_manager.admin.cell_view import CellView, ask_status, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
-from replica_manager.admin.maintenance import LEAVE_S, is_confirmed_to_serve
+from replica_manager.admin.maintenance import LEAVE_S, is_confirmed_to_serve, wait_until_left
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.directories import claim, require_own, require_unmoved
@@ -47,6 +47,7 @@ def leave(config: Config, server: int, report: Reporter) -> None:
             raise
         report(f"server {server} is leaving")
         if wait_for(lambda: not _runs(config, server, record), LEAVE_S, POLL_S):
+            wait_until_left(config, server)
             return
         view = look_at_servers(config)
         if view.answers and not set(_live_servers(view)) - {server}:
@@ -60,6 +61,7 @@ def leave(config: Config, server: int, report: Reporter) -> None:
         # The departure may not be agreed yet. If not, the others will order it once the process is gone.
         report(f"server {server} did not exit by itself")
         end_all([record.identity], TIMEOUT_S, lambda pid: report(f"process {pid} was killed"))
+        wait_until_left(config, server)
 
 
 def _runs(config: Config, server: int, record: ProcessRecord | None) -> bool:

@@ -4,6 +4,7 @@ import threading
 
 import pytest
 
+from replica_manager.admin.commands import Interrupted
 from replica_manager.api.operations import Busy, Operations, Outcome, Report
 from replica_manager.deploy.machine.cell import wait_until
 from replica_manager.protocol.control_errors import ControlTimeout, RequestRefused
@@ -28,6 +29,7 @@ def test_a_second_operation_is_refused_while_the_first_runs() -> None:
     [
         (RequestRefused("refused", "not now"), "refused", "not now"),
         (ControlTimeout("too slow"), "failed", "too slow"),
+        (Interrupted("the cell is down"), "interrupted", "the cell is down"),
         (KeyError("a bug"), "failed", "internal error"),
     ],
 )

@@ -18,7 +18,7 @@ from replica_manager.admin.fault_model import INSTEAD
 from replica_manager.admin.pki.signing_keys import create_key
 from replica_manager.cli.root import COMMANDS, spare
 from replica_manager.config.signing_files import read_secrets
-from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.control_errors import ControlError, RequestRefused
 from replica_manager.records.audit.chain import GENESIS, AuditRecord, encode
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from tests.replica_manager.admin.byzantine.fake_servers import (
@@ -222,6 +222,28 @@ def test_a_skip_succeeds_only_if_the_servers_confirm_it(
     cell.servers[0].answers["status"]["stable"] = 99
     with pytest.raises(ControlError, match=error) if error else contextlib.nullcontext():
         assert operations.resolve(cell.config, sequence, "skip")["servers"] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("is_earlier", "claims", "error"),
+    [(False, 2, ""), (False, 1, "too few servers confirm"), (False, 0, "a retry has executed"), (True, 4, "a retry")],
+)
+def test_a_skip_whose_result_is_dropped_is_judged_by_the_events(
+    cell: FakeByzantineCell, monkeypatch: pytest.MonkeyPatch, is_earlier: bool, claims: int, error: str
+) -> None:
+    def log_skips() -> None:
+        for server in cell.servers[:claims]:
+            server.answers["events"] = [event_of(server.number, 2, "request_skipped", "") | {"data": {"sequence": 70}}]
+
+    def dropped(*_: object) -> None:
+        log_skips()
+        raise RequestRefused("unknown_sequence", "sequence 70 is no longer kept")
+
+    if is_earlier:  # A former cell has skipped a request with the same number.
+        log_skips()
+    monkeypatch.setattr(operations, "explain", dropped)
+    with pytest.raises(ControlError, match=error) if error else contextlib.nullcontext():
+        assert operations.resolve(cell.config, 70, "skip")["action"] == "skip"
 
 
 def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) -> None:
