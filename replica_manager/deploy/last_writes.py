@@ -38,14 +38,14 @@ def replace_state(
 
         def prepare(steps: list[str]) -> bool:
             if is_confirmed := operator.confirm([*steps, step]):
-                stack.enter_context(_archived(deployment.config, operator, is_required=needs_archive))
+                stack.enter_context(archived(deployment.config, operator, is_required=needs_archive))
             return is_confirmed
 
         return deployment.replace_state(state, prepare, fresh=fresh)
 
 
 @contextlib.contextmanager
-def _archived(config: Config, operator: Operator, *, is_required: bool) -> Iterator[None]:
+def archived(config: Config, operator: Operator, *, is_required: bool = False) -> Iterator[None]:
     """Upload the cell's updates, and keep it from making new ones during the block."""
     report = operator.progress()
     with contextlib.ExitStack() as stack:

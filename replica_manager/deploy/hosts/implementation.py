@@ -21,6 +21,7 @@ from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.deploy.hosts.workstation import catalog_directory
 from replica_manager.deploy.import_state import confirm_import
 from replica_manager.deploy.interface import Operator, Options, PrepareStop
+from replica_manager.deploy.last_writes import archived
 from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.started_role import StartedRole, started_role
@@ -46,7 +47,8 @@ class Hosts:
         dry_run = self.operator.dry_run
         if fresh and not dry_run:
             self.operator.confirm([f"stop cell {self._name}, set all its data aside, and start it empty"])
-        has_steps = deployment.deploy(self.config, self._options, self.report, discard_state=fresh, dry_run=dry_run)
+        with archived(self.config, self.operator) if fresh and not dry_run else nullcontext():
+            has_steps = deployment.deploy(self.config, self._options, self.report, discard_state=fresh, dry_run=dry_run)
         return self._conclude(lambda: started_role(self.config), has_steps=has_steps)
 
     def stop(self) -> None:

@@ -14,6 +14,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import no_longer_paused
 from replica_manager.deploy.interface import Operator, Options, PrepareStop
+from replica_manager.deploy.last_writes import archived
 from replica_manager.deploy.machine import membership
 from replica_manager.deploy.machine.apply import apply_file
 from replica_manager.deploy.machine.directories import require_own, require_unmoved
@@ -66,7 +67,8 @@ class OneMachine:
                 if not operator.confirm([*self._replacement_steps(), "start it empty"]):
                     return True
                 operator = operator.confirmed()
-                self._stop_locked(operator)
+                with archived(config, operator):
+                    self._stop_locked(operator)
 
             def apply() -> None:
                 apply_file(config, operator, restarts_all=False, limit_s=self._options.timeout_s)
