@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -29,8 +30,12 @@ def listener(own: SiteCertificate) -> FabricListener:
     async def idle(*_):
         yield await asyncio.Future()
 
+    async def sizes(messages):
+        async for message in messages:
+            yield b"%d" % len(message)
+
     context = SimpleNamespace(connections_max=10, on_rejected=print)
-    return FabricListener(SimpleNamespace(broadcast=idle, deliver=idle), own, context)
+    return FabricListener(SimpleNamespace(broadcast=idle, deliver=sizes), own, context)
 
 
 @pytest.mark.parametrize(
@@ -50,25 +55,55 @@ def test_a_tls_key_that_only_openssl_reads_is_refused(tmp_path, making: str) -> 
     asyncio.run(scenario())
 
 
+@asynccontextmanager
+async def connector(directory: Path, own: FabricListener):
+    """Yield a function that opens a call on a connection of its own."""
+    serving = asyncio.create_task(own.serve())
+    server = await asyncio.get_running_loop().create_server(own.connection, "127.0.0.1", 0)
+    address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    credentials = grpc.ssl_channel_credentials((directory / "crt").read_bytes())
+
+    async def connect(name: str):
+        link = grpc.aio.secure_channel(address, credentials, (*OPTIONS, ("grpc.use_local_subchannel_pool", 1)))
+        return (await links.enter_async_context(link)).stream_stream(f"/orderer.AtomicBroadcast/{name}")
+
+    try:
+        async with AsyncExitStack() as links, asyncio.timeout(60):
+            yield connect
+    finally:
+        server.close()
+        serving.cancel()
+        own.close()
+        await asyncio.wait([serving])
+
+
 def test_a_client_can_send_a_whole_window_without_waiting_for_the_proxy(tmp_path) -> None:
     """With HTTP/2's default, a distant client could send only 64 KiB for each round trip."""
 
     async def scenario() -> None:
-        own = listener(certificate(tmp_path, P256))
-        serving = asyncio.create_task(own.serve())
-        server = await asyncio.get_running_loop().create_server(own.connection, "127.0.0.1", 0)
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        credentials = grpc.ssl_channel_credentials((tmp_path / "crt").read_bytes())
-        try:
-            async with grpc.aio.secure_channel(address, credentials, OPTIONS) as link, asyncio.timeout(60):
-                call = link.stream_stream("/orderer.AtomicBroadcast/Broadcast")()
-                for _ in range(15):
-                    await call.write(bytes(WINDOW_BYTES // 16))
-                assert not call.done()
-        finally:
-            server.close()
-            serving.cancel()
-            own.close()
-            await asyncio.wait([serving])
+        async with connector(tmp_path, listener(certificate(tmp_path, P256))) as connect:
+            call = (await connect("Broadcast"))()
+            for _ in range(15):
+                await call.write(bytes(WINDOW_BYTES // 16))
+            assert not call.done()
 
+    asyncio.run(scenario())
+
+
+def test_only_the_connection_that_fills_the_proxys_memory_is_ended(tmp_path, monkeypatch) -> None:
+    async def scenario() -> None:
+        async with connector(tmp_path, listener(certificate(tmp_path, P256))) as connect:
+            good, open_unread = (await connect("Deliver"))(), await connect("Broadcast")
+
+            async def exchange() -> None:
+                for size in [10, 1 << 20] * 8:
+                    await good.write(bytes(size))
+                    assert await good.read() == b"%d" % size
+
+            await exchange()
+            calls = [open_unread(iter([bytes(WINDOW_BYTES - 1000)])) for _ in range(5)]
+            assert await calls[0].code() is grpc.StatusCode.UNAVAILABLE
+            await exchange()
+
+    monkeypatch.setattr("replica_manager.proxy.fabric.listener.UNREAD_BYTES_MAX", 4 << 20)
     asyncio.run(scenario())

@@ -6,8 +6,11 @@ listens on a private Unix socket. Its file is deleted at once, so nothing that c
 
 import asyncio
 import os
+import socket
 import tempfile
 from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import ExitStack, aclosing
 from typing import Any, cast
 
 import grpc
@@ -24,6 +27,8 @@ from replica_manager.system.errors import CertificateUnusable
 
 MESSAGE_BYTES_MAX = 16 << 20
 """Above Fabric's usual limit of 10 MB, so that such an envelope gets a status and a reason."""
+UNREAD_BYTES_MAX = 512 << 20
+"""What gRPC may hold of all connections together. It collects a whole message before anything can check its sender."""
 _OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.keepalive_permit_without_calls", 1),  # Fabric's clients send pings more often than gRPC allows by default.
@@ -42,9 +47,11 @@ class FabricListener:
         self.chain: list[Certificate] = []
         """What new connections get."""
         certificate.share(self._take)
-        self.connections: set[_Side] = set()
+        self.connections: set[_Client] = set()
+        self._by_peer: dict[str, _Client] = {}
+        self._unread_bytes = 0
         calls = {"Broadcast": service.broadcast, "Deliver": service.deliver}
-        handlers = {name: grpc.stream_stream_rpc_method_handler(call) for name, call in calls.items()}
+        handlers = {name: self._handler(call) for name, call in calls.items()}
         self._server = grpc.aio.server(
             handlers=[grpc.method_handlers_generic_handler("orderer.AtomicBroadcast", handlers)],
             options=_OPTIONS,
@@ -54,6 +61,38 @@ class FabricListener:
         with tempfile.TemporaryDirectory(prefix="spare-fabric-") as directory:
             self._server.add_secure_port(f"unix:{directory}/grpc", credentials)
             self._socket_file = os.open(f"{directory}/grpc", os.O_PATH)
+
+    def _handler(self, call: Callable[[AsyncIterator[bytes]], AsyncGenerator[bytes, None]]) -> Any:
+        async def handle(messages: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+            async with aclosing(call(self._counted(messages, self._by_peer.get(context.peer())))) as responses:
+                async for response in responses:
+                    yield response
+
+        return grpc.stream_stream_rpc_method_handler(handle)
+
+    async def _counted(self, messages: AsyncIterator[bytes], client: "_Client | None") -> AsyncIterator[bytes]:
+        async for message in messages:
+            if client is not None:  # TLS, HTTP/2 and gRPC have each put headers around it.
+                self.count(client, -(len(message) + len(message) // 64 + 64))
+            yield message
+
+    def count(self, client: "_Client", size: int) -> None:
+        """Note that gRPC holds more or less of a connection. Beyond the limit, end the one that holds most."""
+        size = max(size, -client.unread_bytes)
+        client.unread_bytes += size
+        self._unread_bytes += size
+        if self._unread_bytes > UNREAD_BYTES_MAX:
+            largest = max(self.connections, key=lambda one: one.unread_bytes)
+            self._context.on_rejected(f"unfinished messages exceed {UNREAD_BYTES_MAX >> 20} MiB, and it has sent most")
+            self.forget(largest)
+            largest.transport.abort()
+
+    def forget(self, client: "_Client") -> None:
+        """Stop counting a connection."""
+        self.connections.discard(client)
+        self._by_peer.pop(client.peer, None)
+        self._unread_bytes -= client.unread_bytes
+        client.unread_bytes = 0
 
     async def serve(self) -> None:
         """Run the gRPC server until cancelled."""
@@ -94,11 +133,19 @@ class FabricListener:
             self._context.on_rejected("there are too many connections")
         return has_room
 
-    async def connect(self, client: "_Side") -> "_Side | None":
+    async def connect(self, client: "_Client") -> "_Side | None":
         """Return a new connection to the gRPC server, or log why there is none."""
         loop, path = asyncio.get_running_loop(), f"/proc/self/fd/{self._socket_file}"
         try:
-            return (await loop.create_unix_connection(lambda: _Side(client), path))[1]
+            with ExitStack() as unless_connected:
+                link = unless_connected.enter_context(socket.socket(socket.AF_UNIX))
+                link.setblocking(False)
+                link.bind("")  # gRPC tells each call the name that Linux chooses here.
+                await loop.sock_connect(link, path)
+                unless_connected.pop_all()
+            client.peer = f"unix-abstract:{link.getsockname()[1:].decode()}"
+            self._by_peer[client.peer] = client
+            return (await loop.create_unix_connection(lambda: _Side(client), sock=link))[1]
         except OSError as error:
             self._context.on_rejected(f"its connection cannot be passed to gRPC: {error.strerror}")
             return None
@@ -144,6 +191,7 @@ class _Client(_Side):
     def __init__(self, listener: FabricListener) -> None:
         super().__init__()
         self._listener, self._early = listener, b""
+        self.peer, self.unread_bytes = "", 0
         self._connecting: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -158,7 +206,9 @@ class _Client(_Side):
         if self.other is None:
             self._early += data
             self.transport.pause_reading()
-        super().data_received(data)
+        else:
+            super().data_received(data)
+            self._listener.count(self, len(data))
 
     async def _connect(self) -> None:
         self.other = await self._listener.connect(self)
@@ -169,7 +219,7 @@ class _Client(_Side):
         self.data_received(self._early)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._listener.connections.discard(self)
+        self._listener.forget(self)
         if self._connecting is not None:
             self._connecting.cancel()
         super().connection_lost(exc)

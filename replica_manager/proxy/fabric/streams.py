@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 
 from fabric_protos.orderer import ab_pb2
 
@@ -33,7 +33,7 @@ class AtomicBroadcast:
             raise Refused("the proxy is stopping", Status.SERVICE_UNAVAILABLE)
         return found
 
-    async def broadcast(self, messages: AsyncIterator[bytes], _context: object = None) -> AsyncIterator[bytes]:
+    async def broadcast(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield a response to each envelope, in order."""
         stream = Stream()
         results: asyncio.Queue[asyncio.Future[Refused | None] | Refused | None] = asyncio.Queue(WINDOW)
@@ -75,7 +75,7 @@ class AtomicBroadcast:
             ending = error
         await results.put(ending)
 
-    async def deliver(self, messages: AsyncIterator[bytes], _context: object = None) -> AsyncIterator[bytes]:
+    async def deliver(self, messages: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield the blocks that each `SeekInfo` asks for, and then a status."""
         async for message in messages:
             try:
