@@ -7,17 +7,28 @@ import traceback
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
+from replica_manager.system.open_files import follow_output
+
 ResultT = TypeVar("ResultT")
 
 
 def run(main: Coroutine[Any, Any, ResultT]) -> ResultT:
-    """Run `main` to completion in a new event loop: uvloop if it is installed. No code depends on which."""
+    """Run `main` to completion in a new event loop: uvloop if it is installed. No code depends on which.
+
+    Meanwhile, standard output and standard error follow a log file that is rotated.
+    """
+
+    async def with_output() -> ResultT:
+        follow_output(1)
+        follow_output(2)
+        return await main
+
     try:
         import uvloop
     except ImportError:
-        return asyncio.run(main)
+        return asyncio.run(with_output())
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(main)
+        return runner.run(with_output())
 
 
 def from_any_thread(callback: Callable[[ResultT], None]) -> Callable[[ResultT], object]:

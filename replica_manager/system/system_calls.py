@@ -11,7 +11,8 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -83,9 +84,13 @@ def sync_file_system(directory: Path) -> None:
 def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], file_actions: Sequence[Any]) -> int:
     """Start `command` as the leader of a new session, with no signal blocked; return its process id.
 
+    It inherits only the standard streams and what `file_actions` give it. Another descriptor may hold the lock or the
+    pipe of whatever has called this program.
+
     Raises:
         OSError: it cannot be started.
     """
+    file_actions = [*file_actions, *((os.POSIX_SPAWN_CLOSE, number) for number in _unwanted(file_actions))]
     # Python ignores these two signals, and a child would inherit that.
     spawn = partial(
         os.posix_spawnp, file_actions=file_actions, setsigmask=(), setsigdef=[signal.SIGPIPE, signal.SIGXFSZ]
@@ -100,6 +105,15 @@ def spawn_in_session(command: Sequence[str], environment: Mapping[str, str], fil
     while os.getsid(pid) != pid and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         time.sleep(0.001)
     return pid
+
+
+def _unwanted(file_actions: Sequence[Any]) -> Iterator[int]:
+    """Yield the descriptors that a child would inherit, although it was not given them."""
+    given = {action[2 if action[0] == os.POSIX_SPAWN_DUP2 else 1] for action in file_actions}
+    for number in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2, *given}:
+        with suppress(OSError):  # It has been closed since.
+            if os.get_inheritable(number):
+                yield number
 
 
 def _system_call(*words: int, since: str = "5.4") -> int:
