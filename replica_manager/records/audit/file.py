@@ -10,6 +10,7 @@ from pathlib import Path
 
 from replica_manager.records.audit.chain import GENESIS, HEAD_BYTES, Head, decode_head
 from replica_manager.system.durable_files import sync_directory
+from replica_manager.system.open_files import is_at
 
 
 class AuditFile:
@@ -27,12 +28,24 @@ class AuditFile:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._path, self._head_path = path, head_path
         self._descriptor = _open_private(path, os.O_RDWR | os.O_APPEND)
+        self._size_min = self.size
         self.had_head = head_path.exists()
         """Whether the head file existed before this call."""
         os.close(_open_private(head_path, os.O_WRONLY))
         if not self.had_head:
             self._write_head(Head(0, GENESIS))
             sync_directory(path.parent)
+
+    def is_disturbed(self) -> bool:
+        """Return whether another program has moved, replaced, deleted or truncated the log. Raises `OSError`."""
+        opened = os.fstat(self._descriptor)
+        return opened.st_size < self._size_min or not is_at(self._path, opened)
+
+    def reopen(self) -> None:
+        """Continue with the file that is at the path now, or create one. Raises `OSError`, and then changes nothing."""
+        former, self._descriptor = self._descriptor, _open_private(self._path, os.O_RDWR | os.O_APPEND)
+        os.close(former)
+        self._size_min = self.size
 
     def read(self) -> bytes:
         """Return the whole content of the log."""
@@ -68,6 +81,7 @@ class AuditFile:
         """
         if os.write(self._descriptor, content) < len(content):
             raise OSError("only part of the line was written")
+        self._size_min += len(content)
 
     def sync(self, head: Head) -> None:
         """Sync the log to disk, then record `head` as durable. This blocks, so call it from a worker thread.
@@ -85,7 +99,7 @@ class AuditFile:
     def _write_head(self, head: Head) -> None:
         content = head.encode()
         assert len(content) == HEAD_BYTES
-        with open(os.open(self._head_path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "wb", buffering=0) as file:
+        with open(_open_private(self._head_path, os.O_WRONLY), "wb", buffering=0) as file:
             # An in-place write within one sector is atomic: a power failure leaves either the old head or the new one.
             os.pwrite(file.fileno(), content, 0)
 

@@ -37,7 +37,7 @@ class EventFile:
         Raises:
             OSError: the file cannot be opened. Failing at start-up makes sure that the operator notices.
         """
-        self._path = path
+        self._path, self._name = path, str(path)
         self._bytes_max = bytes_max
         self._files_kept = files_kept
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -82,7 +82,7 @@ class EventFile:
             return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
         file = open(self._path, "ab", buffering=0, opener=private)  # noqa: SIM115  (kept open as long as the log)
-        self._size = file.tell()
+        self._size, self._inode = file.tell(), os.fstat(file.fileno()).st_ino
         if self._size and not _ends_with_line(self._path):
             # A process was killed in the middle of a write. End its partial line, so that the next event stays
             # readable.
@@ -92,6 +92,14 @@ class EventFile:
     def _write(self, line: bytes) -> None:
         if self._file is None:
             self._file = self._open()
+        try:
+            inode = os.stat(self._name).st_ino
+        except FileNotFoundError:
+            inode = 0
+        if inode != self._inode:  # Another program has rotated or deleted it.
+            with contextlib.suppress(FileNotFoundError):  # If the directory has moved, the file has moved with it.
+                former, self._file = self._file, self._open()
+                former.close()
         if self._size and self._size + len(line) > self._bytes_max:
             self._rotate()
         written = self._file.write(line) or 0

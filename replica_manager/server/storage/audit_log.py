@@ -271,6 +271,8 @@ class AuditLog:
 
     def _write_waiting(self) -> None:
         try:
+            if self._file.is_disturbed():
+                self._begin_again()
             if self._must_check_end:
                 self._record_partial_line()
                 self._must_check_end = False
@@ -287,6 +289,19 @@ class AuditLog:
             self.tell_failure(error, "write")
         else:
             self._failing.discard("write")
+
+    def _begin_again(self) -> None:
+        """Continue whatever is at the log's path, after another program has changed it. Record what it lacks."""
+        with self._lock:
+            former = self._end
+            self._file.reopen()
+            chain = read_chain(self._file.read(), self._server)
+            self._end, self._synced, self._must_check_end = chain.end, 0, True
+        if not chain.knows(Head(former.number, former.stated)):
+            values = {"head_number": former.number, "head": former.stated.hex()}
+            self._waiting.appendleft(_Waiting(self._clock_us(), RECORDS_LOST, 0, values))
+            reason = "another program has rotated, changed or deleted the log; new records go to the file at its path"
+            self._report(FAILED, {"reason": reason})
 
     def _record_partial_line(self) -> None:
         """Terminate and record a partial line at the end of the file. The line itself stays in place."""

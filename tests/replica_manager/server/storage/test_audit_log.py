@@ -317,3 +317,29 @@ def test_filled_after_many_changes_the_newest_are_still_known(log: ServerLog) ->
     log.run(*many)
     log.run(many[0], many[-1], FILLED, standing="returning")
     assert log.kinds.count("domain_suspected") == len(many)
+
+
+@pytest.mark.parametrize("how", ["rename and create", "rename", "truncate", "delete both"])
+def test_after_a_rotation_the_records_go_to_the_file_at_the_path(log: ServerLog, how: str) -> None:
+    running = log.start()
+    running.sync()
+    if how == "truncate":
+        os.truncate(log.path, 0)
+    else:
+        log.path.rename(log.path.with_suffix(".1"))
+    if how == "rename and create":
+        log.path.touch()
+    if how == "delete both":
+        log.head_path.unlink()
+    assert running.note_command("command", {"method": "recover"})
+    running.close()
+    assert log.kinds == ["records_lost", "command", "log_closed"]
+    assert problems(log) == ["record 1 reports that records up to 2 were lost"]
+    assert [failure.partition(":")[0] for failure in log.failures] == ["audit_failed"]
+
+
+def test_a_log_that_is_replaced_by_a_whole_copy_continues(log: ServerLog) -> None:
+    running = log.start()
+    log.path.write_bytes(log.path.rename(log.path.with_suffix(".1")).read_bytes())
+    running.close()
+    assert (log.kinds, problems(log), log.failures) == (["log_opened", "roles_read", "log_closed"], [], [])
