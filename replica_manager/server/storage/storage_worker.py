@@ -12,6 +12,9 @@ from collections.abc import Callable
 
 from agreement.storage import StableStorage, Write
 
+IDLE_S = 1.0
+"""After this time without a batch, an empty one lets the storage report that its files are gone."""
+
 _Batch = tuple[tuple[Write, ...], int | None, Callable[[], None] | None]
 
 
@@ -71,7 +74,11 @@ class StorageWorker:
         """Wait for a batch. Return all waiting batches, and whether `close` was called."""
         batches: list[_Batch] = []
         while not batches or not self._waiting.empty():
-            batch = self._waiting.get()
+            try:
+                batch = self._waiting.get(timeout=IDLE_S)
+            except queue.Empty:
+                self._storage.write(())
+                continue
             if batch is None:
                 return batches, True
             batches.append(batch)

@@ -178,3 +178,14 @@ def test_a_log_that_has_refused_a_write_is_released_when_it_is_closed(tmp_path: 
         full.write([Put(b"key", bytes(1_000_000))])
     full.close()
     SqliteStableStorage(tmp_path / "log", "none", on_sync_failure=None).close()
+
+
+@pytest.mark.parametrize("gone", ["", "agreement.db", "agreement.db-wal"])
+def test_a_log_that_the_next_start_would_not_find_takes_no_write(tmp_path: Path, gone: str) -> None:
+    (directory := tmp_path / "s0").mkdir()
+    storage = SqliteStableStorage(directory / "agreement.db", on_sync_failure=None)
+    (directory / gone).rename(tmp_path / "elsewhere")
+    for batch in ([], [Put(b"key", b"value")]):
+        with pytest.raises(StorageError, match="was moved, replaced or deleted"):
+            storage.write(batch)
+    storage.close()
