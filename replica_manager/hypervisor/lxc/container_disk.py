@@ -39,7 +39,10 @@ def create_container_disk(base: Path, disk: Path, *, reuse: bool) -> None:
     base = base.resolve()
     if reuse and disk.exists():
         found = base_of_container_disk(disk)
-        if found != base:
+        if found != base and found is not None and found.parts[-2:] == base.parts[-2:]:
+            # The catalog has moved. The name of an image's directory contains its digest.
+            replace_file(disk / BASE_FILE, os.fsencode(base))
+        elif found != base:
             raise DomainRefused(f"{disk} cannot be reused: it is not based on {base} (found: {found}).")
         return
     # Use a temporary name, so that a crash cannot leave a partial directory that looks complete.

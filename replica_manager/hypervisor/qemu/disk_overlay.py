@@ -38,7 +38,11 @@ def create_overlay(base: Path, overlay: Path, *, reuse: bool) -> None:
     base = base.resolve()
     if reuse and overlay.exists():
         found = backing_file(overlay)
-        if found != base:
+        if found != base and found is not None and found.parts[-2:] == base.parts[-2:]:
+            # The catalog has moved. The name of an image's directory contains its digest.
+            require_self_contained(overlay)
+            _qemu_img("rebase", "-u", "-f", "qcow2", "-F", "qcow2", "-b", str(base), str(overlay))
+        elif found != base:
             raise DomainRefused(f"{overlay} cannot be reused: it is not an overlay on {base} (found: {found}).")
         # Earlier releases created the file with the process's umask. It can belong to another user if a libvirt that
         # had chowned it to its QEMU user was killed.

@@ -103,3 +103,13 @@ def test_deleting_goes_through_whatever_the_domain_left(base: Path, tmp_path: Pa
     delete_container_disk(disk)
     assert not disk.exists()
     delete_container_disk(disk)
+
+
+def test_a_disk_follows_its_image_into_a_moved_catalog(base: Path, tmp_path: Path) -> None:
+    disk, catalog = tmp_path / "s0.g1", tmp_path / "moved"
+    create_container_disk(base, disk, reuse=False)
+    (disk / "upper" / "written").touch()
+    catalog.mkdir()
+    moved = base.parent.rename(catalog / base.parent.name) / base.name
+    create_container_disk(moved, disk, reuse=True)
+    assert (base_of_container_disk(disk), (disk / "upper" / "written").exists()) == (moved, True)

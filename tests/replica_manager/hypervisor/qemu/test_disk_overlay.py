@@ -112,3 +112,12 @@ def test_a_base_that_is_no_disk_is_refused_in_the_tools_words(tmp_path: Path) ->
     with pytest.raises(HypervisorError, match=r"qemu-img create .* failed: .*qcow2"):
         create_overlay(rubbish, tmp_path / "s0.g1.qcow2", reuse=False)
     assert not (tmp_path / "s0.g1.qcow2").exists()
+
+
+def test_a_disk_follows_its_image_into_a_moved_catalog(base: Path, tmp_path: Path) -> None:
+    overlay, moved = tmp_path / "s0.g1.qcow2", tmp_path / "moved" / base.parent.name / base.name
+    create_overlay(base, overlay, reuse=False)
+    write_sector(overlay, 7)
+    moved.parent.mkdir(parents=True)
+    create_overlay(base.rename(moved), overlay, reuse=True)
+    assert (backing_file(overlay), has_sector(overlay, 7)) == (moved, True)
