@@ -133,12 +133,16 @@ class DomainStorage:
         return _of_domains(disks)
 
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
-        """Delete the console files of former domains, except the last `RETIRED_KEPT`, which the cell still lists."""
+        """Delete the consoles and libvirt's logs of former domains, except those of the last `RETIRED_KEPT`."""
         found = self.console_directory.glob(f"s{self._server_id}.g[0-9]*.console")
         consoles = {domain: console for console, domain in _of_domains(found)}
         ended = sorted((domain for domain in consoles if domain not in present), key=generation_of)
         for domain in ended[:-RETIRED_KEPT]:
             consoles[domain].unlink(missing_ok=True)
+        kept = {*present, *ended[-RETIRED_KEPT:]}
+        for log in CellPaths.of(self._config).hypervisor_root(self._server_id).glob("log/*/s*.g*.log"):
+            if log.stem not in kept:
+                log.unlink(missing_ok=True)
 
 
 def _of_domains(paths: Iterable[Path]) -> list[tuple[Path, DomainId]]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from replica_manager.config.loader import load
-from replica_manager.config.paths import OWNER_MARK
+from replica_manager.config.paths import OWNER_MARK, CellPaths
 from replica_manager.core.cell.entries import Suspected
 from replica_manager.core.cell.state import CellState
 from replica_manager.core.execution.power import PowerAction
@@ -234,3 +234,13 @@ def test_only_the_last_consoles_of_ended_domains_are_kept(storage: DomainStorage
         "s0.g1-saved.console",
         *(f"s0.g{generation}.console" for generation in (2, 6, 7, 8, 9, 10, 11, 12)),
     }
+
+
+def test_the_log_that_libvirt_keeps_of_a_domain_goes_with_its_console(storage: DomainStorage) -> None:
+    logs = CellPaths.of(storage._config).hypervisor_root(0) / "log" / "qemu"
+    for directory, suffix in ((logs, "log"), (storage.console_directory, "console")):
+        directory.mkdir(parents=True)
+        for generation in range(1, 10):
+            (directory / f"s0.g{generation}.{suffix}").touch()
+    storage.delete_old_consoles({DomainId("s0.g1")})
+    assert {log.stem for log in logs.iterdir()} == {f"s0.g{generation}" for generation in (1, 4, 5, 6, 7, 8, 9)}
