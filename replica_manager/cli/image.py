@@ -315,17 +315,23 @@ def _program_document(one: "Program") -> dict[str, Any]:
 def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     """Delete older images from the cell's catalog on this machine.
 
-    An image is kept if the configuration names it or a disk of this cell is based on it. Other cells are not checked,
-    so do not prune a catalog that is shared with them. Cached container images that no remaining image was built from
-    are deleted too, unless a build has used them in the last hour.
+    An image is kept if the configuration names it or a disk is based on it. The same applies to the other one-machine
+    cells that were deployed with this catalog. Cached container images that no remaining image was built from are
+    deleted too, unless a build has used them in the last hour.
     """
     from images.containers import cache
     from replica_manager.deploy.machine.former_state import require_settled
     from replica_manager.hypervisor.boot_image import open_catalog, runs_command
+    from replica_manager.records.catalog_users import other_users
 
     config = settings.load()
     require_settled(config)
     unused = _unused_programs(config, keep) if runs_command(config) else unused_images(config, keep)
+    for other in other_users(config) if unused else ():
+        if runs_command(other) == runs_command(config):
+            require_settled(other)
+            needless = _unused_programs(other, keep) if runs_command(other) else unused_images(other, keep)
+            unused = [image for image in unused if image.image_id in {one.image_id for one in needless}]
     fetched = cache.unused(open_catalog(config), frozenset(image.image_id for image in unused))
     plan = [*(f"delete {image.image_id}" for image in unused), *(f"delete the cached {digest}" for digest in fetched)]
     if not plan:

@@ -14,6 +14,11 @@ if TYPE_CHECKING:
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
+_READING = {
+    *("events", "logs", "history", "doctor", "cell check", "disks list"),
+    *("service dump", "keys show", "image list", "image show", "image verify", "image build"),
+}
+"""The commands that only read a cell's files, so that a copy may run them whatever it shares with its original."""
 
 
 @dataclass(slots=True)
@@ -43,11 +48,19 @@ class Settings:
 
         Raises:
             ConfigError: the file has errors.
+            ForeignDirectory: the command would change another cell, of which this one is a copy.
             UsageError: the running command does not apply in the cell's mode.
         """
+        from replica_manager.config.applied import APPLIED_VARIABLE, read_applied
         from replica_manager.config.loader import load
+        from replica_manager.records.home import require_no_copy, require_own_members
 
-        config = load(self.path)
+        applied = os.environ.pop(APPLIED_VARIABLE, "")  # Child processes must not inherit it.
+        config = read_applied(Path(applied)) if applied else load(self.path)
+        context = click.get_current_context(silent=True)
+        if context is None or _command_name(context) not in _READING:
+            require_own_members(config)
+            require_no_copy(config)
         if not suits_every_mode:
             require_applicable(config.cell.mode)
         return config
@@ -69,6 +82,10 @@ def _installed_file() -> Path | None:
     raise click.UsageError(f"{problem}; name a cell file with -c, or a cell with {CELL_VARIABLE}{choices}")
 
 
+def _command_name(context: click.Context) -> str:
+    return context.command_path.removeprefix(context.find_root().command_path).strip()
+
+
 def require_applicable(mode: "ModeName") -> None:
     """Raise a usage error if the running command, or one of its options, does not apply in this mode."""
     from replica_manager.admin.fault_model import fault_model
@@ -78,7 +95,7 @@ def require_applicable(mode: "ModeName") -> None:
     if context is None:
         return
     refused = fault_model(CellSection(name="", mode=mode)).refused_commands
-    name = context.command_path.removeprefix(context.find_root().command_path).strip()
+    name = _command_name(context)
     options = [one.opts[-1] for one in context.command.params if context.params.get(one.name or "")]
     for words in (name, *(f"{name} {option}" for option in options)):
         if words in refused:

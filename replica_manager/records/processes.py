@@ -1,14 +1,15 @@
 """Records which processes of a cell were started on this machine, in one small JSON file per member."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
 
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.protocol.health import SERVES as SERVES
-from replica_manager.system.processes import ProcessIdentity, is_alive
+from replica_manager.system.processes import ProcessIdentity, identify, is_alive
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -47,10 +48,7 @@ class ProcessRecords:
     def write(self, record: ProcessRecord) -> None:
         """Write `record` atomically, so that a reader never sees a partial file."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        path = self._directory / f"{record.kind}-{record.member}.json"
-        temporary = path.with_suffix(f".{os.getpid()}")
-        temporary.write_bytes(msgspec.json.encode(record))
-        temporary.replace(path)
+        _replace(self._directory / f"{record.kind}-{record.member}.json", msgspec.json.encode(record))
 
     def remove(self, kind: MemberKind, member: int) -> None:
         """Forget a process that has exited and is not to be restarted."""
@@ -69,18 +67,38 @@ class ProcessRecords:
     def hold(self, kind: MemberKind, member: int) -> None:
         """Mark a member as stopped by the operator, so that the supervisor does not restart it."""
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._hold_mark(kind, member).touch()
+        _replace(self._hold_mark(kind, member), b"")
+
+    @contextmanager
+    def holding(self, kind: MemberKind, member: int) -> Iterator[None]:
+        """Like `hold`, until the block or this process ends. A killed command must not keep a member down."""
+        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        _replace(self._hold_mark(kind, member), msgspec.json.encode(identify(os.getpid())))
+        try:
+            yield
+        finally:
+            self.release(kind, member)
 
     def release(self, kind: MemberKind, member: int) -> None:
         """Remove the mark that `hold` sets. Idempotent."""
         self._hold_mark(kind, member).unlink(missing_ok=True)
 
     def is_held(self, kind: MemberKind, member: int) -> bool:
-        """Return whether the operator has stopped this member."""
-        return self._hold_mark(kind, member).exists()
+        """Return whether the operator has stopped this member, or a running command is restarting it."""
+        try:
+            holder = self._hold_mark(kind, member).read_bytes()
+        except FileNotFoundError:
+            return False
+        return not holder or is_alive(msgspec.json.decode(holder, type=ProcessIdentity))
 
     def _hold_mark(self, kind: MemberKind, member: int) -> Path:
         return self._directory / f"{kind}-{member}.held"
+
+
+def _replace(path: Path, content: bytes) -> None:
+    temporary = path.with_suffix(f".{os.getpid()}")
+    temporary.write_bytes(content)
+    temporary.replace(path)
 
 
 class SupervisorRecord(ProcessIdentity, frozen=True):

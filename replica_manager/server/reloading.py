@@ -8,6 +8,7 @@ import contextlib
 from collections.abc import Callable
 
 from agreement.identifiers import MemberId
+from replica_manager.config.applied import store_applied_by
 from replica_manager.config.changes import changed_keys, restart_keys
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
@@ -77,6 +78,8 @@ class Reloader:
                 raise self._refusal(f"only a restart applies {', '.join(fixed)}", "run `spare deploy`", is_logged=True)
             if not dry_run:
                 self.config = wanted
+                with contextlib.suppress(OSError):
+                    store_applied_by(wanted, "server" if self._own.is_server else "witness", self._own.number)
                 for apply in self._followers:
                     apply(wanted)
                 self._record("settings_reloaded", settings=changed)

@@ -6,7 +6,9 @@ from click.testing import CliRunner
 
 from images.catalog import Catalog
 from replica_manager.cli.root import spare
+from replica_manager.config.loader import load
 from replica_manager.hypervisor.lxc.container_disk import BASE_FILE
+from replica_manager.records.catalog_users import note_user
 from tests.images.image_directories import put_image
 
 
@@ -24,3 +26,22 @@ def test_images_of_disks_and_of_the_configuration_stay(tmp_path: Path) -> None:
     assert len(catalog.list()) == 4
     assert CliRunner().invoke(spare, [*prune, "--yes"]).output == f"deleted {unused.image_id}\n"
     assert catalog.list() == (newest, named, set_aside)
+
+
+def test_images_of_another_cell_in_the_catalog_stay(tmp_path: Path) -> None:
+    catalog = Catalog(tmp_path / "images")
+    newest, unused, used = (put_image(catalog, "shop", content=str(age), age_s=age) for age in range(3))
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+        text = f'[cell]\nname = "{name}"\n[service]\nimage = "shop"\n[hypervisor]\nimage_dir = "../images"\n'
+        (tmp_path / name / "spare.toml").write_text(text)
+        note_user(load(tmp_path / name / "spare.toml"))
+    (disk := tmp_path / "two/var/cell/s0/a/s0.g1").mkdir(parents=True)
+    (disk / BASE_FILE).write_text(f"{catalog.directory}/.containers/{used.image_id}/root")
+    prune = ["image", "prune", "--keep", "1", "--yes", "-c", str(tmp_path / "one/spare.toml")]
+
+    (tmp_path / "two").rename(tmp_path / "moved")
+    assert "uses this catalog too" in CliRunner().invoke(spare, prune).output
+    (tmp_path / "moved").rename(tmp_path / "two")
+    assert CliRunner().invoke(spare, prune).output == f"deleted {unused.image_id}\n"
+    assert catalog.list() == (newest, used)

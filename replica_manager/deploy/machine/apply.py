@@ -14,13 +14,14 @@ from replica_manager.admin.commands import TIMEOUT_S, send_command
 from replica_manager.admin.connections import connect, members_of
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.operations import prepare_stop
+from replica_manager.config.applied import store_applied_by
 from replica_manager.config.changes import WHOLE_CELL
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import STILL_PAUSED
 from replica_manager.deploy.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 from replica_manager.deploy.interface import Operator
-from replica_manager.deploy.machine.directories import claim, require_own, require_unmoved
+from replica_manager.deploy.machine.directories import claim, require_own, require_present, require_unmoved
 from replica_manager.deploy.machine.member_process import member_command, published_addresses, start_member
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.proxy_process import proxy_command, restart_proxy
@@ -88,6 +89,14 @@ def _started_config(config: Config) -> Config:
     started = stored_config(Path(config.cell.runtime_dir))
     if started is None or not has_running_member(config):
         raise ControlUnavailable(f"cell {config.cell.name} is not running", "start it: spare deploy")
+    require_applicable(config)
+    return started
+
+
+def require_applicable(config: Config) -> None:
+    """Refuse a cell file with which no member of the running cell may start. Raises `ControlError`."""
+    require_present(CellPaths.of(config))
+    started = stored_config(Path(config.cell.runtime_dir)) or config
     for key, before, after in fixed_changes(started, config):
         message = f"{key} cannot change: it is {before!r} in the running cell, and {after!r} in the cell file"
         raise RequestRefused("refused", message, "undo the change; or take a backup, and restore it into a new cell")
@@ -95,7 +104,6 @@ def _started_config(config: Config) -> Config:
         if value_of(started, key) != value_of(config, key):
             hint = "run `spare deploy --stop`, and then `spare deploy`"
             raise RequestRefused("refused", f"{key} cannot change while the cell runs", hint)
-    return started
 
 
 def plan_members(config: Config, *, restarts_all: bool) -> list[Step]:
@@ -155,8 +163,8 @@ def carry_out(started: Config, config: Config, steps: Sequence[Step], report: Re
             report(f"{member_name(step.member)} has reloaded {step.reason}")
     if is_proxy_outdated(started, config, steps):
         restart_proxy(config, report)
+    claim(config)
     if started != config:
-        claim(config)
         stop_supervisor(paths, report)  # it keeps the settings with which it has started
     if config.cell.restart == "always":
         ensure_supervisor(paths, report)
@@ -174,8 +182,7 @@ def _restart(config: Config, member: MemberId, report: Reporter, limit_s: float)
     record = next((one for one in records.read() if (one.kind, one.member) == (kind, member.number)), None)
     if record is None:
         raise ControlUnavailable(f"{name} was not started by `spare deploy`", "restart it in the way that it was")
-    records.hold(kind, member.number)
-    try:
+    with records.holding(kind, member.number):
         report(f"{name} is stopping")
         is_fenced = member.is_server and not config.cell.witnesses and not fault_model(config.cell).liars_max
         if is_fenced and not paths.standby_notes(member.number).exists():
@@ -185,12 +192,11 @@ def _restart(config: Config, member: MemberId, report: Reporter, limit_s: float)
             send(record.identity, signal.SIGTERM)
         if not wait_for(lambda: not record.is_alive, STOP_S, POLL_S / 4):
             raise ControlTimeout(f"{name} has not exited after {STOP_S:g} s", "see `spare events`")
+        store_applied_by(config, kind, member.number)
         command, publish = member_command(kind, member.number, config.path), published_addresses(config)
         address = publish.get((kind, member.number), "")
         _await_whole(config, start_member(paths, network_of(config), kind, member.number, command, address), limit_s)
         report(f"{name} is back, and redundancy is whole")
-    finally:
-        records.release(kind, member.number)
 
 
 def _await_whole(config: Config, started: ProcessRecord | None, limit_s: float) -> None:

@@ -12,15 +12,20 @@ from typing import TypeVar
 
 import msgspec
 
+from replica_manager.config.applied import store_applied
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.cleanup import find_marked
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
+from replica_manager.records.catalog_users import note_user
+from replica_manager.records.home import record_home, require_no_copy
 from replica_manager.system.durable_files import make_mark, replace_file
 
 ContentT = TypeVar("ContentT")
-KNOWN_STATE = ("keys", "log")
-"""Entries that `spare keys` or a foreground server may create in `state_dir` before the first `spare deploy`."""
+LOST_AND_FOUND = "lost+found"
+"""The root of an empty file system has this entry."""
+KNOWN_STATE = ("keys", "log", LOST_AND_FOUND)
+"""Entries that `state_dir` may have before the first `spare deploy`, for example from `spare keys`."""
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -80,13 +85,25 @@ def require_usable_directory(config: Config) -> None:
     """Refuse an unmarked `state_dir` that contains unknown files, because `--purge` and `--fresh` delete from it.
 
     Raises:
-        ForeignDirectory: it contains files that no cell created.
+        ForeignDirectory: it contains files that no cell created, or is a copy that shares a place with its original.
         ProcessError: its marker cannot be read.
     """
+    require_no_copy(config, changes_state=True)
     directory = CellPaths.of(config).state_dir
     if not is_marked(directory) and directory.exists():
         unknown = sorted(path.name for path in directory.iterdir() if path.name not in KNOWN_STATE)
         _require_no_unknown_files("state_dir", directory, unknown)
+
+
+def require_present(paths: CellPaths) -> None:
+    """Refuse to go on with a running cell whose `state_dir` is gone. A new directory would split its state.
+
+    Raises:
+        ProcessError: it was moved, deleted or unmounted.
+    """
+    if not is_marked(paths.state_dir):
+        hint = f"put it back; or stop the cell with `spare cell down --runtime-dir {paths.runtime_dir}`"
+        raise ProcessError(f"state_dir {paths.state_dir} was moved, deleted or unmounted while the cell ran", hint)
 
 
 def claim(config: Config) -> None:
@@ -105,8 +122,9 @@ def claim(config: Config) -> None:
                 # in an unmarked directory, and the next start would refuse it as an unknown file.
                 make_mark(mark)
                 replace_file(mark, msgspec.json.encode(own))
-        # `spare deploy --stop` uses this copy, because the configuration file may change while the cell runs.
-        (paths.runtime_dir / "cell.json").write_bytes(msgspec.json.encode(config, enc_hook=str))
+        note_user(config)
+        record_home(config)
+        store_applied(config)
     except OSError as error:
         raise ProcessError(
             f"{error.filename or directory} cannot be created: {error.strerror}", "check state_dir and runtime_dir"
@@ -144,7 +162,7 @@ def _require_no_unknown_files(key: str, directory: Path, unknown: Sequence[str])
 def _unknown_runtime_files(directory: Path) -> Sequence[str]:
     if not directory.exists() or (directory / OWNER_MARK).exists():
         return []
-    return sorted(path.name for path in directory.iterdir() if not _is_of_members(path))
+    return sorted(path.name for path in directory.iterdir() if path.name != LOST_AND_FOUND and not _is_of_members(path))
 
 
 def _is_of_members(path: Path) -> bool:

@@ -1,22 +1,27 @@
 """Stops a one-machine cell and removes what it created. Idempotent, and works after its processes were killed."""
 
+import os
+import re
 import shutil
 import signal
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from replica_manager.config.paths import FORMER_PREFIX, OWNER_MARK, SERVED_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.cleanup import end_leftovers, find_containers, find_machines, find_mounts
-from replica_manager.deploy.machine.directories import require_own
+from replica_manager.deploy.machine.directories import LOST_AND_FOUND, require_own
 from replica_manager.deploy.machine.follower_process import stop_with_cell
 from replica_manager.deploy.machine.network.cell_network import CellNetwork
 from replica_manager.deploy.machine.software_tpms import stop_tpms
-from replica_manager.deploy.machine.state_disks import find_state_disks
+from replica_manager.deploy.machine.state_disks import find_state_disks, mount_points
 from replica_manager.deploy.machine.supervisor.process import stop_supervisor
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
+from replica_manager.records.catalog_users import forget_user
 from replica_manager.records.events.wording import counted
+from replica_manager.records.home import require_no_copy
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.server.domains.disks import foreign_owner, mark_of
 from replica_manager.server.storage.clean_stop import FORMER_CELL
@@ -25,6 +30,11 @@ from replica_manager.system.processes import ProcessIdentity, end_all, send, wai
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""
+_ASIDE = r"(\.[a-z-]+-\d{8}T\d+)*"
+_MEMBER = rf"([sw]\d+|p0){_ASIDE}(\.ext4(\.new)?)?{_ASIDE}"
+_DISK = rf"s\d+\.g\d+(\.qcow2)?(\.new)?{_ASIDE}"
+_STATE_ENTRY = rf"({FORMER_PREFIX})?({_MEMBER}|\.+spare-.*)|keys|log|tpms"
+"""The names of what a cell creates. Anything else, such as an operator's copy `s0.g1.bak`, is never deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +49,8 @@ class DownPlan:
     removed: Sequence[Path]
     """Directories to delete recursively."""
     is_purge: bool = False
+    kept: Sequence[Path] = ()
+    """Entries of a purged `state_dir` that the cell has not created."""
 
     @property
     def lines(self) -> Sequence[str]:
@@ -50,8 +62,12 @@ class DownPlan:
             *([f"destroy {counted(self.container_count, 'container')}"] if self.container_count else []),
             *(f"unmount {mount}" for mount in self.mounts),
             "remove the cell's networks and runtime files",
-            *(f"delete {directory} with everything in it" for directory in self.removed),
+            *map(self._deletion_line, self.removed),
         ]
+
+    def _deletion_line(self, directory: Path) -> str:
+        kept = ", ".join(path.name for path in self.kept if path.parent == directory)
+        return f"delete {directory} with everything in it" + (f", except {kept}" if kept else "")
 
 
 def plan_down(config: Config, *, purge: bool) -> DownPlan:
@@ -67,7 +83,9 @@ def plan_down(config: Config, *, purge: bool) -> DownPlan:
     removed = _purged(config, paths) if purge else ()
     mounts = [*find_mounts(paths.runtime_dir), *find_state_disks(paths)]
     container_count = sum(len(partition.containers()) for partition in find_containers(paths))
-    return DownPlan(find_supervisor(paths), members, len(find_machines(paths)), container_count, mounts, removed, purge)
+    kept = _foreign_entries(paths.state_dir) if paths.state_dir in removed else ()
+    machine_count = len(find_machines(paths))
+    return DownPlan(find_supervisor(paths), members, machine_count, container_count, mounts, removed, purge, kept)
 
 
 def take_down(
@@ -109,12 +127,12 @@ def take_down(
         # remaining state. Without its certificate, it does not reuse a half-deleted certificate authority.
         discard([paths.state_dir / SERVED_MARK, paths.keys / "authority.crt"])
     for path in plan.removed:
-        if path == paths.state_dir and path.is_symlink():  # The operator's link stays. No other link is followed.
-            discard([entry for entry in path.iterdir() if entry.name != OWNER_MARK])
-            discard([path / OWNER_MARK])
+        if path == paths.state_dir:
+            _purge_state_dir(path, report)
         else:
             discard([path])
     if plan.is_purge:
+        forget_user(config)
         remove_needless_record(config)
 
 
@@ -143,7 +161,7 @@ def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
     paths = CellPaths.of(config)
     if not is_marked(paths.state_dir):
         return []
-    members = sorted(path for name in ("s[0-9]*", "w[0-9]*", "p0") for path in paths.state_dir.glob(prefix + name))
+    members = _named(paths.state_dir, prefix, _MEMBER)
     served = [mark for mark in (paths.state_dir / (prefix + SERVED_MARK),) if mark.exists()]
     return [path for path in (*served, *members, *_domain_disks(config, prefix)) if f".{FORMER_CELL}-" not in path.name]
 
@@ -170,8 +188,7 @@ def discard(directories: Sequence[Path]) -> None:
     for path in directories:
         try:
             if path.is_dir() and not path.is_symlink():
-                _delete_contents(path)
-                shutil.rmtree(path)
+                _delete_tree(path)
             else:
                 path.unlink()
         except FileNotFoundError:
@@ -180,20 +197,46 @@ def discard(directories: Sequence[Path]) -> None:
             raise ProcessError(f"{error.filename} cannot be deleted: {error.strerror}") from error
 
 
-def _delete_contents(directory: Path) -> None:
-    """Empty a marked `directory` except for its owner marker, so that an interrupted command can be repeated."""
-    mark = directory / OWNER_MARK
-    if mark.exists():
-        discard([entry for entry in directory.iterdir() if entry != mark])
+def _delete_tree(directory: Path) -> None:
+    """Delete a directory. The operator's mount points stay, and are emptied."""
+    if not any(point.is_relative_to(directory.resolve()) for _, point in mount_points()):
+        shutil.rmtree(directory)
+    else:
+        discard([entry for entry in directory.iterdir() if entry.name != LOST_AND_FOUND])
+
+
+def _purge_state_dir(directory: Path, report: Reporter) -> None:
+    """Delete what the cell has created. The marker goes last, so that an interrupted command can be repeated."""
+    if not directory.exists():
+        return
+    kept, mark = _foreign_entries(directory), directory / OWNER_MARK
+    discard([entry for entry in directory.iterdir() if entry not in (*kept, mark) and entry.name != LOST_AND_FOUND])
+    if kept:
+        report(f"keeping {', '.join(map(str, kept))}, which the cell has not created")
+    if set(os.listdir(directory)) <= {OWNER_MARK, LOST_AND_FOUND}:  # Otherwise the next start needs the marker.
+        discard([mark])
+        with suppress(OSError):  # The operator's link or mount point stays.
+            directory.rmdir()
+
+
+def _foreign_entries(state_dir: Path) -> Sequence[Path]:
+    entries = (entry for entry in state_dir.iterdir() if entry.name != LOST_AND_FOUND)
+    return sorted(entry for entry in entries if not re.fullmatch(_STATE_ENTRY, entry.name))
+
+
+def _named(directory: Path, prefix: str, pattern: str) -> list[Path]:
+    """Return the entries of `directory` whose names are `prefix` and a match of `pattern`."""
+    return sorted(path for path in directory.glob(f"{prefix}*") if re.fullmatch(pattern, path.name[len(prefix) :]))
 
 
 def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     """Return the paths that `--purge` deletes. It deletes only what the cell created."""
+    require_no_copy(config, changes_state=True, deletes=True)
     require_no_linked_member(config)
     disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX), *_storage_marks(config)]
     if is_marked(paths.state_dir):
         return [*disks, paths.state_dir]  # last, because the lock is on it
-    if paths.state_dir.exists() and any(paths.state_dir.iterdir()):
+    if paths.state_dir.exists() and any(path.name != LOST_AND_FOUND for path in paths.state_dir.iterdir()):
         hint = "delete it by hand if it belongs to this cell"
         raise ForeignDirectory(f"{paths.state_dir} was not created by a cell: it has no {OWNER_MARK}", hint)
     return disks
@@ -216,4 +259,4 @@ def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
 def _domain_disks(config: Config, prefix: str = "") -> Sequence[Path]:
     """Return the domain disks that are outside `state_dir`."""
     storages = dict.fromkeys(_own_storages(config))  # a server may name one directory twice
-    return [disk for number, storage in storages for disk in sorted(storage.glob(f"{prefix}s{number}.g[0-9]*"))]
+    return [disk for number, storage in storages for disk in _named(storage, prefix, rf"(?=s{number}\.){_DISK}")]

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.applied import APPLIED_VARIABLE, applied_file
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.network.cell_network import CELL_MARK, CellNetwork
@@ -45,19 +46,29 @@ def published_addresses(config: Config) -> Mapping[tuple[MemberKind, int], str]:
 
 
 def start_member(
-    paths: CellPaths, network: CellNetwork, kind: MemberKind, member: int, command: Sequence[str], publish: str = ""
+    paths: CellPaths,
+    network: CellNetwork,
+    kind: MemberKind,
+    member: int,
+    command: Sequence[str],
+    publish: str = "",
+    *,
+    is_restart: bool = False,
 ) -> ProcessRecord:
     """Start `command` in a new session in the member's network, and write its process record.
 
     Args:
         paths: the cell's paths. Output is appended to the member's log.
         publish: an extra `address:port` of this machine to serve on. The process inherits the listening socket.
+        is_restart: use the settings that the member has last applied, instead of the cell file.
 
     Raises:
         ProcessError: the process cannot be started, or the address is in use.
     """
     log = paths.log(kind, member)
     environment = {CELL_MARK: str(paths.runtime_dir)}
+    if is_restart:
+        environment[APPLIED_VARIABLE] = str(applied_file(paths, kind, member))
     files: list[Any] = []
     with contextlib.ExitStack() as stack:
         if publish:

@@ -9,8 +9,10 @@ from replica_manager.admin.cell_view import CellView, ask_status, look_at_server
 from replica_manager.admin.commands import send_command
 from replica_manager.admin.control_client import ControlClient
 from replica_manager.admin.maintenance import LEAVE_S, is_confirmed_to_serve, wait_until_left
+from replica_manager.config.applied import store_applied_by
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
+from replica_manager.deploy.machine.apply import require_applicable
 from replica_manager.deploy.machine.directories import claim, require_own, require_unmoved
 from replica_manager.deploy.machine.lock import at_work
 from replica_manager.deploy.machine.member_process import member_command, start_member
@@ -106,13 +108,16 @@ def _started(config: Config, server: int, network: CellNetwork, report: Reporter
     records = ProcessRecords(paths.processes)
     if not any(record.is_alive for record in records.read()):
         raise ControlUnavailable(f"cell {config.cell.name} is not running", "start it: spare deploy")
-    records.release("server", server)
     record = _record(records, server)
     if record is None or not record.is_alive:
+        require_unmoved(config)
+        require_applicable(config)
+        store_applied_by(config, "server", server)
         publish = next(section.publish for section in config.server if section.id == server)
         command = member_command("server", server, config.path)
         record = start_member(paths, network, "server", server, command, publish)
         report(f"server {server}: process {record.identity.pid}, log {record.log}")
+    records.release("server", server)
     return record
 
 
@@ -165,6 +170,7 @@ def following_the_file(config: Config, report: Reporter) -> Iterator[None]:
             for record in records.read()
             if record.kind == "server" and not records.is_held("server", record.member)
         }
+        require_applicable(config)
         claim(config)
         if added := sorted(wanted - known.keys()):
             issue_keys(config, paths.keys)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.applied import store_applied_by
 from replica_manager.config.byzantine_rules import proxy_address, remote_client
 from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.findings import ConfigError
@@ -126,23 +127,23 @@ def start_proxy(config: Config, network: CellNetwork, gateway: "GatewaySettings 
     """
     paths = CellPaths.of(config)
     records, name = ProcessRecords(paths.processes), "gateway" if gateway else "proxy"
-    records.hold("proxy", 0)
-    try:
+    with records.holding("proxy", 0):
         running = [record.identity for record in records.read() if record.kind == "proxy"]
         end_all(running, STOP_S, lambda pid: report(f"process {pid} did not exit in {STOP_S:g} s and was killed"))
-        records.remove("proxy", 0)
-        paths.gateway_settings.unlink(missing_ok=True)
-        if gateway is not None:
+        if gateway is None and not has_plain_proxy(config):
+            records.remove("proxy", 0)
+        if gateway is None:
+            paths.gateway_settings.unlink(missing_ok=True)
+        else:
             from images.services.gateway import write_gateway_settings
 
             # The supervisor restarts the gateway from this copy, so a half-edited description cannot keep it down.
             write_gateway_settings(gateway, paths.gateway_settings.parent)
         if gateway is not None or has_plain_proxy(config):
+            store_applied_by(config, "proxy", 0)
             record = start_member(paths, network, "proxy", 0, proxy_command(config))
             report(f"{name}: process {record.identity.pid}, log {record.log}")
             wait_until_listening(record)
-    finally:
-        records.release("proxy", 0)
 
 
 def wait_until_listening(record: ProcessRecord) -> None:

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.fault_model import fault_model
+from replica_manager.config.applied import read_applied
 from replica_manager.config.paths import (
     BOOTSTRAP_MARK,
     CATCHING_UP_MARK,
@@ -22,7 +22,7 @@ from replica_manager.config.paths import (
 from replica_manager.config.schema import Config
 from replica_manager.deploy.import_state import confirm_import, import_words
 from replica_manager.deploy.machine.cleanup import has_leftovers
-from replica_manager.deploy.machine.directories import claim, require_own, require_usable_directory
+from replica_manager.deploy.machine.directories import LOST_AND_FOUND, claim, require_own, require_usable_directory
 from replica_manager.deploy.machine.down import (
     discard,
     has_remains,
@@ -56,6 +56,7 @@ from replica_manager.deploy.machine.software_tpms import install_tpms, start_tpm
 from replica_manager.deploy.machine.state_disks import attach_state_disks
 from replica_manager.deploy.machine.supervisor.process import ensure_supervisor
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.records.home import require_no_copy
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor
 from replica_manager.records.replacement import Replacement
 from replica_manager.records.state_files.fitting import ImportedState
@@ -101,7 +102,7 @@ def has_had_state(config: Config) -> bool:
 
 def _has_content(path: Path) -> bool:
     try:
-        return any(path.iterdir())
+        return any(entry.name != LOST_AND_FOUND for entry in path.iterdir())
     except OSError:
         return True  # It is the image of a disk, or its server will report the error.
 
@@ -115,6 +116,7 @@ def check_start(config: Config, *, fresh: bool, imports: bool, report: Reporter 
     require_usable_directory(config)
     require_durable_pair(config)
     if fresh:
+        require_no_copy(config, changes_state=True, deletes=True)
         require_no_linked_member(config)
     configured_gateway(config)  # a missing secret should be reported before the domains boot
     return checked_start(config, find_disks(config), fresh=fresh, imports=imports, report=report)
@@ -232,13 +234,9 @@ def repair_tpms(config: Config, report: Reporter) -> None:
 def stored_config(runtime_dir: Path) -> Config | None:
     """Return the configuration that the cell in `runtime_dir` was started with, or `None` if there is none."""
     try:
-        return msgspec.json.decode((runtime_dir / "cell.json").read_bytes(), type=Config, dec_hook=_path)
+        return read_applied(runtime_dir / "cell.json")
     except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError, UnicodeDecodeError):
         return None
-
-
-def _path(wanted: type, value: Any) -> Any:
-    return wanted(value)
 
 
 def _all_run(records: Sequence[ProcessRecord], config: Config) -> bool:

@@ -3,7 +3,8 @@
 Without restarts, a second fault would hit a cell that has not recovered from the first. On hosts, systemd does this
 job; see `Restart=` in the unit file.
 
-A restarted member never gets the bootstrap flag. A server checks whether the cell continued without it, and rejoins.
+A restarted member has the settings that it last applied, and never the bootstrap flag. A server checks whether the cell
+continued without it, and rejoins.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
+from replica_manager.deploy.machine.directories import require_present
 from replica_manager.deploy.machine.member_process import (
     MemberCommand,
     member_command,
@@ -31,7 +33,7 @@ from replica_manager.deploy.machine.member_process import (
 from replica_manager.deploy.machine.network.cell_network import CellNetwork, network_of
 from replica_manager.deploy.machine.proxy_process import proxy_command
 from replica_manager.hypervisor.process_watch import ProcessEnd, ProcessWatch
-from replica_manager.protocol.control_errors import ControlError
+from replica_manager.protocol.control_errors import ControlError, ProcessError
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
@@ -198,7 +200,9 @@ class Supervisor:
         kind, number = member
         command = proxy_command(self._config) if kind == "proxy" else self._command_of(kind, number, self._config.path)
         try:
-            record = start_member(self._paths, self._network, kind, number, command, self._publish.get(member, ""))
+            require_present(self._paths)
+            publish = self._publish.get(member, "")
+            record = start_member(self._paths, self._network, kind, number, command, publish, is_restart=True)
         except (ControlError, OSError) as error:
             self._report("member_start_failed", {"member": f"{kind} {number}", "reason": str(error)})
             self._start_in(member, self._delay(member).on_ended(time.monotonic()))
@@ -227,7 +231,7 @@ async def supervisor_events(config: Config) -> AsyncIterator[Report]:
 
     def report(kind: str, data: Mapping[str, Any]) -> None:
         if kind == "member_ended":
-            # The member restarts with the edited cell file, and the supervisor's alarms must go where the member's go.
+            # The members may have reloaded the cell file, and the supervisor's alarms must go where theirs go.
             with contextlib.suppress(ConfigError, OSError):
                 hook.configure(load(config.path).alarm)
         log.record(kind, **data)
@@ -282,7 +286,7 @@ async def keep_renewed(config: Config, report: Report) -> None:
     while True:
         try:
             renewed = await asyncio.to_thread(_renew, config)
-        except KeysError as error:
+        except (KeysError, ProcessError) as error:
             report("renewal_failed", {"reason": str(error)})
         else:
             if renewed:
@@ -293,4 +297,5 @@ async def keep_renewed(config: Config, report: Report) -> None:
 def _renew(config: Config) -> Sequence[str]:
     from replica_manager.deploy.machine.up import issue_keys
 
+    require_present(CellPaths.of(config))
     return issue_keys(config, CellPaths.of(config).keys)

@@ -219,7 +219,7 @@ def test_a_restore_keeps_the_lock_between_the_stop_and_the_start(cell: Cell, mon
 
 
 def test_an_import_refuses_a_file_that_it_would_set_aside(cell: Cell) -> None:
-    file = cell.paths.state_dir / "s0.state"
+    (file := cell.paths.state("server", 0) / "saved.state").parent.mkdir(exist_ok=True)
     file.write_bytes(file_of([b"data"], StateHead("proc", "", 1, 256 * 1024, 7, 0, 0)))
     result = CliRunner().invoke(spare, ["state", "import", str(file), "--fresh", "--yes", "-c", str(cell.config.path)])
     assert "--fresh would set" in result.stderr

@@ -95,7 +95,8 @@ def test_a_purge_empties_a_linked_state_directory_and_refuses_a_linked_member(ce
     (state / "s0").unlink()
     (other := state.with_name("other-cell")).mkdir()
     (other / OWNER_MARK).write_text("another cell")
-    (state / "previous").symlink_to(other)
+    (state / "log").mkdir(exist_ok=True)
+    (state / "log" / "previous").symlink_to(other)
     assert command(cell, "undeploy", "--purge", "--yes").exit_code == 0
     assert (state.is_symlink(), list(target.iterdir())) == (True, [])
     assert (other / OWNER_MARK).exists(), "a link inside the state is not followed"

@@ -8,6 +8,7 @@ from typing import Any
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
+from replica_manager.deploy.machine.directories import claim
 from replica_manager.deploy.machine.supervisor.supervisor import keep_renewed
 from replica_manager.deploy.machine.up import issue_keys
 from tests.replica_manager.deploy.machine.fake_members import Cell
@@ -16,6 +17,7 @@ from tests.replica_manager.deploy.machine.fake_members import Cell
 def first_events(cell: Cell) -> list[tuple[str, Mapping[str, Any]]]:
     """Return what the first look reports."""
     events: list[tuple[str, Mapping[str, Any]]] = []
+    claim(cell.config)
 
     async def scenario() -> None:
         renewing = asyncio.create_task(keep_renewed(cell.config, lambda *event: events.append(event)))

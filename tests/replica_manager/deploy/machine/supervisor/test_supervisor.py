@@ -268,3 +268,35 @@ def test_a_supervisor_of_another_release_is_replaced(cell: Cell) -> None:
     assert not is_alive(first)
     assert find_supervisor(cell.paths) not in (first, None)
     assert is_running(cell.config)
+
+
+@pytest.mark.usefixtures("quick")
+def test_no_member_starts_while_the_state_directory_is_elsewhere(cell: Cell) -> None:
+    async def scenario(kept: Kept) -> None:
+        kept.supervisor._command_of = lambda *_: ["sleep", "600"]
+        moved = cell.paths.state_dir.rename(cell.directory / "moved")
+        os.kill(kept.record("server 0").identity.pid, signal.SIGKILL)
+        await eventually(lambda: "member_start_failed" in kept.kinds())
+        assert not cell.paths.state_dir.exists()
+        moved.rename(cell.paths.state_dir)
+        await eventually(lambda: "member_started" in kept.kinds())
+
+    keep(cell, scenario)
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_member_that_a_killed_command_was_restarting_comes_back(cell: Cell) -> None:
+    program = f"""
+import os, pathlib
+from replica_manager.records.processes import ProcessRecords
+with ProcessRecords(pathlib.Path("{cell.paths.processes}")).holding("witness", 0):
+    os.kill(os.getpid(), 9)
+"""
+
+    async def scenario(kept: Kept) -> None:
+        await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait()
+        assert (cell.paths.processes / "witness-0.held").exists()
+        os.kill(kept.record("witness 0").identity.pid, signal.SIGKILL)
+        await eventually(lambda: "member_started" in kept.kinds())
+
+    keep(cell, scenario)
