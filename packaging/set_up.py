@@ -64,10 +64,11 @@ TESTS = (
 UNPACKED = (
     *("crowdsec", "libpostgresql-jdbc-java", "node-pg", "node-split2", "node-xtend"),
     *("python3-django", "python3-asgiref", "python3-sqlparse", "python3-tz", "postfix", "busybox-static"),
+    "nfs-common",
 )
-"""Clients of PostgreSQL, a mail relay and a static program. Installing crowdsec would register the machine with an
-online service, node-pg conflicts with other builds of Node.js, postfix would replace the machine's mail server, and
-busybox-static its busybox."""
+"""Clients of PostgreSQL, a mail relay, a static program and the tools of NFS. Installing crowdsec would register the
+machine with an online service, node-pg conflicts with other builds of Node.js, postfix would replace the machine's mail
+server, busybox-static its busybox, and nfs-common would start services."""
 FABRIC_CLIENT_LOCK = VENV.parent / "tests/fabric/client/package-lock.json"
 CAN_INSTALL = os.geteuid() == 0 and system_packages.has_apt()
 _update_once = cache(system_packages.update)

@@ -47,10 +47,12 @@ async def _serve() -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--nfs-listen", type=parse_address, required=True)
     parser.add_argument("--nfs-key", type=Path, required=True)
+    parser.add_argument("--nfs-any-port", action="store_true")
     options, others = parser.parse_known_args()
     service = DurableService(load_adapter("exec_wrapper.nfs", others))
     relay = Relay(service, options.nfs_key.read_bytes(), lambda _, line: log_line(line))
-    listener = NfsListener(relay, LOOPBACK_NETWORKS, FrontDoor(), CONNECTIONS_MAX, log_line, time.monotonic)
+    limits = LOOPBACK_NETWORKS, FrontDoor(), CONNECTIONS_MAX
+    listener = NfsListener(relay, *limits, log_line, time.monotonic, believes_any_port=options.nfs_any_port)
     server = await asyncio.get_running_loop().create_server(listener.connection, *options.nfs_listen)
     log_line(f"listening for NFS clients on {options.nfs_listen.text}")
     await server.serve_forever()

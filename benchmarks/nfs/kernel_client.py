@@ -18,6 +18,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from replica_manager.client.nfs_client import connect
+
 NEEDS: Final = ("networks", "linux.uml", "busybox", "insmod", "/dev/net/tun")
 """What the machine must have, in the terms of `tests/needs.py`."""
 MOUNT_POINT: Final = "/mnt/nfs"
@@ -29,6 +31,7 @@ _HOST: Final = "192.0.2.1"
 _NFS_PORT: Final = 2049
 _SHELL_PORT: Final = 2050
 _MOUNT_PORT: Final = 2051
+_PORTMAPPER_PORT: Final = 111
 _BOOT_TIMEOUT_S: Final = 180
 _MOUNT_OPTIONS: Final = f"vers=3,proto=tcp,port={_NFS_PORT},mountport={_MOUNT_PORT},mountproto=tcp,nolock,addr={_HOST}"
 _NETWORK: Final = f"ip tuntap add tap0 mode tap; ip address add {_HOST}/24 dev tap0; ip link set tap0 up"
@@ -46,6 +49,14 @@ busybox ip address add 192.0.2.2/24 dev vec0
 busybox ip link set vec0 up
 exec bash <>/dev/tcp/{_HOST}/{_SHELL_PORT} >&0
 """
+START_PORTMAPPER: Final = """
+[ -e /run/is-guest ] && exit
+busybox mount -t tmpfs none /run
+busybox mount -t tmpfs none /var/lib
+mkdir /run/rpcbind /run/is-guest
+rpcbind
+"""
+"""A script that starts the guest's own rpcbind, unless it is running. The host's files stay as they are."""
 
 
 class GuestError(Exception):
@@ -80,7 +91,9 @@ class KernelClient:
         return output.read_text(errors="replace")
 
     def mount(self, export: str = "/files", options: str = "") -> None:
-        """Mount the server at `MOUNT_POINT`, with further options of nfs(5)."""
+        """Mount the server at `MOUNT_POINT`, with further options of nfs(5). Locks are local, except with `lock`."""
+        if "lock" in options.split(","):
+            self.run(START_PORTMAPPER)
         options = f"{_MOUNT_OPTIONS},{options}".rstrip(",")
         self.run(shlex.join(["busybox", "mount", "-t", "nfs", "-o", options, f"{_HOST}:{export}", MOUNT_POINT]))
 
@@ -90,7 +103,9 @@ class KernelClient:
 
 
 @contextmanager
-def kernel_client(port: int, mount_port: int | None = None, *, memory_mib: int = 512) -> Iterator[KernelClient]:
+def kernel_client(
+    port: int, mount_port: int | None = None, *, memory_mib: int = 512, portmapper_port: int | None = None
+) -> Iterator[KernelClient]:
     """Boot a guest that can mount the server at this port of 127.0.0.1. By default, MOUNT uses the same port.
 
     The server may restart meanwhile. At the end, the guest is killed without unmounting.
@@ -106,6 +121,9 @@ def kernel_client(port: int, mount_port: int | None = None, *, memory_mib: int =
         )
         stack.enter_context(_relay(calls, port))
         stack.enter_context(_relay(mounts, mount_port or port))
+        if portmapper_port:
+            lookups = stack.enter_context(inside.submit(socket.create_server, (_HOST, _PORTMAPPER_PORT)).result())
+            stack.enter_context(_relay(lookups, portmapper_port))
         guest = stack.enter_context(inside.submit(_boot, directory, memory_mib).result())
         stack.callback(_kill, guest)
         yield KernelClient(stack.enter_context(_accept_shell(shells, guest, directory)), directory)
@@ -172,11 +190,18 @@ def _relay(listener: socket.socket, port: int) -> Iterator[None]:
 
 def _connect(client: socket.socket, port: int) -> None:
     """Relay one connection. If the server is down, the client's connection is closed, and its kernel tries again."""
-    with client, suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)) as server:
+    with client, suppress(OSError), _connect_like(client, port) as server:
         replies = threading.Thread(target=_copy, args=(server, client), daemon=True)
         replies.start()
         _copy(client, server)
         replies.join()
+
+
+def _connect_like(client: socket.socket, port: int) -> socket.socket:
+    """Use a privileged port if the client does."""
+    if client.getpeername()[1] < 1024:
+        return connect("127.0.0.1", port, None)
+    return socket.create_connection(("127.0.0.1", port))
 
 
 def _copy(source: socket.socket, target: socket.socket) -> None:

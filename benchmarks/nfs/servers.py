@@ -1,5 +1,6 @@
 """Runs an NFS server on loopback: SPARE's in a cell of child processes or without replication, or NFS-Ganesha."""
 
+import os
 import shutil
 import signal
 import subprocess
@@ -28,6 +29,8 @@ class Server:
     def __init__(self, command: Sequence[str], directory: Path) -> None:
         self.port, self.log = free_port(), directory / "front.log"
         self._command = [*command, f"--nfs-listen=127.0.0.1:{self.port}"]
+        if os.geteuid():  # Its clients cannot bind a privileged port.
+            self._command.append("--nfs-any-port")
         self._front = ExitStack()
 
     def __enter__(self) -> Self:

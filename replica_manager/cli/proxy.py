@@ -24,6 +24,7 @@ from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.value_rules import network_problem
 from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.proxy.nfs.part import PORTMAPPER_PORT
 from replica_manager.proxy_startup.options import (
     Addresses,
     FabricOptions,
@@ -145,6 +146,17 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     metavar="NETWORK",
     help="Admit only NFS clients in this network. May be repeated. Required unless --nfs-listen is a loopback address.",
 )
+@click.option(
+    "--nfs-any-port",
+    is_flag=True,
+    help="Also believe NFS calls from ports above 1023. Every user of an admitted machine can then act as any other.",
+)
+@click.option(
+    "--nfs-portmapper",
+    metavar="ADDRESS:PORT",
+    help="Address on which to refuse the file locks of NFS clients.  [default: port 111 of --nfs-listen, unless that "
+    "is a loopback address]",
+)
 @click.option("--nfs-key", type=_FILE, help=_FRONT_KEY_HELP)
 @click.option(
     "--fabric-listen",
@@ -236,6 +248,8 @@ def proxy(
     nfs_listen: str | None = None,
     nfs_allow: tuple[str, ...] = (),
     nfs_key: Path | None = None,
+    nfs_any_port: bool = False,
+    nfs_portmapper: str | None = None,
     standby: Path | None = None,
     standby_client: str | None = None,
     fabric_listen: str | None = None,
@@ -257,7 +271,8 @@ def proxy(
 
     With --postgres-listen, it accepts the clients of a PostgreSQL cell. They must all use the same proxy.
 
-    With --nfs-listen, it accepts the clients of an NFS cell, and believes the user ids that they state.
+    With --nfs-listen, it accepts the clients of an NFS cell, and believes the user ids that come from a port
+    below 1024.
 
     With --fabric-listen, it is one organization's orderer in a cell of the service fabric-orderer.
 
@@ -282,7 +297,7 @@ def proxy(
         state_dir=state_dir or _default_state_dir(),
         gateway=gateway,
         postgres=_postgres_options(config, postgres_listen, postgres_key, postgres_idle_s),
-        nfs=_nfs_options(config, addresses.nfs, nfs_allow, nfs_key),
+        nfs=_nfs_options(config, addresses.nfs, nfs_allow, nfs_key, nfs_any_port, nfs_portmapper),
         standby=_standby_options(config, standby, standby_client),
         access_format=access_log if has_access_log else None,
         certificate_status=certificate_status,
@@ -449,11 +464,16 @@ def _postgres_options(
 
 
 def _nfs_options(
-    config: Config, address: Address | None, networks: Sequence[str], key_file: Path | None
+    config: Config,
+    address: Address | None,
+    networks: Sequence[str],
+    key_file: Path | None,
+    believes_any_port: bool,
+    portmapper_text: str | None,
 ) -> NfsOptions | None:
     if address is None:
-        if networks or key_file is not None:
-            raise click.UsageError("--nfs-allow and --nfs-key need --nfs-listen")
+        if networks or key_file is not None or believes_any_port or portmapper_text:
+            raise click.UsageError("--nfs-allow, --nfs-any-port, --nfs-portmapper and --nfs-key need --nfs-listen")
         return None
     _check_networks(networks, "--nfs-allow")
     if not networks and not _is_loopback(address.host):
@@ -463,7 +483,11 @@ def _nfs_options(
         )
     if config.limits.request_bytes_max < NFS_REQUEST_BYTES:
         raise click.UsageError(f"--nfs-listen needs a request_bytes_max of at least {NFS_REQUEST_BYTES} in [limits]")
-    return NfsOptions(_front_key(config, key_file, "--nfs-key"), tuple(map(ip_network, networks)))
+    # On loopback, a client reaches the portmapper of its own machine.
+    usual = None if _is_loopback(address.host) else Address(address.host, PORTMAPPER_PORT)
+    portmapper = _parsed(portmapper_text, "--nfs-portmapper", address) or usual
+    key = _front_key(config, key_file, "--nfs-key")
+    return NfsOptions(key, tuple(map(ip_network, networks)), believes_any_port, portmapper)
 
 
 def _fabric_options(

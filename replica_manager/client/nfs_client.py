@@ -6,8 +6,10 @@ Source: RFC 1813 (NFS and MOUNT), RFC 5531 (RPC).
 """
 
 import contextlib
+import errno
 import io
 import os
+import random
 import secrets
 import socket
 import struct
@@ -45,6 +47,8 @@ _UNCHECKED: Final = 0
 _LAST_FRAGMENT: Final = 1 << 31
 _TRANSFER_BYTES: Final = 256 * 1024
 _RECORD_BYTES_MAX: Final = 2 * _TRANSFER_BYTES
+_SOURCE_PORTS: Final = range(665, 1024)
+"""Those of Linux's client."""
 
 
 class RpcError(ClientError):
@@ -200,7 +204,7 @@ class NfsClient:
         head = _words(self._xid, 0, 2, _MOUNT if procedure == "MNT" else _NFS, 3, _PROCEDURES[procedure])
         reply = _Reply(self._exchange(head + self._credential + _words(0, 0) + arguments))
         if reply.take(">III4x") != (self._xid, 1, 0):
-            raise RpcError(f"the server denied {procedure}, or answered another call")
+            raise RpcError(f"the server denied {procedure}, or answered another call; does this client run as root?")
         reply.opaque()  # the verifier
         if status := reply.word():
             raise RpcError(f"the server rejected {procedure} with RPC status {status}")
@@ -209,10 +213,30 @@ class NfsClient:
         return reply
 
 
+def connect(host: str, port: int, timeout_s: float | None) -> socket.socket:
+    """Connect from a port below 1024, as NFS servers require. A process that may not bind one uses any port."""
+    family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    for source in random.sample(_SOURCE_PORTS, len(_SOURCE_PORTS)):
+        connection = socket.socket(family, kind)
+        try:
+            connection.settimeout(timeout_s)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            with contextlib.suppress(PermissionError):
+                connection.bind(("", source))
+            connection.connect(address)
+        except OSError as error:
+            connection.close()
+            if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
+                raise
+        else:
+            return connection
+    raise OSError(errno.EADDRINUSE, f"no port below 1024 is free for a connection to {host}:{port}")
+
+
 @contextlib.contextmanager
 def over_tcp(host: str, port: int, timeout_s: float = 60.0) -> Iterator[Exchange]:
     """Yield an `Exchange` over one connection. It raises `OSError` or `RpcError` if that fails, and never retries."""
-    with socket.create_connection((host, port), timeout_s) as connection, connection.makefile("rb") as stream:
+    with connect(host, port, timeout_s) as connection, connection.makefile("rb") as stream:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         def exchange(call: bytes) -> bytes:

@@ -29,6 +29,8 @@ class PostgresOptions(NamedTuple):
 class NfsOptions(NamedTuple):
     key: bytes
     allowed: Sequence[IPv4Network | IPv6Network]
+    believes_any_port: bool = False
+    portmapper: Address | None = None
 
 
 class FabricOptions(NamedTuple):

@@ -14,7 +14,7 @@ from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.version import LISTING_ENDS_SINCE
 from replica_manager.proxy.fabric.part import FabricSettings
-from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings
+from replica_manager.proxy.nfs.part import LOOPBACK_NETWORKS, NfsSettings, refusing_locks
 from replica_manager.proxy.postgresql.part import PostgresSettings
 from replica_manager.proxy_startup.options import Options, Tell
 from replica_manager.system.tcp import family_of, port_failure
@@ -76,6 +76,7 @@ def open_parts(config: Config, options: Options, monitor: "ProxyMonitor | None",
             None if address is None else stack.enter_context(_bind(address))
             for address in (wanted.http, wanted.framed, wanted.postgres, wanted.nfs)
         )
+        portmapper = stack.enter_context(refusing_locks(options.nfs.portmapper, tell)) if options.nfs else None
         if fabric := options.fabric:
             listening = stack.enter_context(_bind(fabric.address))
             others.append(FabricSettings(listening, *fabric[1:], options.state_dir, config.cell.f))
@@ -90,7 +91,8 @@ def open_parts(config: Config, options: Options, monitor: "ProxyMonitor | None",
             # The name has no cell in it, because a mount outlasts the switch to a standby.
             memory = options.state_dir / "nfs-clients"
             ends_listings = config.cell.speak_at_most >= LISTING_ENDS_SINCE
-            others.append(NfsSettings(nfs, options.nfs.key, allowed, is_selective, memory, ends_listings))
+            key, any_port = options.nfs.key, options.nfs.believes_any_port
+            others.append(NfsSettings(nfs, key, allowed, is_selective, memory, ends_listings, any_port, portmapper))
         yield Parts(http, framed, others)
 
 

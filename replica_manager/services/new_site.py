@@ -266,7 +266,7 @@ def client_steps(template: str, domain: str = "") -> list[str]:
 def mount_command(host: str, port: int, export: str) -> str:
     """Return the Linux command that mounts an export without asking a portmapper."""
     host = f"[{host}]" if ":" in host else host
-    options = f"vers=3,proto=tcp,port={port},mountport={port},mountproto=tcp,nolock,nosuid,nodev"
+    options = f"vers=3,proto=tcp,port={port},mountport={port},mountproto=tcp,nosuid,nodev"
     return f"mount -t nfs -o {options} {host}:{export} /mnt"
 
 

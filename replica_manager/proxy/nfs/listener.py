@@ -2,16 +2,19 @@
 
 A call needs a permit, from its first byte until the kernel has taken its reply. A connection that
 waits for a permit is not read, so TCP holds its client back. Memory is thus bounded whatever the clients send.
+
+A call states its user. That is believed only from a *privileged* port, which no ordinary user of a machine can bind.
 """
 
 import asyncio
 import socket
+import struct
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import cast
 
 from exec_wrapper.protocol.nfs.constants import TRANSFER_BYTES_MAX
-from exec_wrapper.protocol.nfs.rpc import CALL, LAST_FRAGMENT
+from exec_wrapper.protocol.nfs.rpc import AUTH_ERROR, CALL, LAST_FRAGMENT, MSG_DENIED, REPLY
 from replica_manager.intake.forwarding import IpAddress, IpNetwork, is_among
 from replica_manager.intake.front_door import FrontDoor, peer_of
 from replica_manager.intake.proxy_protocol import ProxyHeaderError, read_proxy_header
@@ -39,6 +42,10 @@ FRAGMENTS_MAX = 1024
 """Empty fragments could otherwise continue for ever."""
 _MARK_BYTES = 4
 
+PRIVILEGED_PORTS = range(1, 1024)
+_AUTH_TOOWEAK = 5
+_NULL_PROCEDURE = bytes(4)
+
 
 class RecordError(Exception):
     """Raised if a client sends something other than RPC calls of a permitted size. Its connection must end."""
@@ -47,7 +54,8 @@ class RecordError(Exception):
 class RecordReader:
     """Finds the RPC calls in the TCP stream of one connection. Source: RFC 5531, section 11."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = RECORD_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self._buffer = bytearray()
         self._fragments: list[bytearray] = []
         self._record_bytes = 0
@@ -67,8 +75,8 @@ class RecordReader:
         """Return the next call if it is complete, or raise `RecordError`."""
         while len(self._buffer) >= _MARK_BYTES:
             is_last, size = divmod(int.from_bytes(self._buffer[:_MARK_BYTES]), LAST_FRAGMENT)
-            if self._record_bytes + size > RECORD_BYTES_MAX:
-                raise RecordError(f"it does not speak RPC, or has sent a call of more than {RECORD_BYTES_MAX} bytes")
+            if self._record_bytes + size > self._bytes_max:
+                raise RecordError(f"it does not speak RPC, or has sent a call of more than {self._bytes_max} bytes")
             if len(self._fragments) == FRAGMENTS_MAX:
                 raise RecordError(f"it has sent a call in more than {FRAGMENTS_MAX} fragments")
             end = _MARK_BYTES + size
@@ -94,6 +102,14 @@ def marked(record: bytes) -> bytes:
     return (LAST_FRAGMENT | len(record)).to_bytes(_MARK_BYTES) + record
 
 
+def _source_port(header: bytes) -> int:
+    """Return the client's port from a valid PROXY protocol header that names a client."""
+    if header.startswith(b"PROXY "):
+        return int(header.split()[4])
+    address_bytes = 4 if header[13] >> 4 == 1 else 16
+    return int.from_bytes(header[16 + 2 * address_bytes :][:2])
+
+
 class NfsListener:
     """The open connections, and the permits that they share. Implements `Listener`."""
 
@@ -105,9 +121,12 @@ class NfsListener:
         connections_max: int,
         on_rejected: Callable[[str], None],
         now_s: Callable[[], float],
+        *,
+        believes_any_port: bool = False,
     ) -> None:
         """Of `door`, only the trusted proxies and the PROXY protocol apply."""
         self.relay, self.allowed, self.door, self.on_rejected, self.now_s = relay, allowed, door, on_rejected, now_s
+        self.believed_ports = range(1 << 16) if believes_any_port else PRIVILEGED_PORTS
         self.connections_max = min(connections_max, CONNECTIONS_MAX)
         self.connections: set[_Connection] = set()
         self.tasks: set[asyncio.Task[None]] = set()
@@ -171,6 +190,8 @@ class _Connection(asyncio.BufferedProtocol):
         """Empty until the client is admitted."""
         self.permit_count = 0
         self._peer: IpAddress | None = None
+        self._port = 0
+        self._is_believed = False
         self._proxy_header = b""
         self._calls: set[bytes] = set()
         self._opened_s = listener.now_s()
@@ -183,9 +204,14 @@ class _Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport, self._peer, listener = cast("asyncio.Transport", transport), peer_of(transport), self._listener
         self.transport.set_write_buffer_limits(SLACK_BYTES)
+        self._port = transport.get_extra_info("peername")[1] if self._peer else 0
+        is_balancer = listener.door.has_proxy_protocol and listener.door.trusts(self._peer)
         if len(listener.connections) >= listener.connections_max:
             self.reject(f"there are already {listener.connections_max} connections")
-        elif (listener.door.has_proxy_protocol and listener.door.trusts(self._peer)) or self._admit():
+        elif is_balancer and self._port not in listener.believed_ports:
+            # Any user of its machine could write the header. Without a reply, clients wait until it is set up right.
+            self.reject("a trusted proxy must connect from a port below 1024; on a front, run `spare deploy`")
+        elif is_balancer or self._admit():
             listener.connections.add(self)
             # Without uvloop, nothing else sets this, and the second of two replies would wait for a delayed ACK.
             if (connection := transport.get_extra_info("socket")) is not None:
@@ -193,7 +219,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _admit(self) -> bool:
         if self._peer is not None and is_among(self._peer, self._listener.allowed):
-            self.address = self._peer.packed
+            self.address, self._is_believed = self._peer.packed, self._port in self._listener.believed_ports
         else:
             self.reject("its address is in no network of --nfs-allow")
         return bool(self.address)
@@ -219,6 +245,7 @@ class _Connection(asyncio.BufferedProtocol):
                 self.reject(f"its PROXY protocol header has more than {SLACK_BYTES} bytes")
             return b""
         self._peer, self._proxy_header = found[0].address, b""
+        self._port = _source_port(received) if self._peer else 0
         return received[found[1] :] if self._admit() else b""
 
     def advance(self) -> None:
@@ -246,8 +273,11 @@ class _Connection(asyncio.BufferedProtocol):
     async def _answer(self, record: bytes) -> None:
         """A closed connection does not cancel this, because the attempt that is under way still takes memory."""
         reply = None
+        if not self._is_believed and record[20:24] != _NULL_PROCEDURE:  # `mount` may probe from any port.
+            self._report(f"its port {self._port} is not below 1024; mount with `resvport`, or see --nfs-any-port")
+            reply = record[:4] + struct.pack(">4I", REPLY, MSG_DENIED, AUTH_ERROR, _AUTH_TOOWEAK)
         # A client repeats a call that takes long. A second copy could take effect after the first has been answered.
-        if record not in self._calls:
+        elif record not in self._calls:
             self._calls.add(record)
             reply = await self._caller.call(self.address, record, self._is_open)
             self._calls.remove(record)
@@ -277,12 +307,15 @@ class _Connection(asyncio.BufferedProtocol):
         self._listener.release(self.address, count)
 
     def has_stalled(self) -> bool:
-        times_s = (self._reading_since_s, self._writing_since_s, None if self.address else self._opened_s)
+        times_s = (self._reading_since_s, self._writing_since_s, None if self._is_believed else self._opened_s)
         return any(since_s is not None and self._listener.now_s() - since_s >= STALL_S for since_s in times_s)
 
     def reject(self, reason: str) -> None:
-        self._listener.on_rejected(f"NFS client {self._peer or 'without an address'}: {reason}")
+        self._report(reason)
         self.transport.abort()
+
+    def _report(self, reason: str) -> None:
+        self._listener.on_rejected(f"NFS client {self._peer or 'without an address'}: {reason}")
 
     def _is_open(self) -> bool:
         return not self.transport.is_closing()

@@ -9,19 +9,24 @@ from pathlib import Path
 
 import msgspec
 
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.nfs.clients import Memory
 from replica_manager.system.durable_files import replace_file
 
 _MACHINE_ID = Path("/etc/machine-id")
+_AFTER_RESTART = "if the proxy restarts before that works again, NFS clients should mount again"
 
 
 class MemoryFile:
-    """One proxy's `Memory`. If the file cannot be used, the proxy says so and has no identity."""
+    """One proxy's `Memory`. Without its identity, clients of two machines could get each other's replies."""
 
     def __init__(self, stem: Path, port: int, log: Callable[[str, str], None]) -> None:
-        """Read or create the file `stem.json`. A second proxy with the same `stem` adds its `port` to the name."""
+        """Read or create the file `stem.json`. A second proxy with the same `stem` adds its `port` to the name.
+
+        Raises:
+            ProcessError: the file cannot be used.
+        """
         self._log, self._path, self._lock = log, Path(f"{stem}.{port}.json"), contextlib.ExitStack()
-        self.memory, self.identity = Memory(), b""
         try:
             stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             if not self._path.exists():
@@ -35,23 +40,17 @@ class MemoryFile:
             machine_id = _MACHINE_ID.read_bytes() if os.access(_MACHINE_ID, os.R_OK) else b""
             self.identity = hashlib.sha256(self.memory.random + machine_id).digest()
         except (OSError, ValueError, msgspec.DecodeError) as error:
-            self._warn(error)
+            self.close()
+            hint = "name a writable --state-dir, or delete the file if it is damaged"
+            raise ProcessError(f"the identity of NFS clients cannot be kept in {self._path}: {error}", hint) from error
 
     def save(self) -> None:
         """Store `memory` durably."""
         try:
-            if self.identity:
-                replace_file(self._path, msgspec.json.encode(self.memory))
+            replace_file(self._path, msgspec.json.encode(self.memory))
         except OSError as error:
-            self._warn(error)
+            self._log("nfs-memory", f"warning: {self._path} cannot be written ({error}); {_AFTER_RESTART}")
 
     def close(self) -> None:
         """Leave the file to the next proxy."""
         self._lock.close()
-
-    def _warn(self, error: Exception) -> None:
-        self._log(
-            "nfs-memory",
-            f"warning: {self._path} cannot be used ({error}), so NFS clients with equal transaction ids may get each "
-            "other's replies; name a writable --state-dir, or delete the file if it is damaged",
-        )

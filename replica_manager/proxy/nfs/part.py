@@ -1,16 +1,25 @@
 """The NFS listener as a part of the proxy. Only a proxy that has this part loads the rest of the package."""
 
+import errno
+import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import ip_network
 from pathlib import Path
 
 from replica_manager.intake.forwarding import IpNetwork
+from replica_manager.protocol.addresses import Address
 from replica_manager.proxy.part import Context, Endpoint, Part
+from replica_manager.system.tcp import family_of
 
 LOOPBACK_NETWORKS = (ip_network("127.0.0.0/8"), ip_network("::1"))
+PORTMAPPER_PORT = 111
+_IP_FREEBIND = 15
+_MAY_HANG = "so a program that locks a file on an NFS mount may hang instead of getting an error"
+_LOCK_REFUSED = "an NFS client has asked for a file lock, and got an error: the cell serves no locks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +36,42 @@ class NfsSettings:
     """The path, without a suffix, of the files in which the proxy remembers its clients."""
     ends_listings: bool = True
     """False while a client may return to release 0.4.0. Linux takes its BAD_COOKIE for the end of the directory."""
+    believes_any_port: bool = False
+    portmapper: socket.socket | None = None
+    """Where clients ask for locks; see `no_locks`."""
+
+
+@contextmanager
+def refusing_locks(portmapper: Address | None, tell: Callable[[str], None]) -> Iterator[socket.socket | None]:
+    """Yield `NfsSettings.portmapper`. Without an address, the clients are on this machine; see `own_machine`."""
+    from replica_manager.proxy.nfs.own_machine import refusing_local_locks
+
+    if portmapper is None:
+        if os.geteuid():
+            tell(f"warning: the proxy does not run as root, {_MAY_HANG}")
+        with refusing_local_locks():
+            yield None
+    elif listening := bind_portmapper(portmapper, tell):
+        with listening:
+            yield listening
+    else:
+        yield None
+
+
+def bind_portmapper(address: Address, tell: Callable[[str], None]) -> socket.socket | None:
+    """Bind an address that the host may get only later. After a failure, locks wait instead of failing at once."""
+    listening = socket.socket(family_of(address.host), socket.SOCK_STREAM)
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listening.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+    try:
+        listening.bind(address)
+        listening.listen()
+    except OSError as error:
+        listening.close()
+        hint = "stop rpcbind" if error.errno == errno.EADDRINUSE else "give the proxy CAP_NET_BIND_SERVICE"
+        tell(f"warning: cannot listen on {address.text} ({error.strerror}), {_MAY_HANG}; {hint}")
+        return None
+    return listening
 
 
 class NfsPart(Part):
@@ -51,8 +96,15 @@ class NfsPart(Part):
             mark_for=context.mark_for,
         )
         self._listener = NfsListener(
-            relay, settings.allowed, context.door, context.connections_max, context.on_rejected, time.monotonic
+            relay,
+            settings.allowed,
+            context.door,
+            context.connections_max,
+            context.on_rejected,
+            time.monotonic,
+            believes_any_port=settings.believes_any_port,
         )
+        self._portmapper = settings.portmapper
         self.endpoint = Endpoint(self._listener, settings.listening, "NFS clients")
 
     @property
@@ -62,6 +114,12 @@ class NfsPart(Part):
     @property
     def is_busy(self) -> bool:
         return bool(self._listener.tasks)
+
+    async def work(self) -> None:
+        from replica_manager.proxy.nfs.no_locks import refuse_locks
+
+        if self._portmapper is not None:
+            await refuse_locks(self._portmapper, lambda: self._log("nfs-lock", _LOCK_REFUSED))
 
     def on_rolled_back(self) -> None:
         self._listener.relay.clients.forget_replies()

@@ -41,7 +41,7 @@ def edited(directory: Path, old: str, new: str) -> Path:
 def test_a_new_site_has_a_strict_cell_and_steps_that_end_in_a_mount(tmp_path: Path, mode: str) -> None:
     *_, proxy, mount = run("init", tmp_path, "--service", "nfs", "--mode", mode).splitlines()
     assert "spare proxy --nfs-listen 127.0.0.1:2049" in proxy
-    assert mount.endswith("nolock,nosuid,nodev 127.0.0.1:/files /mnt")
+    assert mount.endswith("mountproto=tcp,nosuid,nodev 127.0.0.1:/files /mnt")
     config = load(tmp_path / "spare.toml")
     assert (config.service.listen, config.service.determinism) == ("framed", "strict")
     assert ("nfs" in config.byzantine.clients[1:]) == (mode != "spare")

@@ -188,7 +188,8 @@ def haproxy_file(config: Config, host: str, own: Place, peers: Sequence[str], ce
 def _tcp(config: Config, own: Place, mark: str, certificate: HaproxyLines) -> dict[str, list[str]]:
     """Return the sections that a front for PostgreSQL or NFS replaces or adds. PostgreSQL's TLS ends in the proxy."""
     front = config.front
-    name, header = ("nfs", " send-proxy-v2") if front.nfs_port else ("postgresql", "")
+    # The proxy believes the header only from a privileged port, because any user of the host can connect to it.
+    name, header = ("nfs", f" send-proxy-v2 source {LOOPBACK}:512-1023") if front.nfs_port else ("postgresql", "")
     log = ["log stdout format raw daemon info", "option logasap", 'log-format "connection from %ci port %cp"']
     return {
         "frontend http": [

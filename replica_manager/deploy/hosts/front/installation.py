@@ -12,6 +12,7 @@ from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.admin.pki import keys
 from replica_manager.admin.pki.certificates import shared_certificate
 from replica_manager.config.findings import ConfigError
+from replica_manager.config.member_rules import ANY_ADDRESS
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import DeployError
@@ -22,6 +23,7 @@ from replica_manager.deploy.hosts.front.files import LOOPBACK, PEER_KEY, Place, 
 from replica_manager.deploy.hosts.front.link_keys import LinkKeys
 from replica_manager.deploy.hosts.playbook import Report
 from replica_manager.protocol.addresses import Address, parse_address
+from replica_manager.proxy.nfs.part import PORTMAPPER_PORT
 from replica_manager.records.standby_pair import as_standby
 from replica_manager.services.description_check import load_description
 from replica_manager.system.durable_files import replace_file
@@ -151,6 +153,7 @@ class Front:
         if config.front.nfs_port:
             arguments += ["--nfs-listen", ports.proxy.text, "--nfs-key", credential(FRONT_KEY)]
             arguments += ["--no-tls", "--proxy-protocol", "--trusted-proxy", LOOPBACK]
+            arguments += ["--nfs-portmapper", Address(config.front.address or ANY_ADDRESS, PORTMAPPER_PORT).text]
             for network in config.front.nfs_allow:
                 arguments += ["--nfs-allow", network]
             files[FRONT_KEY] = _front_key(config)

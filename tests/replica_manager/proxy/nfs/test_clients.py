@@ -13,6 +13,7 @@ from exec_wrapper.protocol.buckets import LABEL_BYTES
 from exec_wrapper.protocol.nfs.constants import Procedure, Status
 from exec_wrapper.protocol.nfs.handles import ROOT_HANDLE as TOP
 from exec_wrapper.protocol.nfs.rpc import AcceptStatus, encode_reply
+from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.requests import Outcome
 from replica_manager.proxy.nfs.clients import CHANGES_MAX, Clients
 from replica_manager.proxy.nfs.memory import MemoryFile
@@ -398,5 +399,5 @@ def test_proxies_that_share_a_state_directory_keep_their_identities_in_any_order
     first = identities(1, 2)
     assert (identities(2, 1), len(set(first.values())), lines) == (first, 2, [])
     (tmp_path / "state/nfs.json").write_text("{")
-    assert identities(1) == {1: b""}
-    assert "nfs.json cannot be used" in lines[0]
+    with pytest.raises(ProcessError, match=r"cannot be kept in .*nfs\.json"):
+        identities(1)

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import socket
+import struct
 from collections.abc import Callable, Coroutine
 from ipaddress import ip_network
 from typing import Any
@@ -24,6 +25,7 @@ from replica_manager.proxy.nfs.listener import (
     CLIENT_CALLS_MAX,
     FIRST_CALLS,
     FRAGMENTS_MAX,
+    PRIVILEGED_PORTS,
     RECORD_BYTES_MAX,
     RESERVED_CALLS,
     STALL_S,
@@ -64,7 +66,8 @@ class Front:
         self.now_s, self.port, self.peak_count = 0.0, 0, 0
         relay = Relay(self, b"new" + SEPARATOR + b"old", self.log)
         door = FrontDoor(trusted_proxies=[ip_network(BALANCER)], has_proxy_protocol=True)
-        self.listener = NfsListener(relay, [ip_network("127.0.0.0/24")], door, 8, self.lines.append, lambda: self.now_s)
+        limits = [ip_network("127.0.0.0/24")], door, 8
+        self.listener = NfsListener(relay, *limits, self.lines.append, lambda: self.now_s, believes_any_port=True)
 
     def log(self, kind: str, line: str) -> None:
         if kind != "nfs-unknown":  # Most clients of these tests do not mount.
@@ -276,6 +279,56 @@ def header(client: str) -> bytes:
 async def test_a_trusted_proxy_supplies_the_address(front: Front) -> None:
     await front.send(header("127.0.0.9") + call(), BALANCER)
     assert decoded(await front.decide()).address == b"\x7f\0\0\x09"
+
+
+TOO_WEAK = struct.pack(">5I", 1, 1, 1, 1, 5)
+
+
+def test_only_privileged_ports_are_believed_by_default() -> None:
+    assert NfsListener(None, [], FrontDoor(), 8, print, float).believed_ports == range(1, 1024)
+
+
+@pytest.mark.parametrize(("program", "procedure"), [(NFS_PROGRAM, Procedure.READ), (MOUNT_PROGRAM, MountProcedure.MNT)])
+@with_front
+async def test_an_ordinary_port_may_only_probe(front: Front, program: int, procedure: int) -> None:
+    front.listener.believed_ports = PRIVILEGED_PORTS
+    reader = await front.send(marked(encode_call(1, program, 3, procedure, None)))
+    assert (await reply_on(reader), front.pending) == (TOO_WEAK, [])
+    assert ["is not below 1024" in line for line in front.lines] == [True]
+    front.writers[0].write(call(procedure=Procedure.NULL))
+    await front.decide()
+    assert await reply_on(reader) == REPLY
+    front.now_s += STALL_S
+    front.listener.sweep()
+    await until(lambda: not front.listener.connections)
+
+
+def headers_from(port: int) -> list[bytes]:
+    start, ports = b"\r\n\r\n\0\r\nQUIT\n\x21", struct.pack(">HH", port, 700)
+    client, mapped = bytes([127, 0, 0, 9]), bytes(10) + b"\xff\xff"
+    return [
+        b"PROXY TCP4 127.0.0.9 127.0.0.1 %d 700\r\n" % port,
+        start + b"\x11\0\x0c" + 2 * client + ports,
+        start + b"\x21\0\x24" + 2 * (mapped + client) + ports,
+    ]
+
+
+@pytest.mark.parametrize("form", range(3))
+@with_front
+async def test_a_trusted_proxy_supplies_the_port(front: Front, form: int) -> None:
+    front.listener.believed_ports = set(range(1 << 16)) - {1024}  # The test may be unable to bind a privileged one.
+    assert await reply_on(await front.send(headers_from(1024)[form] + call(), BALANCER)) == TOO_WEAK
+    reader = await front.send(headers_from(1023)[form] + call(), BALANCER)
+    await front.decide()
+    assert await reply_on(reader) == REPLY
+
+
+@with_front
+async def test_an_ordinary_user_of_a_trusted_proxys_machine_cannot_supply_a_header(front: Front) -> None:
+    front.listener.believed_ports = PRIVILEGED_PORTS
+    await front.send(header("127.0.0.9") + call(), BALANCER)
+    await until(lambda: front.lines)
+    assert ("must connect from a port below 1024" in front.lines[0], front.pending) == (True, [])
 
 
 REFUSALS = {

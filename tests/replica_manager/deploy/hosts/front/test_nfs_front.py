@@ -5,6 +5,7 @@ import contextlib
 import re
 import shlex
 import socket
+import struct
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from exec_wrapper.protocol.nfs.constants import NFS_PROGRAM
-from exec_wrapper.protocol.nfs.rpc import encode_call
+from exec_wrapper.protocol.nfs.rpc import encode_call, encode_reply
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import examine, load
 from replica_manager.deploy.hosts.cell_file import Host
@@ -24,6 +25,7 @@ from replica_manager.deploy.hosts.playbook import Options
 from replica_manager.deploy.machine.cell import spare_command
 from replica_manager.deploy.machine.network import namespaces
 from replica_manager.proxy.nfs.listener import marked
+from replica_manager.proxy.nfs.no_locks import LOCK_PROGRAM
 from tests.replica_manager.deploy.hosts.front.sites import FRONT, Lab
 from tests.waiting import until
 
@@ -106,16 +108,28 @@ def test_the_proxy_judges_the_real_address_of_a_client(lab: Lab, monkeypatch: py
     lab.stack.callback(process.kill)
     until(lambda: "listening for NFS" in log.read_text() or process.poll(), "the proxy")
     assert process.returncode is None, log.read_text()
-    lab.stack.callback(keep(subprocess.Popen([*enter, "haproxy", "-db", "-n", "50", "-f", here / "haproxy.cfg"])).kill)
+    haproxy = ["setpriv", "--bounding-set=-all,+net_bind_service", "haproxy", "-db", "-n", "50"]  # as in its unit
+    lab.stack.callback(keep(subprocess.Popen([*enter, *haproxy, "-f", here / "haproxy.cfg"])).kill)
 
-    def connect(source: str) -> socket.socket | None:
+    def connect(source: str, source_port: int = 0, target: tuple[str, int] = (ADDRESS, 2049)) -> socket.socket | None:
         with contextlib.suppress(ConnectionRefusedError):
             return keep(
-                namespaces.call_in(lab.name, lambda: socket.create_connection((ADDRESS, 2049), 30, (source, 0)))
+                namespaces.call_in(lab.name, lambda: socket.create_connection(target, 30, (source, source_port)))
             )
         return None
 
     until(lambda: connect(STRANGER), "HAProxy")
     until(lambda: f"{STRANGER}: its address is in no network" in log.read_text(), "the refusal")
-    connect(CLIENT).sendall(marked(encode_call(1, NFS_PROGRAM, 3, 0, None)))
+    call = marked(encode_call(1, NFS_PROGRAM, 3, 1, None))
+    (ordinary := connect(CLIENT)).sendall(call)
+    assert ordinary.recv(100) == marked(struct.pack(">5I", 1, 1, 1, 1, 5))  # AUTH_TOOWEAK
+    host, port = arguments[arguments.index("--nfs-listen") + 1].split(":")
+    forger = connect(host, 0, (host, int(port)))
+    with contextlib.suppress(ConnectionError):
+        forger.sendall(f"PROXY TCP4 {CLIENT} {ADDRESS} 700 2049\r\n".encode() + call)
+        assert forger.recv(100) == b""
+    assert "an NFS call waits for the cell" not in log.read_text()
+    connect(CLIENT, 700).sendall(call)
     until(lambda: "an NFS call waits for the cell" in log.read_text(), "the call")
+    (locker := connect(CLIENT, 0, (ADDRESS, 111))).sendall(marked(encode_call(1, LOCK_PROGRAM, 4, 2, None, bytes(4))))
+    assert locker.recv(100) == marked(encode_reply(1, struct.pack(">II", 0, 2)))  # NLM4_DENIED_NOLOCKS
