@@ -175,5 +175,5 @@ class Dump:
         if not isinstance(mover, NfsMover) or not mover.missing_count:
             return True
         hint = "To get a refused file, dump it with --path to another file system."
-        self._operator.note(f"warning: paths that are not in the dump: {mover.missing_count}. {hint}")
+        self._operator.note(f"warning: paths that are missing or altered: {mover.missing_count}. {hint}")
         return False

@@ -104,7 +104,9 @@ class NfsMover:
             (complete := scratch / "complete").mkdir(0o700)
             self.missing_count = unpack_tree(rows, complete / TREE, scratch, self._tell, self._paths)
             if self.missing_count or self._paths:
-                (complete / INCOMPLETE).write_text("This dump has only a part of the export's files.\n")
+                (complete / INCOMPLETE).write_text(
+                    "This dump has only a part of the export's files or of their rights.\n"
+                )
             # The operator may delete the cell as soon as the dump is reported. Syncing each file would be far slower.
             try:
                 sync_file_system(complete)

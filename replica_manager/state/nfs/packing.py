@@ -26,15 +26,18 @@ _TYPE_BY_MODE: Final = {mode: kind for kind, mode in MODE_BY_TYPE.items()}
 _OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _ACL: Final = "system.posix_acl_access"
 _NFS_4_ACL: Final = "system.nfs4_acl"
+_DEFAULT_ACL: Final = "system.posix_acl_default"
+_HOST_LABEL: Final = "security.selinux"
+"""A client labels the files of a mount itself."""
 _USER, _OWNING_GROUP, _GROUP = 2, 4, 8
 _CLASSES_OF_A_MODE: Final = (b"OWNER@", b"GROUP@", b"EVERYONE@")
 
 
 def pack_tree(tree: Path, rows: Table, quota_bytes: int, scratch: Path, tell: Callable[[str], None]) -> None:
-    """Fill the empty table `rows`. `tell` receives a note for each kind of metadata that NFS 3 cannot hold.
+    """Fill the empty table `rows`. `tell` receives a note if ACLs have become modes.
 
     Raises:
-        ServiceError: the tree exceeds the quota, or a file cannot be read, changes meanwhile or needs its ACL.
+        ServiceError: the tree exceeds the quota, or a file cannot be read, changes, or has what NFS 3 cannot hold.
     """
     with contextlib.closing(Table(scratch / "walk")) as walk:
         packer = _Packer(tree, rows, quota_bytes, walk)
@@ -47,8 +50,17 @@ def pack_tree(tree: Path, rows: Table, quota_bytes: int, scratch: Path, tell: Ca
             message = f"{str(tree / os.fsdecode(packer.path))!r} cannot be imported: {error}."
             hint = "The cell keeps no ACLs. Restrict the file with chmod, and remove the entry, as with `setfacl -b`."
             raise ServiceError(message, hint) from error
+        except _WouldLose as error:
+            reason, hint = error.args
+            raise ServiceError(
+                f"{str(tree / os.fsdecode(packer.path))!r} cannot be imported: {reason}.", hint
+            ) from error
     for loss, count in packer.losses.items():
         tell(f"note: files with {loss}: {count}")
+
+
+class _WouldLose(Exception):
+    """Raised with a reason and a hint if a file has something that the service cannot store."""
 
 
 class _Packer:
@@ -139,8 +151,14 @@ class _Packer:
         except OSError as error:
             if error.errno != errno.ENOTSUP:
                 raise
-        if attributes:
-            self.losses["ACLs or extended attributes, which were left out"] += 1
+        if _DEFAULT_ACL in attributes:
+            hint = "Set a umask that protects new files on the clients, and remove such ACLs with `setfacl -R -k`."
+            raise _WouldLose("the cell keeps no default ACLs", hint)
+        if others := sorted(set(attributes) - {_ACL, _NFS_4_ACL, _HOST_LABEL}):
+            hint = "Save them with `getfattr -R -d -m -` if you need them, and remove them with `setfattr -x`."
+            raise _WouldLose(f"the cell keeps no extended attributes, such as {others[0]!r}", hint)
+        if _ACL in attributes or _NFS_4_ACL in attributes:
+            self.losses["an ACL, of which only the mode remains"] += 1
         if _NFS_4_ACL in attributes:
             check_nfs_4_acl(os.getxattr(path, _NFS_4_ACL, follow_symlinks=False))
         if _ACL in attributes:
@@ -148,10 +166,9 @@ class _Packer:
         return stat.S_IMODE(status.st_mode)
 
     def _describe(self, number: int, directory: int, name: bytes, status: os.stat_result) -> Inode:
-        times = [status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns]
-        atime_ns, mtime_ns, ctime_ns = kept = [min(max(time_ns, 0), layout.TIME_NS_MAX) for time_ns in times]
-        if kept != times:
-            self.losses["a time before 1970 or after 2106, which was set to that limit"] += 1
+        atime_ns, mtime_ns, ctime_ns = status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns
+        if not all(0 <= time_ns <= layout.TIME_NS_MAX for time_ns in (atime_ns, mtime_ns, ctime_ns)):
+            raise _WouldLose("it has a time before 1970 or after 2106", "Give it another time with `touch`.")
         return Inode(
             number,
             _TYPE_BY_MODE[stat.S_IFMT(status.st_mode)],

@@ -40,13 +40,14 @@ _REFUSALS: Final = frozenset(
 )
 """With these errors, a file system refuses one file for its size, name, type or links, and may take the others."""
 _Names = tuple[bytes, ...]
+_RIGHTS = "owner or mode"
 
 
 def unpack_tree(rows: Table, tree: Path, scratch: Path, tell: Callable[[str], None], paths: Sequence[str] = ()) -> int:
     """Create `tree`. Its parent and `scratch` must be on one file system, and closed to other users.
 
     With `paths`, only these paths within the export are written. Return the number of files that are missing from the
-    tree; `tell` gets their names.
+    tree, whose names `tell` gets, or that have lost their owner or mode.
 
     Raises:
         ServiceError: the rows are not a valid file system, or the target takes no more files.
@@ -65,7 +66,7 @@ def unpack_tree(rows: Table, tree: Path, scratch: Path, tell: Callable[[str], No
             raise ServiceError(f"The state is damaged at {unpacker.path()!r}: {error}.", hint) from error
     for subject, count in unpacker.losses.items():
         tell(f"warning: files whose {subject} this file system has not kept: {count}; dump to another one to keep it")
-    return unpacker.missing_count
+    return unpacker.missing_count + unpacker.losses[_RIGHTS]
 
 
 def _remove_default_acl(directory: Path) -> None:
@@ -208,7 +209,7 @@ class _Unpacker:
         kept = path.lstat()
         is_mode_kept = inode.type == FileType.SYMLINK or stat.S_IMODE(kept.st_mode) == inode.mode
         if (kept.st_uid, kept.st_gid) != (uid, gid) or not is_mode_kept:
-            self.losses["owner or mode"] += 1
+            self.losses[_RIGHTS] += 1
         if (kept.st_atime_ns, kept.st_mtime_ns) != (inode.atime_ns, inode.mtime_ns):
             self.losses["exact time"] += 1
 

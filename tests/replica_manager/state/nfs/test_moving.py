@@ -71,21 +71,35 @@ def test_tar_sees_no_difference_after_an_import_and_a_dump(tmp_path: Path, seed:
     assert archive_of(dumped) != archive_of(tree)
 
 
-def test_holes_sockets_and_access_times_are_kept_and_a_lost_time_is_noted(tmp_path: Path) -> None:
+def test_holes_sockets_and_access_times_are_kept(tmp_path: Path) -> None:
     (tree := tmp_path / "tree").mkdir()
     os.mknod(tree / "socket", stat.S_IFSOCK)
     with (tree / "sparse").open("wb") as file:
         file.truncate(1 << 40)
         os.pwrite(file.fileno(), b"middle", 1 << 39)
-    os.utime(tree / "sparse", ns=(123, -5))
-    lines: list[str] = []
-    dumped = round_trip(tree, NfsMover(20_000, lines.append))
+    os.utime(tree / "sparse", ns=(123, 0))
+    dumped = round_trip(tree, NfsMover(20_000, print))
     status = (dumped / "sparse").stat()
     assert (status.st_size, status.st_blocks < 100, status.st_atime_ns, status.st_mtime_ns) == (1 << 40, True, 123, 0)
     with (dumped / "sparse").open("rb") as file:
         assert os.pread(file.fileno(), 7, 1 << 39) == b"middle\0"
     assert (dumped / "socket").is_socket()
-    assert any("before 1970" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        (lambda path: os.utime(path, ns=(123, -5)), "before 1970"),
+        (lambda path: os.setxattr(path, "user.author", b"alice"), "user.author"),
+        (lambda path: set_acl(path, "default"), "default ACL"),
+    ],
+)
+def test_an_import_refuses_what_it_would_lose(tmp_path: Path, change, cause: str) -> None:
+    (tmp_path / "tree/odd").mkdir(parents=True)
+    change(tmp_path / "tree/odd")
+    with pytest.raises(ServiceError, match=f"odd' cannot be imported: .*{cause}"):
+        MOVER.import_tree(tmp_path / "tree", Target(tmp_path / "state", "cell", 10_000))
+    assert not (tmp_path / "state").exists()
 
 
 def test_a_tree_may_be_deeper_than_the_longest_path(tmp_path: Path) -> None:
@@ -243,7 +257,7 @@ def test_an_import_does_not_give_the_group_the_rights_of_an_acl(tmp_path: Path) 
     lines: list[str] = []
     dumped = round_trip(tree, NfsMover(20_000, lines.append))
     assert [stat.S_IMODE(path.stat().st_mode) for path in (dumped, *dumped.iterdir())] == [0o740] * 4
-    assert "note: files with ACLs or extended attributes, which were left out: 4" in lines
+    assert "note: files with an ACL, of which only the mode remains: 4" in lines
 
 
 @pytest.mark.parametrize(
@@ -303,6 +317,7 @@ def test_a_dump_warns_of_what_the_file_system_ignores(tmp_path: Path, monkeypatc
     lines: list[str] = []
     NfsMover(1, lines.append).dump_rows(entry(b"file", 300, FileType.REGULAR), tmp_path / "dump")
     assert [subject in line for line in lines if line.startswith("warning")] == [True]
+    assert (tmp_path / "dump/incomplete").exists() == (ignored == "chown")
 
 
 @pytest.mark.parametrize(
