@@ -296,7 +296,8 @@ class _Loader:
         rows = self._query(b"SHOW WARNINGS")
         warnings = [_Warning(level, int(number), text.decode(errors="replace")) for level, number, text in rows]
         if len(warnings) >= WARNINGS_MAX:
-            self._notes.add("only %d warnings of line %d were checked" % (WARNINGS_MAX, statement.line_number))
+            cause = "line %d has too many warnings to tell whether it is stored unchanged" % statement.line_number
+            raise DumpError(cause, "Dump with --skip-extended-insert, so that each statement has one row.")
         writes_rows = bool(_WRITES_ROWS.match(statement.code.lstrip()))
         for warning in self._without_empty_enums(statement, warnings):
             if warning.number not in _HARMLESS_FOR_ROWS if writes_rows else warning.number in _CHANGES_DATA:

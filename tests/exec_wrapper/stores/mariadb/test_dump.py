@@ -10,7 +10,7 @@ import pymysql
 import pytest
 
 from exec_wrapper.stores.dumps.errors import DumpError
-from exec_wrapper.stores.mariadb.dump import load_dump
+from exec_wrapper.stores.mariadb.dump import WARNINGS_MAX, load_dump
 from tests.exec_wrapper.database_servers import DATABASE, USER, database_server
 from tests.tiers import long
 
@@ -185,6 +185,14 @@ def test_every_adaptation_is_named(server: Server, caplog: pytest.LogCaptureFixt
 def test_a_dump_that_cannot_load_unchanged_is_refused(server: Server, statements: bytes, message: str) -> None:
     with pytest.raises(DumpError, match=message):
         server.load(f"SET sql_mode = ''; {TABLE};\n".encode() + statements)
+
+
+def test_harmless_warnings_cannot_hide_a_truncated_value(server: Server) -> None:
+    rows = "('', 'a'), " * WARNINGS_MAX + "('a', 'long')"
+    with pytest.raises(DumpError, match="too many warnings"):
+        server.load(
+            f"SET sql_mode = ''; CREATE TABLE e (a enum('a'), b char(1)); INSERT INTO e VALUES {rows};".encode()
+        )
 
 
 def test_text_that_was_not_utf8_is_refused_in_a_utf16_file(server: Server) -> None:
