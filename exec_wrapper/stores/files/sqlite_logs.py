@@ -14,11 +14,11 @@ from contextlib import closing
 
 from exec_wrapper.stores.files.edits import FILE, display
 from exec_wrapper.stores.files.tree import INDEX_SUFFIX, WAL_SUFFIX, FileTree, closing_descriptor
+from exec_wrapper.stores.files.tree import SQLITE_MAGIC as SQLITE_MAGIC
 from exec_wrapper.stores.files.written import Writes
 
 _logger = logging.getLogger(__name__)
 
-SQLITE_MAGIC = b"SQLite format 3\0"
 HEADER_BYTES, PAGE_BYTES_MIN = 100, 512
 _READ_VERSION, _FILE_CHANGE_COUNTER, _SCHEMA_COOKIE = slice(19, 20), slice(24, 28), slice(40, 44)
 """The version is 2 in WAL mode. The counters are big-endian."""

@@ -319,6 +319,9 @@ class FileStore:
         if merged:
             self._doubts = self._take_doubts()  # Checks the merge's writes.
             live, suspects = self._read_entries({**doubts, **dict.fromkeys(merged, CONTENT)})
+        for log in [path + WAL_SUFFIX for path, entry in live.items() if entry.kind == FILE]:
+            if log not in live and self._shadow.entry(log).kind == FILE:  # A database beside it would make it a log.
+                live[log] = self._tree.entry(log)
         self._unsynced.update(live)  # Even a path that looks unchanged may be a new file.
         difference = _Difference({}, {})
         for path, entry in live.items():
@@ -341,7 +344,9 @@ class FileStore:
             tree.logged.discard(database)
             # An index in the shadow is an ordinary file, for example one that a client has uploaded.
             is_live = tree.is_plain_file(log) and tree.is_plain_file(index) and self._shadow.entry(index) == NO_ENTRY
-            is_live = is_live and tree.is_log(log) and is_database(tree, database)
+            is_live = (
+                is_live and self._shadow.entry(log) == NO_ENTRY and tree.is_log(log) and is_database(tree, database)
+            )
             if is_live:
                 self._written.announce(database, plan_merge(tree, database))
                 if merge_log(tree, database):

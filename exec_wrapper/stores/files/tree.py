@@ -29,8 +29,9 @@ from exec_wrapper.stores.store import StoreError, UnsupportedChange
 RECORD_BYTES = 1 << 20
 """Maximum file content in one record of a snapshot."""
 WAL_SUFFIX, INDEX_SUFFIX = b"-wal", b"-shm"
-_WAL_STARTS = (b"", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
-"""An empty log, or its magic number. Source: SQLite, "Database File Format", 4.1."""
+SQLITE_MAGIC = b"SQLite format 3\0"
+_WAL_STARTS = (b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
+"""The magic numbers of a log. Source: SQLite, "Database File Format", 4.1."""
 _OPEN_WAL = (
     b"is the write-ahead log of an SQLite database that is locked, damaged or missing; "
     b"end each transaction within its request, and do not use locking_mode=EXCLUSIVE"
@@ -111,8 +112,11 @@ class FileTree:
         return os.path.isfile(file) and os.path.realpath(file) == os.path.join(os.path.realpath(self._prefix), path)
 
     def is_log(self, path: bytes) -> bool:
-        """Return whether a file begins like the log of an SQLite database. No store has such a file as state."""
-        return self.head(path, 4) in _WAL_STARTS
+        """Return whether a file begins like SQLite's log, or is empty beside a database. No store has it as state."""
+        if start := self.head(path, 4):
+            return start in _WAL_STARTS
+        database = path.removesuffix(WAL_SUFFIX)
+        return self.is_plain_file(database) and self.head(database, len(SQLITE_MAGIC)) == SQLITE_MAGIC
 
     def is_empty(self, path: bytes) -> bool:
         """Return whether a path exists and has no content."""

@@ -334,6 +334,29 @@ def test_a_database_in_wal_mode_is_captured_at_the_path_of_one_that_has_moved(pa
             directory.rename(pair[0].root / name)
 
 
+@pytest.mark.parametrize("neighbour", [None, "text"])
+def test_an_empty_file_that_is_named_like_a_log_is_stored(pair, neighbour: str | None) -> None:
+    if neighbour:
+        (pair[0].root / "fire").write_text(neighbour)
+    for name in ("fire-wal", "fire-shm", "-wal"):
+        (pair[0].root / name).touch()
+        replicate(*pair)
+    pair[0].store.open()
+    pair[1].store.take_state(pair[0].store.snapshot_records())
+    assert content(pair[0]) == content(pair[1])
+    assert (pair[1].root / "fire-wal").read_bytes() == b""
+
+
+def test_a_database_that_would_make_a_stored_file_its_log_is_refused(pair) -> None:
+    (pair[0].root / "site.db-wal").touch()
+    replicate(*pair)
+    (pair[0].root / "site.db").write_bytes(b"SQLite format 3\0")
+    with pytest.raises(UndoneChange, match=r"site\.db-wal"):
+        pair[0].store.capture()
+    assert content(pair[0]) == content(pair[1])
+    assert list(pair[0].store.snapshot_records()) == list(pair[1].store.snapshot_records())
+
+
 def test_an_uploaded_log_is_refused_and_not_merged(pair, tmp_path: Path) -> None:
     with kept_connection(tmp_path / "site.db"):
         pass
