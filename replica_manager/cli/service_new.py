@@ -120,6 +120,8 @@ def _announce(directory: Path, site: "NewSite", connect: list[str], placement: "
     for path in site.missing_secrets:
         click.echo(f"missing {path}: write the API key or password into this file")
     steps = [f"cd {shlex.quote(str(directory))}", "spare image build ."]
+    if placement:  # Unlike an example, this application has never run in a cell.
+        steps.append("spare service rehearse --listen 127.0.0.1:18150  # use the site there, then press Ctrl-C")
     if placement and placement.hosts:
         announce_front(placement.front)
         steps += [*DEPLOY_STEPS, "spare status"]

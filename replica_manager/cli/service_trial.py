@@ -295,9 +295,16 @@ def rehearse(
             stop_heartbeat()  # it serves the user's browser until Ctrl-C
         session, report = Session(stack.enter_context(disposable_directory("spare-session-"))), progress()
         rehearsal = Rehearsal(lambda: Instance(catalog, image), report, gateway, session)
-        first = rehearsal.run(traffic, None if given is None else InitialState.of(given))
+        try:
+            first, interruption = rehearsal.run(traffic, None if given is None else InitialState.of(given)), None
+        except KeyboardInterrupt as error:
+            if not rehearsal.result.request_count:
+                raise
+            first, interruption = rehearsal.result, error
         search = Trials(site, file, text, catalog, image, gateway, session, given).search(first, report)
         try:
+            if interruption:
+                raise interruption
             if not no_trials:
                 search.run()
             if fix and search.best.settings:

@@ -324,7 +324,7 @@ class Result:
     divergences: list[Finding] = field(default_factory=list)
     warnings: list[Finding] = field(default_factory=list)
     is_complete: bool = True
-    """False if the rehearsal stopped early: after too many divergences, or because an instance kept failing."""
+    """False if the rehearsal stopped early: after too many divergences, repeated failures, or Ctrl-C."""
     error_requests: dict[int, list[str]] = field(default_factory=dict)
     """For each status of 400 or more, the first few different requests that got it."""
     methods: dict[str, int] = field(default_factory=dict)

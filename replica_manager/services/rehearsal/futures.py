@@ -5,7 +5,7 @@ of the clock by a second, a minute, an hour and a day, and then a graceful stop.
 """
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 from exec_wrapper.protocol.operator_requests import FUTURE_JOB, JOB, OperatorRequest
@@ -27,10 +27,13 @@ def finding_of(notice: str) -> Finding:
     return _finding(Cause.UNSAVED, f"before a restart, {notice}", places.labels_in(notice))
 
 
-def late_writes(replica: Replica, transcript: Transcript, skipped: Container[int]) -> Iterator[Finding]:
+def late_writes(
+    replica: Replica, transcript: Transcript, skipped: Container[int], on_request: Callable[[int], None]
+) -> Iterator[Finding]:
     """Execute all requests on an instance that lets timers fire after each reply. Yield its additional writes."""
     comparison_count = 0
     for number in range(1, transcript.cursor):
+        on_request(number)
         if number in skipped:
             replica.apply_until(number + 1)
             continue

@@ -184,6 +184,7 @@ def _summary_lines(result: Result) -> list[str]:
     divergences, warnings = grouped(result.divergences), grouped(result.warnings)
     counts = f"{_count(len(divergences), 'divergence')}, {_count(len(warnings), 'warning')}"
     idle = ", ".join(name for name, count in result.daemon_writes.items() if not count)
+    again = "Fix these findings and run" if divergences else "Run"
     sentences = [
         f"Replayed {_count(result.request_count, 'request')}; {result.write_count} changed the state.",
         f"Methods: {_counted(result.methods)}." if result.methods else "",
@@ -191,7 +192,7 @@ def _summary_lines(result: Result) -> list[str]:
         f"Writes by store: {_counted(result.store_writes)}." if result.store_writes else "",
         f"Writes by daemon: {_counted(result.daemon_writes)}." if result.daemon_writes else "",
         f"The work of {idle} was not tested. If it had any, check that it gets done in a cell." if idle else "",
-        "" if result.is_complete else "The rehearsal stopped early. Fix these findings and run it again.",
+        "" if result.is_complete else f"The rehearsal stopped early. {again} it again.",
         *result.doubts,
     ]
     lines = [line for sentence in sentences for line in textwrap.wrap(sentence, WIDTH, break_on_hyphens=False)]

@@ -28,6 +28,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -76,6 +77,7 @@ from replica_manager.services.rehearsal.findings import (
 )
 from replica_manager.services.rehearsal.messages import encode_request, printable, request_line, split_reply
 from replica_manager.services.rehearsal.outside import CannedGateway
+from replica_manager.services.rehearsal.progress import Progress
 from replica_manager.services.rehearsal.replica import Execution, Replica, Request, Transcript
 from replica_manager.services.rehearsal.report import announcement
 from replica_manager.services.rehearsal.session import Session, outcome_of
@@ -162,8 +164,13 @@ class Rehearsal:
         gateway: CannedGateway | None = None,
         session: Session | None = None,
         retest: Retest | None = None,
+        report_progress: Callable[[str], None] | None = None,
     ) -> None:
-        """`make_instance` instantiates the image. `report` gets progress lines, and `session` keeps the traffic."""
+        """`make_instance` instantiates the image, and `session` keeps the traffic.
+
+        `report` gets a line for each stage and finding. `report_progress`, which defaults to it, gets one whenever
+        there has been none for a while.
+        """
         self._session, self._retest = session, retest or Retest()
         self._step = 0
         self._steps = [0]
@@ -171,7 +178,8 @@ class Rehearsal:
         self._seed = secrets.token_bytes(SEED_BYTES)
         self._resets: Counter[str] = Counter()
         self._make_instance = make_instance
-        self._report = report
+        self._progress = Progress(report, report_progress or report)
+        self._report = self._progress.tell
         self._gateway = gateway or CannedGateway()
         self._origins = [(0, "")]
         """For each number, that of the client's request or job to which it belongs, and its description."""
@@ -193,7 +201,27 @@ class Rehearsal:
 
         Raises:
             InstanceFailed: the service fails to start or restart, or cannot load `state`.
+            KeyboardInterrupt: `result` then has the findings so far.
         """
+        try:
+            self._run_stages(traffic, state)
+        except KeyboardInterrupt:
+            self._result.is_complete = False
+            for finding, _ in self._unexplained:
+                finding.evidence = finding.evidence or "none; the rehearsal was interrupted before it found the cause"
+            raise
+        finally:
+            self._result.divergences.sort(key=lambda finding: finding.number)
+            self._result.contacts = list(self._gateway.contacts.values())
+            self._result.missing_rules = self._gateway.missing_rules()
+        return self._result
+
+    @property
+    def result(self) -> Result:
+        """What `run` returns, or has found before it was interrupted."""
+        return self._result
+
+    def _run_stages(self, traffic: Callable[["Rehearsal"], object], state: InitialState | None) -> None:
         with tempfile.TemporaryDirectory(prefix="spare-rehearsal-", dir=_SCRATCH) as directory:
             self._transcript = Transcript(Path(directory))
             try:
@@ -205,10 +233,6 @@ class Rehearsal:
             except _Stopped:
                 self._result.is_complete = False
             self._find_causes()
-        self._result.divergences.sort(key=lambda finding: finding.number)
-        self._result.contacts = list(self._gateway.contacts.values())
-        self._result.missing_rules = self._gateway.missing_rules()
-        return self._result
 
     def send(self, payload: bytes, timestamp_us: int | None = None, seed: bytes | None = None) -> bytes:
         """Execute a request on the warm instance, and return the reply. The default time and seed are as in a cell."""
@@ -346,7 +370,7 @@ class Rehearsal:
     @contextmanager
     def _started(self, name: str) -> Iterator[Replica]:
         """Run an instance during the block. If it fails there, that becomes a divergence and stops the rehearsal."""
-        self._report(f"starting the {name} instance")
+        self._progress.begin(f"starting the {name} instance")
         instance = self._make_instance()
         if name == WARM:
             instance.environment[NO_READS_VARIABLE] = "1"
@@ -402,13 +426,14 @@ class Rehearsal:
         """Find what the timers of a service without `settle_s` write after the reply, or still owe at the end."""
         if self.description.settle_ms is not None or not self.description.http_address:
             return
-        self._report(f"starting the {SETTLED} instance")
+        self._progress.begin(f"starting the {SETTLED} instance")
         instance = self._make_instance()
         instance.environment |= {NO_READS_VARIABLE: "1", SETTLE_VARIABLE: str(futures.SETTLE_MS)}
         try:
             with instance, closing(Replica(SETTLED, instance, self._transcript)) as replica:
                 replica.fill(1)
-                for finding in futures.late_writes(replica, self._transcript, self._lives):
+                note = partial(self._note_progress, replica)
+                for finding in futures.late_writes(replica, self._transcript, self._lives, note):
                     finding.request = self._origins[finding.number][1]
                     self._add_future(replica, finding)
                 self._check_future(replica)
@@ -416,6 +441,7 @@ class Rehearsal:
             self.warn(Cause.DAEMON, f"the service's timers could not be examined: {error}")
 
     def _check_future(self, replica: Replica) -> None:
+        self._progress.note(f"the {replica.name} instance is checked for writes that its timers still owe")
         for finding in futures.look_ahead(replica, self._timestamp_us + 1, self._seed):
             self._add_future(replica, finding)
         self._result.compared.add(self._sighting(WARM, 0))
@@ -499,7 +525,13 @@ class Rehearsal:
 
     # ── one step ──
 
+    def _note_progress(self, replica: Replica, number: int) -> None:
+        if not self._is_listening:
+            total = "" if replica is self._warm else f" of {self._transcript.cursor - 1}"
+            self._progress.note(f"the {replica.name} instance is at request {number}{total}")
+
     def _execute(self, replica: Replica, number: int, request: Request) -> Execution:
+        self._note_progress(replica, number)
         try:
             execution = replica.execute(request)
         except InstanceFailed as error:
@@ -528,6 +560,7 @@ class Rehearsal:
             self.warn(Cause.WARM_UP, failure)
 
     def _apply(self, replica: Replica, number: int) -> None:
+        self._note_progress(replica, number)
         replica.lives.discard(self._lives.get(number, 0))
         try:
             replica.apply_until(number + 1)

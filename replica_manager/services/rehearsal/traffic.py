@@ -63,6 +63,7 @@ class Traffic:
             with rehearsal.comparing_live():
                 rehearsal.tell(f"use the service at http://{self._address.text}/, then press Ctrl-C")
                 serve(self._listener, rehearsal.send)
+                rehearsal.tell("comparing your requests on further instances; Ctrl-C stops early, with a report")
         warm_up = [request.path for request in rehearsal.description.warm_up]
         crawl(browser, [*self._paths, "/", *warm_up, *browser.visited], self._crawl_count)
 

@@ -7,6 +7,7 @@ overlay of an instance. A build would also generate new keys and passwords, whic
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,7 +55,7 @@ class Trials:
 
     def search(self, first: Result, report: Callable[[str], None]) -> Search:
         """Return a search for the settings that cure the findings of `first`. It has not yet run."""
-        return Search(first, self._propose, self._rehearse, report)
+        return Search(first, self._propose, partial(self._rehearse, report=report), report)
 
     def _propose(self, finding: Finding, run: Run) -> list[Remedy]:
         service = self._described(run.settings)
@@ -63,7 +64,9 @@ class Trials:
         root = self._in_image(CONTAINER_ROOT if service.container else "/")
         return known + propose(finding, run.result, service, root)
 
-    def _rehearse(self, settings: Sequence[Setting], before: Result, targets: Sequence[Finding]) -> Result:
+    def _rehearse(
+        self, settings: Sequence[Setting], before: Result, targets: Sequence[Finding], report: Callable[[str], None]
+    ) -> Result:
         """Repeat the session with `settings`. Each instance is a copy of a template whose description was replaced."""
         old, new = (asdict(compile_description(self._described(added))) for added in ((), settings))
         built = json.loads(self._in_image(str(DESCRIPTION_PATH)).read_bytes())
@@ -82,6 +85,7 @@ class Trials:
                 lambda: Instance(self.catalog, self.image).with_files_of(template),
                 gateway=replace(self.gateway, contacts={}),
                 retest=Retest(before.divergences, targets, is_certain),
+                report_progress=report,
             )
             initial = initial and initial._replace(is_loaded=True)
             result = rehearsal.run(lambda running: self.session.replay(running.send), initial)
