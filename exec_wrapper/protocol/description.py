@@ -327,6 +327,8 @@ class Description:
     """With "refuse", this domain's reports of lost writes count towards refusing the clients' writes."""
     go_programs: List[GoProgram] = field(default_factory=list)
     """The setup finds these."""
+    https_address: str = ""
+    """If set, it replaces `http_address` for a request whose client has used HTTPS. It speaks plain HTTP too."""
 
     @property
     def calls_any_host(self) -> bool:

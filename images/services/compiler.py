@@ -243,6 +243,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
     description = guest.Description(
         name=service.name,
         http_address=web.address,
+        https_address=web.https_address,
         host=urlsplit(service.url).netloc,
         environment=_environment(service),
         secret_environment=service.secret_environment,

@@ -55,6 +55,7 @@ class WebTier:
     environment: Mapping[str, str] = field(default_factory=dict)
     """Variables for steps, processes and commands, unless the description sets them."""
     dropped_headers: tuple[str, ...] = ()
+    https_address: str = ""
 
 
 def setting_text(value: Setting) -> str:
@@ -373,7 +374,7 @@ logger Logger.new($stderr, level: :warn)
 after_fork do |server, _worker|
   server.send(:build_app!)
 rescue Exception => error
-  warn error.full_message
+  warn error.full_message(order: :bottom)
   Process.kill(:TERM, Process.ppid)
   exit!(1)
 end
@@ -523,6 +524,8 @@ def java_tier(service: ServiceDescription, java: Java) -> WebTier:
 # -- [apache] ------------------------------------------------------------------------------------------------
 
 _ADDRESS, _BARRIER_ADDRESS = "127.0.0.1:8000", "127.0.0.1:8001"
+_HTTPS_ADDRESS: Final = "127.0.0.2:8000"
+"""Apache takes the scheme of its own URLs from the virtual host, and no header can change it."""
 _RUN: Final = Directory("/run/spare-apache", SERVICE_USER)
 _EMPTY_ROOT: Final = "/etc/spare/empty"
 _MODULES: Final = (
@@ -536,6 +539,7 @@ ServerRoot /etc/spare
 ServerName localhost
 ServerTokens Prod
 Listen {_ADDRESS}
+Listen {_HTTPS_ADDRESS}
 Listen {_BARRIER_ADDRESS}
 DefaultRuntimeDir {_RUN.path}
 PidFile {_RUN.path}/apache.pid
@@ -562,16 +566,21 @@ MaxRanges 1
   Redirect 204 {PING}
 </VirtualHost>
 
-<VirtualHost {_ADDRESS}>
+{{sites}}"""
+
+_SITE: Final = """\
+<VirtualHost {address}>
+  # Without a port in the Host header, Apache's own URLs get this one.
+  ServerName {server}
   # The cell replaces whatever a client sends in these headers. An unknown client must not pass as localhost.
   RequestHeader setifempty X-Forwarded-For 0.0.0.0 early
   RemoteIPHeader X-Forwarded-For
   SetEnvIf X-Forwarded-Proto "^https$" HTTPS=on
-  DocumentRoot {{root}}
+  DocumentRoot {root}
   <Files ".ht*">
     Require all denied
   </Files>
-{{directives}}
+{directives}
 </VirtualHost>
 """
 
@@ -579,12 +588,13 @@ MaxRanges 1
 def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
     """Return Apache with one worker."""
     modules = dict.fromkeys((*_MODULES, *apache.modules))
+    servers = {_ADDRESS: "http://localhost:80", _HTTPS_ADDRESS: "https://localhost:443"}
+    site = {"root": apache.root or _EMPTY_ROOT, "directives": "\n".join(_directives(service, apache))}
     configuration = _CONFIGURATION.format(
         modules="\n".join(f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so" for name in modules),
         body_bytes=service.body_mib_max << 20,
         server_config=apache.server_config,
-        root=apache.root or _EMPTY_ROOT,
-        directives="\n".join(_directives(service, apache)),
+        sites="".join(_SITE.format(address=address, server=server, **site) for address, server in servers.items()),
     )
     process = Process(
         name="apache",
@@ -601,6 +611,7 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
         packages=("apache2-bin", "media-types"),
         processes=(process,),
         files={"/etc/spare/apache.conf": configuration, f"{_EMPTY_ROOT}/.htaccess": ""},
+        https_address=f"tcp:{_HTTPS_ADDRESS}",
     )
 
 

@@ -40,7 +40,7 @@ from exec_wrapper.adapters.http.streams import Streams, is_working
 from exec_wrapper.adapters.outside.addresses import tcp_addresses
 from exec_wrapper.adapters.shim import REMEDY, Shim
 from exec_wrapper.protocol.description import Command, Description, Request, Step
-from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, parse_request
+from exec_wrapper.protocol.http_messages import HttpReply, HttpRequest, encode_request, header_value, parse_request
 from exec_wrapper.protocol.image_interface import SERVICE_LOGGER
 from exec_wrapper.protocol.operator_requests import EXIT_STATUS_HEADER
 from exec_wrapper.service_adapter import RequestContext
@@ -415,7 +415,9 @@ class Service:
         with self._working(context, deadline_s) as check:
             try:
                 alarms, watch = self.exits.alarms, self._streams.watch(request, self._is_working)
-                reply = exchange(description.http_address, request, deadline_s, body_bytes_max, check, alarms, watch)
+                reply = exchange(
+                    _address_for(request, description), request, deadline_s, body_bytes_max, check, alarms, watch
+                )
             except (RequestTimeout, DiskFull, Parked):
                 raise
             except RequestFailed as error:
@@ -559,6 +561,12 @@ class Service:
         if status >= 400:
             failure = BarrierRejected if status < 500 else RequestFailed
             raise failure("GET %s returned status %d" % (barrier.path, status))
+
+
+def _address_for(request: HttpRequest, description: Description) -> str:
+    if description.https_address and header_value(request.lines[1:], b"x-forwarded-proto") == b"https":
+        return description.https_address
+    return description.http_address
 
 
 def own_request(request: Request, description: Description) -> HttpRequest:

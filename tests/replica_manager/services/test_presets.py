@@ -71,6 +71,20 @@ get "/page" => sub ($c) {
 app->start;
 """,
 }
+FOLDERS = """
+[apache]
+root = "/var/lib/probe"
+modules = ["dav", "dav_fs"]
+cgi = { "/url" = "/srv/url" }
+config = "<Directory /var/lib/probe>\\nDav On\\n</Directory>"
+server_config = "DavLockDB /tmp/locks"
+[[file]]
+path = "/srv/url"
+mode = "0755"
+content = '''#!/bin/sh
+printf 'Content-Type: text/plain\\n\\n%s' "$REQUEST_SCHEME://$SERVER_NAME:$SERVER_PORT"
+'''
+"""
 REQUEST = b"GET /page HTTP/1.1\r\nHost: localhost\r\n\r\n"
 TIME_S = 1_900_000_000
 
@@ -98,3 +112,21 @@ def test_a_perl_site_sees_its_client_and_the_agreed_inputs(tmp_path: Path, prese
         first, other, again = (wrapper.execute(request, TIME_S * 10**6, bytes([seed]) * 32).reply for seed in (1, 2, 1))
     assert first.split()[-5:-1] == [b"192.0.2.7", b"https", b"production", b"%d" % TIME_S], first
     assert again == first != other
+
+
+def test_apache_knows_the_url_that_its_client_has_used(tmp_path: Path) -> None:
+    site = written_site(tmp_path, f'name = "folder-probe"{COMMON}{FOLDERS}')
+    with Instance(CATALOG, site.build(CATALOG)) as instance:
+        wrapper = instance.start().connect()
+
+        def ask(line: str, scheme: str, host: str, more: str = "") -> str:
+            head = f"{line} HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-Proto: {scheme}\r\n{more}\r\n"
+            return wrapper.execute(head.encode()).reply.decode()
+
+        for scheme, suffix, port in (("https", "", 443), ("http", "", 80), ("https", ":8443", 8443)):
+            at = scheme, f"shop.example{suffix}"
+            url = "://".join(at)
+            assert f"Location: {url}/new/\r\n" in ask("MKCOL /new/", *at)
+            assert f"Location: {url}/new/\r\n" in ask("GET /new", *at)
+            assert ask("MOVE /new/", *at, f"Destination: {url}/{port}/\r\n").startswith("HTTP/1.1 201 ")
+            assert ask("GET /url", *at).endswith(f"{scheme}://shop.example:{port}")
