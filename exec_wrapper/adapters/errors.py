@@ -48,5 +48,9 @@ class Parked(RequestFailed):
     """Raised when a request waits for the answer to an outside call. It is undone, and executed again with that."""
 
 
+class WriteRefused(RequestFailed):
+    """Raised when a request has written to a file that the service's start had changed, since that change is undone."""
+
+
 class DiskFull(RequestFailed):
     """Raised when a request takes too much space. The application has been killed."""

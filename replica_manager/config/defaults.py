@@ -272,7 +272,10 @@ def with_image_defaults(config: Config, path: Path, report: Report) -> Config:
         service = replace(service, determinism="best-effort")
     if not report.is_given(("http", "forwarded_headers")):
         http = replace(http, forwarded_headers=True)
-    return replace(config, service=service, http=http)
+    times = config.timeouts
+    if not report.is_given(("timeouts", "stall_max_ms")):  # A dispute waits for passive replicas, which must restart.
+        times = replace(times, stall_max_ms=max(times.stall_max_ms, times.execution_limit_ms))
+    return replace(config, service=service, http=http, timeouts=times)
 
 
 def _manifests(config: Config) -> list[Manifest]:

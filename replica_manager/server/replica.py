@@ -131,7 +131,9 @@ class ReplicaServer:
         self._refresh_started_ms: dict[DomainId, int] = {}
         self.pause = IntakePause(lambda: core.waiting_count, events.record, pause_mark)
         self.tally = tally
-        self.service_watch = ServiceWatch(events.record, self.halt_roll_out, losses_file=losses_file)
+        self.service_watch = ServiceWatch(
+            events.record, self.halt_roll_out, losses_file=losses_file, on_starting=core.parts.watch.on_starting
+        )
         self._is_halted = False
         self.last_refresh: Refresh | None = None
         self.refresh_count = 0

@@ -63,11 +63,13 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
             stall_start_ms=timeouts.stall_start_ms,
             stall_max_ms=timeouts.stall_max_ms,
             extra_active=mode.extra_active(config.cell.extra_active),
+            may_restart=_is_wrapped(config),
         ),
         watch=WatchSettings(
             applied_timeout_ms=updates.applied_timeout_ms,
             state_timeout_ms=timeouts.state_ms,
             execution_limit_ms=timeouts.execution_limit_ms,
+            start_ms=timeouts.boot_ms if _is_wrapped(config) else 0,
         ),
         repair=RepairSettings(
             is_immediate=mode.has_passive_replicas and config.cell.repair == "immediate",
@@ -83,6 +85,10 @@ def core_settings(config: Config, server_id: int) -> CoreSettings:
         has_second_image=len(images.get(server_id, ())) > 1,
         read_holds=tuple(name for name, applies in holds.items() if applies),
     )
+
+
+def _is_wrapped(config: Config) -> bool:
+    return config.service.listen == "http" and config.service.request_timeout_s > 0
 
 
 def _recovery_settings(config: Config) -> RecoverySettings:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Collection, Dict, Iterator, Mapping, NamedTuple, Optional, Set, Tuple
 
-from exec_wrapper.adapters.errors import RequestFailed
+from exec_wrapper.adapters.errors import WriteRefused
 from exec_wrapper.stores.files.edits import ABSENT, FILE, Edit, decode_update
 from exec_wrapper.stores.files.mappings import is_mapping
 from exec_wrapper.stores.files.selection import SQLITE_SUFFIXES
@@ -69,14 +69,14 @@ class RewrittenFiles:
     def take_written(self) -> Iterator[Written]:
         """Yield the files that have changed since `begin_request`, once.
 
-        Then raise `RequestFailed` if one is mapped, because the undo has changed the application's own memory.
+        Then raise `WriteRefused` if one is mapped, because the undo has changed the application's own memory.
         """
         found = [Written(path, is_held) for path, (is_held, known) in self._files.items() if version_of(path) != known]
         for written in found:
             del self._files[written.path]
         yield from found
         for path in (written.path for written in found if written.path in self._mapped):
-            raise RequestFailed(
+            raise WriteRefused(
                 "it has written to %s, which the service mapped and changed while it started; "
                 "if that is a lock file, list it in state_exclude" % path
             )

@@ -112,6 +112,7 @@ class Service:
             self.shim.set_monotonic_clock(time.time_ns() // 1000)
         self.shim.fixes_addresses = description.fixed_addresses
         self.exits: Exits = _NoExits()
+        self.report_start: Callable[[bool], object] = lambda _is_starting: None
         self._streams: Streams = first._streams if first else Streams()
         self.lacks_workers = False
         """`kill_callers` was called, and `start_application` not yet."""
@@ -148,16 +149,30 @@ class Service:
 
     def _start_missing(self) -> bool:
         missing = [process for process in self._application if not process.is_running()]
-        with self.paced(bool(missing)):
-            for process in missing:
-                process.start()
+        if missing:
+            with self.starting(), self.paced():
+                for process in missing:
+                    process.start()
         return bool(missing)
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Tell the manager that the block is a part of the application's start, so that this replica is not late."""
+        self.report_start(True)
+        try:
+            yield
+        finally:
+            self.report_start(False)
 
     def paced(self, is_needed: bool = True) -> ContextManager[None]:
         """Let the application's time pass during the block."""
         return self.settling.paced() if self.settling and is_needed else nullcontext()
 
     def _await_worker(self) -> None:
+        with self.starting():
+            self._probe_worker()
+
+    def _probe_worker(self) -> None:
         """Repeat the barrier probe until it is answered.
 
         A process counts as ready when one socket accepts connections. The barrier may need another one (nginx binds
@@ -169,6 +184,8 @@ class Service:
             try:
                 with self.paced():
                     self._await_barrier(started_s + timeout_s)
+                    if self._probe is None:  # A server that fails to load its application closes the connection too.
+                        self._await_barrier(started_s + timeout_s)
                     if self.container and not self._application[0].launch and self.container.may_be_proxy(self.tag):
                         self._await_upstream(started_s + timeout_s)
                 if self.settling:  # What its timers do now is a part of its start.
@@ -180,7 +197,10 @@ class Service:
                 return
             except RequestFailed as error:
                 is_late = time.monotonic() > started_s + min(timeout_s, _BARRIER_RETRY_S)
-                if is_late or isinstance(error, BarrierRejected) or not self.is_application_running():
+                for process in (process for process in self._application if not process.is_running()):
+                    text = "process %r exited before it could answer; see its output above" % process.spec.name
+                    raise StartFailed(text) from error
+                if is_late or isinstance(error, BarrierRejected):
                     raise StartFailed("the service has started, but its barrier probe fails: %s" % error) from error
             time.sleep(_POLL_S)
 

@@ -22,6 +22,7 @@ from exec_wrapper.adapters.errors import (
     StartFailed,
     WorkerCrashed,
     WorkNotFinished,
+    WriteRefused,
 )
 from exec_wrapper.adapters.http.lanes import Lanes
 from exec_wrapper.adapters.http.rewritten_files import RewrittenFiles, Version, version_of
@@ -33,7 +34,7 @@ from exec_wrapper.adapters.strays import Strays
 from exec_wrapper.errors import AdapterError
 from exec_wrapper.protocol import http_messages as http
 from exec_wrapper.protocol.description import Description, live_directories
-from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, UNSAVED_WORK, WARM_UP_FAILED, Notice
+from exec_wrapper.protocol.wire import BACKGROUND_SKIPPED, STARTING, UNSAVED_WORK, WARM_UP_FAILED, Notice
 from exec_wrapper.scrub.steps import Check
 from exec_wrapper.service_adapter import RequestContext, SequencedUpdate, configured_lanes
 from exec_wrapper.stores.files.mappings import is_mapping
@@ -49,6 +50,7 @@ _NOTICES_MAX = 64
 """A manager of an earlier release never asks for them."""
 _ERROR_REPLIES = {
     UnsupportedChange: http.UNSUPPORTED,
+    WriteRefused: http.UNSUPPORTED,
     DiskFull: http.DISK_FULL,
     WorkNotFinished: http.WORK_NOT_FINISHED,
     EndlessReply: http.ENDLESS_REPLY,
@@ -156,6 +158,7 @@ class Upkeep:
     def use_notice_sender(self, send: Callable[[Notice], bool]) -> None:
         """Keep `send` for what is found between requests, since `take_notices` is called only after one."""
         self._send_notice = send
+        self.service.report_start = lambda is_starting: send(Notice(STARTING, "yes" if is_starting else ""))
 
     def _notify_now(self, notice: Notice) -> None:
         if not self._send_notice(notice):
@@ -304,13 +307,13 @@ class Upkeep:
         return {directories[name]: update for name, update in self.state.stray_updates().items() if name in names}
 
     def require_no_lost_write(self) -> None:
-        """Raise `RequestFailed` if a request has written to a file that is no longer as the application has left it."""
+        """Raise `WriteRefused` if a request has written to a file that is no longer as the application has left it."""
         for link, known in self._undone_files.items():
             path = self.service.deleted_files().get(link) if known and version_of(link) != known else None
             if path:
                 text = "has written to %s, which the service created while it started; create it in a step" % path
                 self.notices.append(Notice(BACKGROUND_SKIPPED, "a request was refused, because it " + text))
-                raise RequestFailed("it " + text)
+                raise WriteRefused("it " + text)
         for path, is_held in self._rewritten_files.take_written():
             text = (
                 "a request has written to %s, which the service had changed while it started; a cell undoes that "
@@ -320,7 +323,7 @@ class Upkeep:
             self.notices.append(Notice(BACKGROUND_SKIPPED, text))
             # Earlier releases have served other services with such a file, which may be a log.
             if is_held and self._has_go_server:
-                raise RequestFailed(text)
+                raise WriteRefused(text)
 
     @property
     def are_databases_quiet(self) -> bool:
@@ -454,7 +457,8 @@ class Upkeep:
             self._start_application()
             self.begin_request(context)
             try:
-                status = self.service.request(own_request(request, self.description), context, 0).status
+                with self.service.starting():
+                    status = self.service.request(own_request(request, self.description), context, 0).status
             except RequestFailed as error:
                 failure = "the warm-up request for %s failed: %s" % (request.path, error)
                 _logger.warning("%s", failure)

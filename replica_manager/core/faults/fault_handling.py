@@ -53,6 +53,8 @@ class FaultSettings:
     """The planner acts only after roles have been unchanged for this long."""
     extra_active: int = 0
     """Number of active domains wanted beyond `T`, for services whose replicas are sometimes slow."""
+    may_restart: bool = False
+    """Whether a domain may have to start its application before it can vote. Only its own server learns of that."""
 
 
 class FaultHandling:
@@ -253,7 +255,8 @@ class FaultHandling:
         silent = sum(1 for active in self._cell.domains_in(Role.ACTIVE) if active.domain not in votes)
         count = max(1, self._cell.threshold - matching - (0 if is_late else silent))
         # A correct domain is late if a client makes it rewind or its host is overloaded. Only its server judges that.
-        is_excused = self._cell.mode.is_best_effort or self.overload.excuses(self._awaited(record), self._voter.now_ms)
+        may_rewind = self._cell.mode.is_best_effort or self._settings.may_restart
+        is_excused = may_rewind or self.overload.excuses(self._awaited(record), self._voter.now_ms)
         suspects = is_late and not is_excused
         stalled = Stalled(record.sequence, self._cell.sequence, sorted(votes), count, suspects)
         output.proposals.append(encode_entry(stalled))

@@ -44,6 +44,8 @@ class WatchSettings:
     """Timeout for the next part of a snapshot."""
     execution_limit_ms: int
     """Timeout for one request; a domain that exceeds it is stopped."""
+    start_ms: int = 0
+    """For how long a domain may delay one answer by starting its application. 0 if the service has none."""
 
 
 @dataclass(slots=True)
@@ -64,6 +66,10 @@ class _Waiting:
     behind_since_ms: int = 0
     detached_since_ms: dict[int, int] = field(default_factory=dict)
     """When each detached read was first seen, by its token."""
+    is_starting: bool = False
+    """The domain's claim that it is starting its application."""
+    start: tuple[tuple[int, int], int] | None = None
+    """How far it had answered when such a claim first delayed its next answer, and the time of that."""
     withheld: dict[str, tuple[object, set[int], int]] = field(default_factory=dict)
     """For a sync and a snapshot part: its progress, the unanswered work before it, and since when it is timed."""
 
@@ -96,23 +102,41 @@ class DomainWatch:
         self._looked_ms = now_ms
         stopped = []
         for feed in self._feeds.values():
-            waited_ms = self._waited_ms(feed, now_ms, was_paused)
+            is_excused = self._is_starting(feed, now_ms) or was_paused
+            waited_ms = self._waited_ms(feed, now_ms, is_excused)
             if feed.role is Role.STARTING:
                 # Suspecting it would boot another domain and slow it down further. Stop it after the long timeout.
                 if waited_ms >= self._settings.state_timeout_ms:
                     stopped.append((feed.domain, "it stopped responding after it had loaded its snapshot"))
                 continue
             reason = self._complaint(feed, waited_ms, stall_limit_ms) or self._withheld(feed, now_ms, was_paused)
-            if reason := self._left_behind(feed, now_ms, was_paused, stall_limit_ms) or reason:
+            if reason := self._left_behind(feed, now_ms, is_excused, stall_limit_ms) or reason:
                 self._suspect(feed.domain, reason, output)
             if feed.executing and waited_ms >= self._settings.execution_limit_ms * self._attempts(feed):
                 stopped.append((feed.domain, f"request {feed.executing[0]} {OVERDUE}"))
-            elif (feed.reading and self._is_read_overdue(feed, now_ms, was_paused)) or (
+            elif (feed.reading and self._is_read_overdue(feed, now_ms, is_excused)) or (
                 feed.detached and self._is_detached_overdue(feed, now_ms, was_paused)
             ):
                 stopped.append((feed.domain, READ_OVERDUE))
         self._waiting = {domain: waiting for domain, waiting in self._waiting.items() if domain in self._feeds}
         return stopped
+
+    def on_starting(self, domain: str, is_starting: bool) -> None:
+        """Record a domain's claim that it is starting its application, or has finished that."""
+        self._waiting.setdefault(DomainId(domain), _Waiting()).is_starting = is_starting
+
+    def _is_starting(self, feed: Feed, now_ms: int) -> bool:
+        """Whether a request or a read waits for the start of the domain's application (M7).
+
+        The domain may lie. So all its claims between two answers count only within `start_ms` of the first.
+        """
+        waiting = self._waiting.setdefault(feed.domain, _Waiting())
+        if not (waiting.is_starting and (feed.executing or feed.reading)):
+            return False
+        answered = feed.answered_through, feed.answered_read_count
+        if waiting.start is None or waiting.start[0] != answered:
+            waiting.start = answered, now_ms
+        return self._scaled_ms(feed, waiting.start[1], now_ms) < self._settings.start_ms
 
     def _waited_ms(self, feed: Feed, now_ms: int, is_late: bool) -> int:
         """Return how long the same response has been awaited from the domain while it was running."""

@@ -23,6 +23,7 @@ from exec_wrapper.protocol.wire import (
     REFUSED_ATTEMPT,
     REQUESTS_FAILING,
     SCRUB,
+    STARTING,
     STORE,
     STRAY_CHANGE,
     STRAY_CHANGES,
@@ -96,13 +97,16 @@ class ServiceWatch:
         on_failed_fill: Callable[[str], None] | None,
         clock: Callable[[], float] = time.monotonic,
         losses_file: Path | None = None,
+        on_starting: Callable[[str, bool], None] | None = None,
     ) -> None:
         """Start with no notice.
 
         `on_failed_fill` halts the roll-out when a warm-up fails on the loaded state; None in a mode without one.
-        `clock` returns monotonic time in seconds. For `losses_file`, see `LostWrites`.
+        `clock` returns monotonic time in seconds. For `losses_file`, see `LostWrites`. `on_starting` learns whether a
+        domain is starting its application; None in a mode that replaces no domain for being late.
         """
         self._on_failed_fill = on_failed_fill
+        self._on_starting = on_starting
         self._record = record
         self._clock = clock
         self._claims: OrderedDict[str, _Claims] = OrderedDict()
@@ -153,6 +157,8 @@ class ServiceWatch:
             claims.counts_losses = text == REFUSE
         elif notice.kind == PLANS_RESTARTS:
             claims.plans_restarts, claims.outbox.has_daemons = bool(text), text == DAEMONS
+        elif notice.kind == STARTING and self._on_starting is not None:
+            self._on_starting(domain, bool(text))
         elif notice.kind == WRITES_REFUSED:
             claims.is_refusing = bool(text)
         elif notice.kind == UNREPLICATED_FILE:

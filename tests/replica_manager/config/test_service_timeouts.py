@@ -48,3 +48,10 @@ def test_a_wrong_order_is_refused(tmp_path: Path, lines: str, message: str) -> N
     with pytest.raises(ConfigError) as raised:
         load(cell_file(tmp_path, lines, request_timeout_s=120))
     assert [message in one.message for one in raised.value.findings if one.severity == "error"] == [True]
+
+
+@pytest.mark.parametrize(("lines", "expected_ms"), [("", 400_000), ("[timeouts]\nstall_max_ms = 9000", 9000)])
+def test_a_dispute_waits_for_passive_replicas_that_start_their_application(
+    tmp_path: Path, lines: str, expected_ms: int
+) -> None:
+    assert load(cell_file(tmp_path, lines, request_timeout_s=100)).timeouts.stall_max_ms == expected_ms

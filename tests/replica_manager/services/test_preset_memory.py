@@ -109,5 +109,6 @@ def test_a_replica_that_has_applied_updates_goes_on_like_the_one_that_made_them(
 @pytest.mark.needs(*BUILDER)
 @pytest.mark.parametrize("preset", PROGRAMS)
 def test_an_application_that_does_not_load_fails_the_build(tmp_path: Path, preset: str) -> None:
-    with pytest.raises(ImageError, match="no_such_name"):
+    with pytest.raises(ImageError, match="exited before it") as raised:
         built(tmp_path, preset, "", "no_such_name();")
+    assert "no_such_name" in raised.value.hint

@@ -107,7 +107,7 @@ def test_a_file_whose_change_at_the_start_was_undone_is_not_damaged(sites: Sites
     description = offline.set_up(describe(sites, built(SITE, NEWEST).read_bytes(), COUNTS_STARTS="1"))
     adapter = sites.start(description)
     assert execute(adapter, get("/save?other")).update
-    assert execute(adapter, get("/count")).reply.startswith(b"HTTP/1.1 502 ")
+    assert execute(adapter, get("/count")).reply.startswith(b"HTTP/1.1 500 ")
     assert Path(description.environment["NOTES"], "count").read_text() == "+"
 
 

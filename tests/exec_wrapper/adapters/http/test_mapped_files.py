@@ -77,7 +77,7 @@ def test_a_mapping_follows_its_file_and_no_read_writes_through_it(shim_library: 
 
 def test_a_file_that_the_start_has_created_and_mapped_is_refused(shim_library: str) -> None:
     with running(shim_library, variables={"MAPS_AT_START": "1"}) as site:
-        assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 502 ")
+        assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 500 ")
 
 
 def test_a_mapped_excluded_file_does_not_outlast_the_state_that_it_describes(shim_library: str) -> None:
@@ -99,7 +99,7 @@ def test_a_mapped_file_that_the_start_has_changed_is_refused(shim_library: str) 
         assert site.execute("(notes / 'early').write_bytes(bytes(9))").update
         site.adapter._service.kill_application()
         for _ in range(2):
-            assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 502 ")
+            assert site.execute("increase('early', 8)").reply.startswith(b"HTTP/1.1 500 ")
         assert body(site.execute("1").reply) == "1"
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from exec_wrapper.adapters.http.adapter import GenericAdapter
 from exec_wrapper.adapters.http.processes import is_alive
+from exec_wrapper.protocol.wire import STARTING, Notice
 from exec_wrapper.service_adapter import SequencedUpdate
 from tests.exec_wrapper.adapters.http.conftest import Sites, execute, execute_within, get, post
 
@@ -65,3 +66,14 @@ def test_a_process_that_has_detached_itself_is_restarted_too(sites: Sites) -> No
     adapter.rewind(cursor)
     execute(adapter, post("/b"))
     assert [is_alive(int(pid)) for pid in starts(sites)] == [False, True]
+
+
+def test_the_manager_is_told_of_a_start_only_while_it_lasts(sites: Sites) -> None:
+    adapter, told = started(sites), list[tuple[Notice, int]]()
+    adapter.use_notice_sender(lambda notice: told.append((notice, len(starts(sites)))) is None)
+    cursor = adapter.cursor()
+    execute(adapter, post("/a"))
+    assert told == []
+    adapter.rewind(cursor)
+    execute(adapter, post("/b"))
+    assert (told[0], told[-1]) == ((Notice(STARTING, "yes"), 1), (Notice(STARTING, ""), 2))

@@ -225,7 +225,7 @@ def test_a_restart_resets_a_counter_in_memory(sites: Sites, setting: str, counts
 def test_a_write_to_a_file_whose_creation_was_undone_is_not_acknowledged(sites: Sites, caplog: Any) -> None:
     adapter = sites.start(unruly(sites, {"KEPT": "1"}))
     statuses = [execute(adapter, get(page)).reply.split()[1] for page in ("/", "/append?a", "/", "/append?b")]
-    assert (statuses, "create it in a step" in caplog.text) == ([b"200", b"502", b"200", b"502"], True)
+    assert (statuses, "create it in a step" in caplog.text) == ([b"200", b"500", b"200", b"500"], True)
 
 
 def test_the_application_is_restarted_if_an_undo_replaces_a_file_that_it_has_open(sites: Sites) -> None:

@@ -20,6 +20,7 @@ from replica_manager.protocol.roles import Role
 
 ACTIVE, PASSIVE = DomainId("s0.g1"), DomainId("s0.g2")
 APPLIED_MS, STATE_MS, EXECUTION_MS, STALL_MS, NOW_MS = 1_000, 2_000, 3_000, 100, 50_000
+START_MS = 5_000
 TICK_MS = STALL_MS // 2
 """The longest time between two ticks that is no pause of the process."""
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
@@ -42,7 +43,7 @@ class Bench:
         self.feeds = {domain: ScriptedFeed(domain, role, FEED, 10) for domain, role in roles}
         for feed in self.feeds.values():
             feed.on_linked(1, 0)
-        settings = WatchSettings(APPLIED_MS, STATE_MS, EXECUTION_MS)
+        settings = WatchSettings(APPLIED_MS, STATE_MS, EXECUTION_MS, START_MS)
         self.overload = Overload(0, self.cell)
         self.watch = DomainWatch(settings, self.cell, self.requests, self.feeds, self.overload)
         self.now_ms = NOW_MS
@@ -540,3 +541,35 @@ def test_a_request_is_behind_a_read_only_if_both_are_outstanding(is_reading: boo
     if is_executing:
         bench.execute(is_stable=False)
     assert bench.watch.is_behind_read(bench.feeds[ACTIVE]) is (is_reading and is_executing)
+
+
+def test_a_domain_that_starts_its_application_is_not_late() -> None:
+    """Each answer allows another start, and the usual limit applies afterwards."""
+    bench = Bench()
+    feed = bench.feeds[ACTIVE]
+    for _ in range(2):
+        feed.executing.clear()
+        feed.answered_through += 1
+        bench.execute(is_stable=True)
+        bench.watch.on_starting(ACTIVE, True)
+        assert (bench.run(START_MS), bench.stopped) == ([], [])
+        bench.watch.on_starting(ACTIVE, False)
+    assert len(bench.suspected_after(4 * STALL_MS)) == 1
+
+
+def test_a_read_that_waits_for_a_start_is_not_overdue() -> None:
+    bench = Bench()
+    bench.read(1)
+    bench.watch.on_starting(ACTIVE, True)
+    bench.run(START_MS)
+    assert bench.stopped_after(EXECUTION_MS) == [(ACTIVE, READ_OVERDUE)]
+
+
+def test_a_domain_that_only_claims_to_start_gains_one_limit() -> None:
+    bench = Bench()
+    bench.execute(is_stable=True)
+    found = []
+    for tick in range((START_MS + 4 * STALL_MS) // TICK_MS):
+        bench.watch.on_starting(ACTIVE, tick % 2 == 0)
+        found += bench.tick(TICK_MS)
+    assert len(found) == 1
