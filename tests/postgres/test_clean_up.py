@@ -68,3 +68,15 @@ def test_one_gap_serves_several_ended_sessions(replicas, db):
         until(lambda: value(reader, "SELECT count(*) FROM pg_stat_activity") == 1, "the sessions have ended")
         reader.execute("COMMIT")
         until(lambda: not value(db, LEFTOVERS), "the tables are dropped")
+
+
+def test_a_schema_change_stops_waiting_when_its_client_has_left(replicas, db):
+    db.execute("CREATE TABLE jobs AS SELECT 1 AS id")
+    port = replicas.add_front(2, True)
+    with closing(replicas.connect(port=port)) as worker, closing(replicas.connect(port=port)) as watcher:
+        run(worker, "BEGIN", "SELECT id FROM jobs FOR UPDATE")
+        with closing(replicas.connect(port=port)) as leaver:
+            leaver.pgconn.send_query(b"CREATE TABLE leftover ()")
+        until(lambda: value(watcher, "SELECT count(*) FROM pg_stat_activity") < 3, "a session has ended")
+        worker.execute("COMMIT")
+        assert not value(db, LEFTOVERS)

@@ -155,6 +155,11 @@ class _Connection:
         self._steps = client.steps
         self._client, self._unread = client, bytearray()
         self._is_writing = False
+        session.transaction.has_client_left = self._has_client_left
+
+    def _has_client_left(self) -> bool:
+        """`at_eof` would be False while a Terminate is unread."""
+        return self._writer.is_closing() or self._reader._eof  # type: ignore[attr-defined,no-any-return]
 
     async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
         try:

@@ -75,6 +75,7 @@ class Transaction:
         self.pinned_bytes = requests.NEVER
         self.keeps_turn = False
         """The running step writes, or may take a lock."""
+        self.has_client_left: Callable[[], bool] = lambda: False
         self.idle_since_s: float | None = None
         self.awaited_lock = ""
         """The `wait_event` of a step that waits for another session."""
@@ -327,6 +328,13 @@ class Transaction:
             text = f"terminating connection: it is idle with a lock, and has kept others waiting for {limit_s:g} s"
             self._end_session(SqlError("25P03", text))
         return False
+
+    def is_abandoned(self, waited_s: float) -> bool:
+        """Whether a waiting step must end before others lose their places or sessions for a client that has left (C14).
+
+        A shorter wait goes on, because PostgreSQL also executes a statement whose client does not await the result.
+        """
+        return waited_s > self.shared.idle_s / 2 and self.has_client_left()
 
     def note_progress(self) -> None:
         """The client has sent or read data, so it has not abandoned its locks."""

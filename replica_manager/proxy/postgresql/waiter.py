@@ -37,7 +37,8 @@ class Waiter:
         self._own, self._step, self._shared = transaction, step, transaction.shared
         self._turn, self._limits = self._shared.turn, self._shared.limits
         is_limited = not only_ends and (transaction.status != ABORTED or len(step.executed) > 1)
-        self.wait = Wait(transaction.timeouts, self._limits, self._shared.now_s, is_limited=is_limited)
+        now_s, is_abandoned = self._shared.now_s, transaction.is_abandoned
+        self.wait = Wait(transaction.timeouts, self._limits, now_s, is_limited=is_limited, is_abandoned=is_abandoned)
         self.entry: Entry | None = None
         """While the rounds have the step."""
         self._blockers: _Blockers | None = None

@@ -23,6 +23,7 @@ ASSUMED_DEADLOCK = partial(
     SqlError, "40P01", "deadlock assumed: others wait for this transaction; take the awaited lock before all others"
 )
 """The holder of that lock may be waiting for another connection of its own program, which no graph shows."""
+_ABANDONED = partial(SqlError, "57014", "canceling statement because its client has closed the connection")
 _NAME_BYTES_MAX = 63
 _Transaction = TypeVar("_Transaction", bound=Hashable)
 
@@ -63,8 +64,17 @@ class Rollback:
 class Wait:
     """The limits on the waiting of one step; see docs/internals/rules/postgresql.md, T7."""
 
-    def __init__(self, timeouts: Timeouts, limits: Limits, now_s: Callable[[], float], *, is_limited: bool) -> None:
+    def __init__(
+        self,
+        timeouts: Timeouts,
+        limits: Limits,
+        now_s: Callable[[], float],
+        *,
+        is_limited: bool,
+        is_abandoned: Callable[[float], bool] = lambda _waited_s: False,
+    ) -> None:
         """`is_limited` is False for COMMIT and ROLLBACK TO: they would not wait for the turn in PostgreSQL."""
+        self._is_abandoned = is_abandoned
         self._is_limited, self._has_met_lock = is_limited, False
         self._limits, self._now_s = limits, now_s
         self.interruption: SqlError | None = None
@@ -82,6 +92,8 @@ class Wait:
 
     def error(self, held_s: float) -> SqlError | None:
         """Return the error of a limit that has passed. The awaited lock has had its holder for `held_s`."""
+        if not self.interruption and self._is_abandoned(self._now_s() - self.started_s):
+            return _ABANDONED()
         if self.interruption or not (self._is_limited or self._has_met_lock):
             return self.interruption
         waited_ms, statement_ms, lock_ms = 1000 * (self._now_s() - self.started_s), *self._timeouts[:2]

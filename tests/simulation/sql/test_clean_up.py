@@ -69,6 +69,42 @@ def test_the_clean_up_waits_for_an_idle_transaction_and_lets_others_pass(held, i
     simulate(scenario())
 
 
+@pytest.mark.parametrize("is_concurrent", [False, True])
+@pytest.mark.parametrize(
+    "texts", [[TEMPORARY], [APPEND], ["BEGIN", Statement("deferred", 5).text], ["BEGIN", OTHER_ROW, TEMPORARY]]
+)
+def test_the_waiting_statement_of_a_client_that_has_left_hinders_nobody(texts, is_concurrent):
+    async def scenario():
+        cell, leaver, holder, bystander = await connections(3, is_concurrent=is_concurrent)
+        await run(holder, "BEGIN", LOCK)
+        waiting = asyncio.create_task(run(leaver, *texts))
+        await asyncio.sleep(1)
+        assert waiting.cancel()
+        leaver.close()
+        await asyncio.sleep(IDLE_S / 2)
+        assert await slowest_s(bystander, OTHER_ROW if is_concurrent else OTHER_QUERY, 8 * IDLE_S, pause_s=1) < SLOW_S
+        await run(holder, "COMMIT")
+        await asyncio.sleep(IDLE_S)
+        assert (cell.state["a0"], cell.state["schemas"], cell.state["deferred"]) == ((), (), ())
+
+    simulate(scenario())
+
+
+def test_a_write_that_waits_briefly_takes_effect_although_its_client_has_left():
+    async def scenario():
+        cell, leaver, holder = await connections(2)
+        await run(holder, "BEGIN", LOCK)
+        waiting = asyncio.create_task(run(leaver, APPEND))
+        await asyncio.sleep(TICK_S)
+        leaver.close()
+        await asyncio.sleep(IDLE_S / 4)
+        await run(holder, "COMMIT")
+        await asyncio.sleep(1)
+        assert (waiting.cancel(), cell.state["a0"]) == (True, (2,))
+
+    simulate(scenario())
+
+
 def test_the_clean_up_causes_no_conflict_for_a_transaction_that_has_given_way():
     async def scenario():
         cell, leaver, holder, waiter = await connections(3, is_concurrent=False)
