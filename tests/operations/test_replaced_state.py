@@ -43,6 +43,7 @@ def test_the_former_timeline_has_the_writes_during_a_restore(make_cell, tmp_path
     cell.wait("some writes", lambda: len(acknowledged) > 3)
     cell.ok("restore", *[file] * (source == "file"), "--fresh", "--yes")
     writer.join()
+    cell.ok("backup", "--no-load")
     cell.ok("restore", "--timeline", timeline, "--fresh", "--yes")
     assert all(b"kept" in reply for reply in cell.send(*map(encode_get, acknowledged)))
 
