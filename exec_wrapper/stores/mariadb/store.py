@@ -42,6 +42,7 @@ from exec_wrapper.stores.mariadb.content import Content
 from exec_wrapper.stores.mariadb.dump import load_dump
 from exec_wrapper.stores.mariadb.dump_script import portable
 from exec_wrapper.stores.mariadb.events import Applier, may_cascade, net_changes
+from exec_wrapper.stores.mariadb.exact_rows import with_exact_rows
 from exec_wrapper.stores.mariadb.generated import completed, recomputed_columns
 from exec_wrapper.stores.mariadb.history import History, row_versions
 from exec_wrapper.stores.mariadb.watch import TableWatch
@@ -187,16 +188,15 @@ class MariaDbStore:
 
     def dump(self, path: Path) -> None:
         """See `Store`. The store need not be open. A view whose tables are missing is only named in a comment."""
-        with self._errors(), path.open("wb") as file:
-            with closing(Connection(self._socket, self._database)) as connection:
-                omitted = [text(name) for name in Catalog(connection).broken_views()]
+        with self._errors(), path.open("wb") as file, closing(Connection(self._socket, self._database)) as connection:
+            omitted = [text(name) for name in Catalog(connection).broken_views()]
             command = [
                 *("mariadb-dump", "--no-defaults", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"),
                 *("--socket=" + self._socket, "--user=root", "--routines", "--hex-blob", "--skip-dump-date"),
                 *("--order-by-primary", "--single-transaction", "--skip-ssl"),
                 *("--ignore-table=%s.%s" % (self._database, name) for name in omitted),
             ]
-            file.writelines(portable(output_of([*command, self._database])))
+            file.writelines(with_exact_rows(portable(output_of([*command, self._database])), connection))
             file.writelines(b"-- Omitted: the view %a, which refers to something missing.\n" % name for name in omitted)
 
     def load(self, path: Path) -> None:

@@ -54,6 +54,25 @@ def assert_everywhere(pair: Pair, query: str, expected: list[tuple[object, ...]]
     assert content(passive) == content(active)
 
 
+def test_a_dump_keeps_every_digit_of_a_float(pair: Pair, tmp_path: Path) -> None:
+    others = "t text, l char(2) CHARSET latin1, b blob, e enum('a'), s set('x', 'y'), i bit(9), p point, y year, u uuid"
+    values = (
+        "'it''s; \\\\ \\n😀', 'é', x'00ff', 'a', 'x,y', 300, POINT(1, 2), 0, UUID(), '2020-01-02 03:04:05', 0.1, 1.50"
+    )
+    replicate(
+        *pair,
+        f"CREATE TABLE t (f float, {others}, at timestamp NULL, d double, n decimal(5, 2), g double AS (d * 2) STORED)",
+        f"INSERT INTO t VALUES (1.2345678, {values}, DEFAULT)",
+        "INSERT INTO t (f, t, b) VALUES (3.4028234e38, '', ''), (NULL, NULL, NULL)",
+        "CREATE TABLE `t ``2` (id int KEY, f float, pad text)",
+        "INSERT INTO `t ``2` SELECT seq, seq / 7e0, REPEAT('x', 9000) FROM seq_1_to_200",
+        "CREATE TRIGGER spoil BEFORE INSERT ON t FOR EACH ROW SET NEW.f = 0",
+    )
+    pair[0].store.dump(tmp_path / "dump.sql")
+    pair[1].store.load(tmp_path / "dump.sql")
+    assert content(pair[1]) == content(pair[0])
+
+
 @pytest.mark.parametrize("key", ["", " PRIMARY KEY"])
 def test_a_virtual_column_that_changes_its_value_does_not_hide_a_row(pair: Pair, key: str) -> None:
     trigger = "CREATE TRIGGER note AFTER DELETE ON t FOR EACH ROW INSERT INTO log VALUES (OLD.a)"
