@@ -62,6 +62,10 @@ class ArchiveFiles:
         Raises:
             OSError: the segment was not stored.
         """
+        if self._files and not (self._directory / self._files[-1].name).exists():  # Another program has deleted it.
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            self._files = [file for file in self._files if (self._directory / file.name).exists()]
+            self.byte_count, self._is_open = sum(file.size for file in self._files), False
         pieces = list(encode_records(segment.records, segment.through))
         size, disk = sum(map(len, pieces)) + len(encode_head(0)), shutil.disk_usage(self._directory)
         reserve = min(RESERVE_BYTES_MAX, int(RESERVE_SHARE * disk.total))

@@ -30,3 +30,11 @@ def test_a_report_without_progress_begins_no_file(tmp_path: Path) -> None:
         files.append(segment(start, start + 1))
         files.drop_through(10)
     assert [path.name for path in tmp_path.iterdir()] == ["10-15.updates"]
+
+
+def test_a_deleted_file_is_a_gap_and_takes_no_later_update_with_it(tmp_path: Path) -> None:
+    files = ArchiveFiles(tmp_path, 1 << 30)
+    files.append(segment(0, 5))
+    (tmp_path / "0-5.updates").unlink()
+    files.append(segment(5, 8))
+    assert (files.ranges(8), files.read(5, 8)) == ([(5, 8)], segment(5, 8))
