@@ -16,9 +16,9 @@ from typing import NamedTuple
 import msgspec
 
 from replica_manager.config.loader import examine
-from replica_manager.config.paths import OWNER_MARK, CellPaths
+from replica_manager.config.paths import OWNER_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ForeignDirectory
+from replica_manager.protocol.control_errors import ControlError, ForeignDirectory, ProcessError
 from replica_manager.system.durable_files import replace_file
 
 HOME_FILE = ".spare-home"
@@ -133,6 +133,17 @@ def require_own_members(config: Config) -> None:
             f"the cell in runtime_dir {paths.runtime_dir} runs with state_dir {running}, not with {paths.state_dir}",
             f"set another runtime_dir, or stop that cell first: spare cell down --runtime-dir {paths.runtime_dir}",
         )
+
+
+def require_present(paths: CellPaths) -> None:
+    """Refuse to go on with a running cell whose `state_dir` is gone. A new directory would split its state.
+
+    Raises:
+        ProcessError: it was moved, deleted or unmounted.
+    """
+    if not is_marked(paths.state_dir):
+        hint = f"put it back; or stop the cell with `spare cell down --runtime-dir {paths.runtime_dir}`"
+        raise ProcessError(f"state_dir {paths.state_dir} was moved, deleted or unmounted while the cell ran", hint)
 
 
 class _Place(NamedTuple):

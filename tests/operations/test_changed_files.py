@@ -38,6 +38,7 @@ def test_members_stop_while_their_state_is_elsewhere(make_cell: MakeCell, mode: 
     cell.up()
     append(cell, "kept")
     digest, state = digest_of(cell), cell.paths.state_dir
+    cell.wait("the supervisor", lambda: cell.paths.supervisor_event_file.exists())
     moved = state.rename(state.with_name("moved"))
     cell.wait("the exits", lambda: not any(one.is_alive for one in cell.records() if one.kind != "proxy"))
     assert "was moved, replaced or deleted" in (moved / "log/events-0.jsonl").read_text()

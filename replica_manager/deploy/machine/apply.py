@@ -21,7 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import STILL_PAUSED
 from replica_manager.deploy.hosts.settings import ALL_AT_ONCE, fixed_changes, value_of
 from replica_manager.deploy.interface import Operator
-from replica_manager.deploy.machine.directories import claim, require_own, require_present, require_unmoved
+from replica_manager.deploy.machine.directories import claim, require_own, require_unmoved
 from replica_manager.deploy.machine.member_process import member_command, published_addresses, start_member
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.proxy_process import proxy_command, restart_proxy
@@ -34,6 +34,7 @@ from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import Reloaded
 from replica_manager.protocol.identifiers import member_name
+from replica_manager.records.home import require_present
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter
 from replica_manager.state.presence import record_presence
 from replica_manager.state.standby.roles import require_durable_pair, require_may_start

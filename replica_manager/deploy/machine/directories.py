@@ -95,17 +95,6 @@ def require_usable_directory(config: Config) -> None:
         _require_no_unknown_files("state_dir", directory, unknown)
 
 
-def require_present(paths: CellPaths) -> None:
-    """Refuse to go on with a running cell whose `state_dir` is gone. A new directory would split its state.
-
-    Raises:
-        ProcessError: it was moved, deleted or unmounted.
-    """
-    if not is_marked(paths.state_dir):
-        hint = f"put it back; or stop the cell with `spare cell down --runtime-dir {paths.runtime_dir}`"
-        raise ProcessError(f"state_dir {paths.state_dir} was moved, deleted or unmounted while the cell ran", hint)
-
-
 def claim(config: Config) -> None:
     """Create and mark the cell's directories, and store its configuration. The caller must check ownership first.
 

@@ -139,9 +139,8 @@ class DomainStorage:
         ended = sorted((domain for domain in consoles if domain not in present), key=generation_of)
         for domain in ended[:-RETIRED_KEPT]:
             consoles[domain].unlink(missing_ok=True)
-        kept = {*present, *ended[-RETIRED_KEPT:]}
         for log in CellPaths.of(self._config).hypervisor_root(self._server_id).glob("log/*/s*.g*.log"):
-            if log.stem not in kept:
+            if log.stem not in present and log.stem not in ended[-RETIRED_KEPT:]:
                 log.unlink(missing_ok=True)
 
 

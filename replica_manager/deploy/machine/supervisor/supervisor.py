@@ -23,7 +23,6 @@ from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
-from replica_manager.deploy.machine.directories import require_present
 from replica_manager.deploy.machine.member_process import (
     MemberCommand,
     member_command,
@@ -37,6 +36,7 @@ from replica_manager.protocol.control_errors import ControlError, ProcessError
 from replica_manager.records.events.alarm_hook import AlarmHook
 from replica_manager.records.events.file import EventFile
 from replica_manager.records.events.log import EventLog
+from replica_manager.records.home import require_present
 from replica_manager.records.processes import ProcessRecord, ProcessRecords
 from replica_manager.system.event_loop import Report
 from replica_manager.system.signals import end_signals
@@ -249,6 +249,7 @@ async def supervisor_events(config: Config) -> AsyncIterator[Report]:
 
 async def keep(config: Config) -> int:
     """Supervise the members of `config` and renew their certificates until a signal arrives. Return the exit code."""
+    require_present(CellPaths.of(config))
     async with supervisor_events(config) as report:
         supervisor = Supervisor(config, network_of(config), report)
         for number in (signal.SIGINT, *end_signals()):
