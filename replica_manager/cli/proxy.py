@@ -36,7 +36,7 @@ from replica_manager.proxy_startup.options import (
     StateDirUnusable,
 )
 from replica_manager.records.processes import ProcessRecords
-from replica_manager.system import compiled
+from replica_manager.system import compiled, scratch
 from replica_manager.system.manual import help_footer
 from replica_manager.system.processes import is_alive
 from replica_manager.system.release import EXTRAS, install_command
@@ -286,6 +286,8 @@ def proxy(
     addresses = _addresses(listen, framed_listen, postgres_listen, nfs_listen, metrics_listen)
     if drain_s and addresses.metrics is None:
         raise click.UsageError("--drain-s needs --metrics-listen, where the load balancer checks /healthz")
+    # Large requests and results wait in temporary files, and /tmp may be in memory.
+    os.environ.setdefault("TMPDIR", _unit_state_dir() or str(scratch.PARENT))
     has_access_log = access_log != "off"
     config = _with_http_options(settings.load(), has_access_log=has_access_log, **http_options)
     options = Options(
@@ -578,7 +580,11 @@ def _with_http_options(
 def _default_state_dir() -> Path:
     """Return the `StateDirectory=` of the systemd unit, or else the user's directory for state."""
     of_user = Path(os.environ.get("XDG_STATE_HOME") or f"{os.environ.get('HOME', '')}/.local/state")
-    return Path(os.environ.get("STATE_DIRECTORY", "").partition(":")[0] or of_user / "spare")
+    return Path(_unit_state_dir() or of_user / "spare")
+
+
+def _unit_state_dir() -> str:
+    return os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
 
 
 def _deadline_s(config: Config, given_s: float | None) -> float:
