@@ -67,6 +67,7 @@ CATALOG: Mapping[str, tuple[Entry, ...]] = {
         Entry("peer_up peer_down", "A link to a member opened, or closed.", "member"),
         Entry("peer_refused peer_unreachable", "A link was refused, or could not be opened."),
         Entry("peer_moved", "A member announced a new address.", "member address"),
+        Entry("processors_differ", "The domains of another server see another kind of processor.", "member features"),
         Entry("link_unproven", "A server or client has no key of this epoch, so it is ignored.", "name address"),
         Entry("link_shut_out", "A server or client broke the protocol, and is refused for a while.", "name pause_s"),
         Entry("signing_key_created signing_key_erased", "A server made a key, or erased a replaced one.", "key"),

@@ -25,7 +25,7 @@ _WARNINGS = frozenset(
     export_retried state_part_lost rolled_back proxy_untrusted control_garbage control_full events_suppressed
     host_warning host_overloaded loop_warning leftover_destroyed disk_left recording_full management_unavailable
     server_misbehaved slots_skipped replacement_retried link_shut_out link_unproven signing_key_left settings_differ
-    warm_up_failed machine_not_saved saved_machine_refused stepped_in attestation_stopped
+    warm_up_failed machine_not_saved saved_machine_refused stepped_in attestation_stopped processors_differ
     """.split()  # noqa: SIM905
 )
 _ERROR_ALARMS = frozenset(

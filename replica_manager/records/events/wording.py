@@ -73,6 +73,7 @@ SENTENCES: Mapping[str, str] = {
     "peer_refused": "a link[ with {member}][ at {address}] was refused[: {detail}]",
     "peer_unreachable": "cannot reach {member}[: {detail}]",
     "peer_moved": "{member} has moved to {address}",
+    "processors_differ": "the processor of {member} differs in {features}, so correct replicas may disagree",
     "link_unproven": "{name} at {address} has not proved a current key",
     "link_shut_out": "{name} at {address} is refused for {pause_s} s[: {reason}]",
     "signing_key_created": "created a signing key",

@@ -20,6 +20,7 @@ from agreement.identifiers import MemberId
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import framed_address, private_addresses
 from replica_manager.config.schema import Config
+from replica_manager.hypervisor.processor import CPU_INFO, visible_features
 from replica_manager.protocol.addresses import Address
 from replica_manager.server.peers.hello import Announcement
 from replica_manager.system.durable_files import replace_file
@@ -35,7 +36,10 @@ class AddressLookup:
         self._watch = FileWatch(config)
         self._configured = private_addresses(config)
         self._own_id, self._others = own, sorted(self._configured.keys() - {own})
-        self.own = Announcement(self._configured[own], framed_address(config, own.number) if own.is_server else None)
+        self.own = Announcement(self._configured[own], None)
+        if own.is_server:
+            processor = visible_features(config.hypervisor.driver, CPU_INFO.read_text())
+            self.own = Announcement(self._configured[own], framed_address(config, own.number), processor)
         self._file = directory / LEARNED_FILE
         self._learned: dict[str, Announcement] = {}
         if is_born:

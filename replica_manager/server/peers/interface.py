@@ -43,6 +43,14 @@ class PeerMoved:
 
 
 @dataclass(frozen=True, slots=True)
+class ProcessorsDiffer:
+    """The domains of another server see other features of the processor than those of this one."""
+
+    member: MemberId
+    features: str
+
+
+@dataclass(frozen=True, slots=True)
 class QueueOverflowed:
     """A member reads too slowly, so the oldest frames queued for it are being dropped."""
 
@@ -58,7 +66,7 @@ class ResyncNeeded:
     dropped_frame_count: int
 
 
-PeerEvent = PeerRefused | PeerUnreachable | PeerMoved | QueueOverflowed | ResyncNeeded
+PeerEvent = PeerRefused | PeerUnreachable | PeerMoved | ProcessorsDiffer | QueueOverflowed | ResyncNeeded
 
 
 class PeerVersion(NamedTuple):

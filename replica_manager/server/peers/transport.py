@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
+from replica_manager.hypervisor.processor import differences
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
@@ -32,6 +33,7 @@ from replica_manager.server.peers.interface import (
     PeerRefused,
     PeerUnreachable,
     PeerVersion,
+    ProcessorsDiffer,
     QueueOverflowed,
     ResyncNeeded,
 )
@@ -200,6 +202,8 @@ class TlsPeerTransport:
         peer.connection = connection
         self.counters.link_count += 1
         self._handler.on_up(peer.member)
+        if announcement and self._lookup and (found := differences(self._lookup.own.processor, announcement.processor)):
+            self._handler.on_event(ProcessorsDiffer(peer.member, ", ".join(found)))
 
     def connection_frames(self, connection: PeerConnection, frames: list[bytes]) -> None:
         """Pass on a member's frames, unless they come from a connection that was replaced."""

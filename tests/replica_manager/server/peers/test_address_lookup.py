@@ -18,7 +18,7 @@ from replica_manager.server.peers import transport
 from replica_manager.server.peers.address_lookup import LEARNED_FILE, AddressLookup
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason
 from replica_manager.server.peers.hello import DEFAULT_HELLO, Announcement, Hello, read_announcement
-from replica_manager.server.peers.interface import PeerMoved, PeerRefused
+from replica_manager.server.peers.interface import PeerMoved, PeerRefused, ProcessorsDiffer
 from tests.replica_manager.server.peers.peers import S0, S1, W0, Recorder, make_transport
 from tests.waiting import eventually
 
@@ -115,6 +115,25 @@ def test_a_member_with_a_stale_file_learns_and_remembers_a_new_address(
 
     site.run(scenario)
     assert asyncio.run(stale.lookup().addresses_of(moves))[0].port == site.ports[moves]
+
+
+@pytest.mark.parametrize(("flags", "features"), [("aes fma sha_ni", []), ("avx512f fma", ["aes, avx512f"])])
+def test_servers_report_where_their_processors_differ(
+    site: Site, monkeypatch: pytest.MonkeyPatch, flags: str, features: list[str]
+) -> None:
+    first, second, witness = hosts = [site.host(member) for member in (S0, S1, W0)]
+
+    async def scenario() -> None:
+        for host, own in zip(hosts, ("aes fma", flags, "avx"), strict=True):
+            (cpu_info := host.directory / "cpuinfo").write_text(f"flags : {own}")
+            monkeypatch.setattr("replica_manager.server.peers.address_lookup.CPU_INFO", cpu_info)
+            await host.start()
+        for one, other in ((first, second), (first, witness), (second, witness)):
+            await linked(one, other)
+
+    site.run(scenario)
+    reported = [[one.features for one in host.seen.events if isinstance(one, ProcessorsDiffer)] for host in hosts]
+    assert reported == [features, features, []]
 
 
 def test_an_announcement_of_a_former_host_does_not_displace_a_working_link(site: Site) -> None:
