@@ -17,6 +17,12 @@ if TYPE_CHECKING:
     from replica_manager.deploy.hosts.front.status import FrontStatus
 
 REDRAW_S = 2.0
+_FRONT_CODES = {
+    "serving": ExitCode.OK,
+    "degraded": ExitCode.DEGRADED,
+    "not_serving": ExitCode.NOT_SERVING,
+    "unknown": ExitCode.TIMEOUT,
+}
 INTERVAL = click.FloatRange(min=0.1)
 
 
@@ -37,6 +43,7 @@ def status(settings: Settings, output: str, watch: float | None, is_all: bool = 
     """Show the health of the cell, its members and domains.
 
     Exit codes: 0 serving or standby, 3 degraded but serving, 4 not serving, 5 unknown or no answer in time.
+    They include the front.
     """
     from replica_manager.admin.cell_view import look
     from replica_manager.deploy.machine.mode_change import require_compatible_mode
@@ -45,8 +52,11 @@ def status(settings: Settings, output: str, watch: float | None, is_all: bool = 
     require_compatible_mode(config)
     if watch is None:
         view = look(config)
-        _show_status(view, output, is_all, indent=2)
-        return _exit_code(view)
+        front = _show_status(view, output, is_all, indent=2)
+        code = _exit_code(view)
+        # The front of a standby is not ready until the promotion.
+        has_clients = code in (ExitCode.OK, ExitCode.DEGRADED) and view.shown_state != "standby"
+        return max(code, _FRONT_CODES[front.state]) if front and has_clients else code
     stop_heartbeat()
     with contextlib.suppress(KeyboardInterrupt):  # the normal way to stop --watch
         _redraw(lambda: look(config), output, watch, is_all)
@@ -95,20 +105,22 @@ def replicas(settings: Settings, output: str, is_all: bool = False) -> int:
     return _exit_code(view)
 
 
-def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | None) -> None:
+def _show_status(view: "CellView", output: str, is_all: bool, *, indent: int | None) -> "FrontStatus | None":
+    """Print the status, and return that of the front."""
     from replica_manager.cli.views import status_document
 
+    front = _front(view)
     if output == "json":
-        front = _front(view)
         print_json({**status_document(view), **({"front": front.document()} if front else {})}, indent=indent)
     else:
-        console().print(_tables(view, is_all))
+        console().print(_tables(view, front, is_all))
+    return front
 
 
-def _tables(view: "CellView", is_all: bool) -> Any:
+def _tables(view: "CellView", front: "FrontStatus | None", is_all: bool) -> Any:
     from replica_manager.cli.views import status_tables
 
-    return status_tables(view, is_all=is_all, front_lines=front.lines() if (front := _front(view)) else ())
+    return status_tables(view, is_all=is_all, front_lines=front.lines() if front else ())
 
 
 def _front(view: "CellView") -> "FrontStatus | None":
@@ -129,9 +141,12 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
             time.sleep(interval_s)
     from rich.live import Live
 
-    with Live(_tables(take(), is_all), console=console(), auto_refresh=False, screen=True) as live:
+    def tables() -> Any:
+        return _tables(view := take(), _front(view), is_all)
+
+    with Live(tables(), console=console(), auto_refresh=False, screen=True) as live:
         while True:
-            live.update(_tables(take(), is_all), refresh=True)
+            live.update(tables(), refresh=True)
             time.sleep(interval_s)
 
 

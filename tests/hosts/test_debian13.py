@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.debian13 import RELEASE
-from tests.hosts.front import DOMAIN, Front, pebble_on
+from tests.hosts.front import ADDRESS, DOMAIN, Front, pebble_on
 from tests.hosts.guestbook import Guestbook
 from tests.hosts.layers import CURRENT, installed, precompiled
 from tests.hosts.testbed import Bed, open_bed, paced
@@ -54,6 +54,9 @@ def front(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Front]:
 def test_a_site_serves_at_its_address_and_survives_the_loss_of_the_host_that_holds_it(front: Front) -> None:
     site = front.site
     assert {guest.run(". /etc/os-release; echo $VERSION_ID") for guest in site.bed.guests.values()} == {"13"}
+    site.desk.run(f"ip address add {ADDRESS}/24 dev host0")
+    assert f"a machine that is not a front host has {ADDRESS}" in site.run("deploy", code=1)
+    site.desk.run(f"ip address delete {ADDRESS}/24 dev host0")
     assert f"the site is at https://{DOMAIN}/" in site.run("deploy")
     until(paced(lambda: front.fetch("/")), "the site")
     assert front.fetch("/t1", "--data", "") == "added"
@@ -75,3 +78,6 @@ def test_a_site_serves_at_its_address_and_survives_the_loss_of_the_host_that_hol
     front.cut_power(second, "/")
     assert front.fetch("/").split() == ["first", "t1", "t2"]
     assert front.holders() == [first]
+    site.run("status", code=3)
+    first.run("systemctl stop spare-keepalived@shop")
+    assert f"{ADDRESS} does not answer" in site.run("status", code=5)

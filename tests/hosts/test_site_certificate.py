@@ -93,7 +93,7 @@ def test_the_certificate_is_obtained_renewed_and_replaced(bed: Bed, tmp_path: Pa
     hosts = site.hosts[:2]
     with pebble_on(bed, tmp_path, f"{SUBNET}.1") as pebble:  # a wrong DNS record
         acme_front(site, pebble)
-        output = site.run("deploy")
+        output = site.run("deploy", code=3)
         assert (output.count("serves a self-signed certificate"), pebble.orders) == (2, 2)
         assert "urn:ietf:params:acme:error:connection" in output
         hosts[0].attempt("systemctl start spare-certificate@shop")

@@ -1,6 +1,7 @@
 """The operations on a cell of hosts. Each can be repeated after a failure, and continues where it stopped."""
 
 import contextlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,7 @@ def deploy(
     dry_run: bool = False,
     pause_id: str = "",
     prepares_upgrade: bool = False,
+    on_front_problem: Callable[[], None] = lambda: None,
 ) -> bool:
     """Make the hosts run the cell in `config`, and wait until it serves. Return whether there was anything to do.
 
@@ -62,6 +64,7 @@ def deploy(
         dry_run: only report the plan.
         pause_id: refuse unless every server is paused under this id.
         prepares_upgrade: deliver the images of the cell file, even if the running cell could do without them.
+        on_front_problem: is called if the cell serves, but its clients may not reach it; `report` has got the reason.
 
     Raises:
         DeployError: the deployment was refused, or a step failed.
@@ -98,7 +101,9 @@ def deploy(
         has_steps |= follower.converge()
     if pair and pair.phase == "detached" and (discard_state or imported) and not dry_run:
         remove_mark(primary_record(config))  # it is an ordinary cell now
-    has_steps |= Gateways(config, request, options, report).deploy()
+    has_steps |= (gateways := Gateways(config, request, options, report)).deploy()
+    if gateways.needs_attention:
+        on_front_problem()
     return deploy_archivers(config, request, options, report) or has_steps
 
 

@@ -1,6 +1,7 @@
 """The `Deployment` of a cell of hosts."""
 
 import dataclasses
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -47,9 +48,20 @@ class Hosts:
         dry_run = self.operator.dry_run
         if fresh and not dry_run:
             self.operator.confirm([f"stop cell {self._name}, set all its data aside, and start it empty"])
+        problem = threading.Event()
         with archived(self.config, self.operator) if fresh and not dry_run else nullcontext():
-            has_steps = deployment.deploy(self.config, self._options, self.report, discard_state=fresh, dry_run=dry_run)
-        return self._conclude(lambda: started_role(self.config), has_steps=has_steps)
+            has_steps = deployment.deploy(
+                self.config,
+                self._options,
+                self.report,
+                discard_state=fresh,
+                dry_run=dry_run,
+                on_front_problem=problem.set,
+            )
+        is_well = self._conclude(lambda: started_role(self.config), has_steps=has_steps)
+        if problem.is_set():
+            self.operator.note("warning: clients may not reach the cell; see above")
+        return is_well and not problem.is_set()
 
     def stop(self) -> None:
         has_steps = deployment.stop_cell(self.config, self._options, self.report, dry_run=self.operator.dry_run)

@@ -135,6 +135,8 @@ class Certificates:
     def __init__(self, config: Config, request: Request, options: Options, report: Report) -> None:
         """`config` is the cell file as the workstation reads it."""
         self._config, self._request, self._options, self._report = config, request, options, report
+        self.has_failed = False
+        """Whether `deploy` has left a host without the certificate that it should have."""
 
     def check(self) -> None:
         """Refuse files that the hosts could not use.
@@ -147,7 +149,7 @@ class Certificates:
     def deploy(self, hosts: Sequence[Host]) -> bool:
         """Give each host, whose HAProxy must be running, a certificate. Return whether anything changed.
 
-        A failed order is only a warning, because the site's DNS records may not exist yet, and the host tries again.
+        A failed order does not stop the deployment: the site's DNS records may not exist yet, and the host tries again.
 
         Raises:
             DeployError: a file is missing, or a step has failed.
@@ -161,6 +163,7 @@ class Certificates:
                 continue
             is_changed |= has_steps
             if status and status.error:
+                self.has_failed = True
                 retry = f"; it tries again after {utc_text(status.next_order_s)}" if status.next_order_s else ""
                 self._report(f"warning: {host.name} {summary(status)}{retry}\n{status.error}")
             elif status and has_steps and not self._request.dry_run:

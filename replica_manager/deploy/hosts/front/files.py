@@ -73,6 +73,8 @@ class Place(msgspec.Struct, frozen=True):
     runs_proxy: bool = False
     runs_keepalived: bool = False
     holds_address: bool = False
+    sees_address: bool = False
+    """Whether another machine answers for the floating address. Only a survey finds that out."""
 
     def __post_init__(self) -> None:
         # Both go into the files of other hosts.

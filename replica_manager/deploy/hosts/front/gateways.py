@@ -45,6 +45,8 @@ from replica_manager.system.durable_files import replace_file
 CREDENTIAL_BYTES_MAX = 1_000_000
 """With more, systemd does not start a unit."""
 DEFAULT_PORT = 8080
+SURVEYS_MAX = 3
+"""How often the hosts are asked again before the floating address counts as having no holder, or two."""
 INSTALLED_FILE = "gateway-hosts"
 """In the workstation's key directory: the hosts that may have the gateway's secrets, one SSH destination per line."""
 _PACKAGES = {"gateway": (), "haproxy": ("haproxy",), "keepalived": ("keepalived", "curl")}
@@ -65,6 +67,8 @@ class Gateways:
         self._certificates = Certificates(self._config, request, options, report)
         self._unreachable: dict[Host, str] = {}
         """The error for each wanted host that was left out."""
+        self.needs_attention = False
+        """Whether `deploy` has done what it can, but clients may not reach the site. It has reported why."""
 
     def check(self) -> None:
         """Refuse what would make `deploy` fail, before the members are touched. The image may not exist yet.
@@ -98,6 +102,7 @@ class Gateways:
             if self._installed() or has_front:
                 what = "the front is left as it is" if has_front else "the gateways are left as they are"
                 self._report(f"note: {what}, because this machine lacks the cell's image")
+                self.needs_attention = True
             return False
         hosts = gateway_hosts(self._config) if settings or has_front else []
         former = [known for known in self._installed() if known.name not in {host.name for host in hosts}]
@@ -143,8 +148,9 @@ class Gateways:
             self._attempt(host, "survey")
         if not places:
             self._require_all_reached()
+        if not former and not self._unreachable:
+            front.require_free_address()
         has_keepalived = any(place.runs_keepalived for place in places.values())
-        had_holder = any(place.holds_address for place in places.values())
         joining = [host for host, place in places.items() if has_keepalived and not place.runs_keepalived]
         new = [host for host, place in places.items() if not place.runs_proxy]
         # The holder of the address comes last.
@@ -171,10 +177,11 @@ class Gateways:
             is_changed |= self._certificates.deploy([host for host in places if host not in self._unreachable])
         is_changed |= converge(joining if self._config.front.address else (), may_join=True)
         if not self._request.dry_run:
-            if had_holder and sum(place.holds_address for place in places.values()) != 1:
-                for host in hosts:  # The address has moved, and the earlier answers are outdated.
+            for _ in range(SURVEYS_MAX):
+                for host in () if front.has_one_holder else hosts:  # The address may have moved since their answers.
                     self._attempt(host, "survey")
             self._report(front.summary(hosts))
+            self.needs_attention = self._certificates.has_failed or not front.has_one_holder
         return is_changed
 
     def _remove(self, former: list[Host]) -> bool:

@@ -196,7 +196,26 @@ class Front:
             return f"the site is at {url}; send its clients to {', '.join(host.name for host in hosts)}"
         if len(holders) > 1:
             return f"warning: {' and '.join(holders)} hold {address}; let VRRP (IP protocol 112) pass between them"
-        return f"the site is at {url}; " + (f"{holders[0]} holds {address}" if holders else f"no host holds {address}")
+        if not holders:
+            return f"warning: no host holds {address}, so {url} cannot be reached; see `spare logs`"
+        return f"the site is at {url}; {holders[0]} holds {address}"
+
+    @property
+    def has_one_holder(self) -> bool:
+        """Whether exactly one host holds the floating address, as far as there must be one."""
+        count = sum(place.holds_address for place in self.places.values())
+        return not self._config.front.address or count == 1 or (self._is_standby and count == 0)
+
+    def require_free_address(self) -> None:
+        """Refuse to take the address of another machine. Every host that may hold it must have reported its place.
+
+        Raises:
+            DeployError: a machine answers for it.
+        """
+        places = self.places.values()
+        if any(place.sees_address for place in places) and not any(place.holds_address for place in places):
+            hint = "choose an unused `address` in [front]; if a router answers for it on purpose, set `interface`"
+            raise DeployError(f"a machine that is not a front host has {self._config.front.address}", hint)
 
     def _peer_key(self) -> bytes:
         file = key_directory(self._config) / PEER_KEY

@@ -4,7 +4,7 @@ import http.client
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
@@ -26,6 +26,16 @@ class FrontStatus(NamedTuple):
     """The host that answers at `address`; `unknown` for a machine that is not a front host."""
     hosts: dict[str, str]
     """The state of each host. It is `unknown` on a machine that lacks the cell's key directory."""
+
+    @property
+    def state(self) -> Literal["serving", "degraded", "not_serving", "unknown"]:
+        """What the front does for the clients of a serving cell."""
+        states = set(self.hosts.values()) - {UNKNOWN}
+        if self.holder == UNKNOWN or (NOT_READY in states and READY not in states):
+            return "not_serving"
+        if (self.address and self.holder is None) or (states == {SILENT} and not self.address):
+            return "unknown"
+        return "serving" if states <= {READY} else "degraded"
 
     def document(self) -> dict[str, Any]:
         """Return the value of `front` in `spare status -o json`."""

@@ -18,14 +18,14 @@ from msgspec.structs import replace
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import examine, load
-from replica_manager.deploy.errors import HostUnreachable
+from replica_manager.deploy.errors import DeployError, HostUnreachable
 from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.front import files as front_files
 from replica_manager.deploy.hosts.front import gateways
 from replica_manager.deploy.hosts.front.certificates import Certificates, HaproxyLines
 from replica_manager.deploy.hosts.front.files import HEALTH_PATH, PEER_KEY, Place, Ports
-from replica_manager.deploy.hosts.front.status import look_at_front
+from replica_manager.deploy.hosts.front.status import FrontStatus, look_at_front
 from replica_manager.deploy.hosts.playbook import Options
 from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
@@ -152,6 +152,7 @@ class Desk:
         self.steps: list[str] = []
         self.revocations = 0
         self.holder, self.next_holder, self.lines = "a", "a", []
+        self.is_taken = False
         monkeypatch.setattr(gateways, "run_gateway_tasks", self._run)
         monkeypatch.setattr(Certificates, "run", lambda *_: (False, None))
         monkeypatch.setattr("replica_manager.deploy.hosts.front.link_keys.distribute", self._distribute)
@@ -170,13 +171,15 @@ class Desk:
             if host.name == self.holder:
                 self.holder = self.next_holder
         runs = {"runs_proxy": "gateway" in units, "runs_keepalived": "keepalived" in units}
+        runs["sees_address"] = self.is_taken or bool(self.holder)
         return True, {"address": f"192.0.2.{ord(host.name)}", "holds_address": host.name == self.holder, **runs}
 
     def deploy(self, lines: str = "") -> list[str]:
         """Return the steps; `+` marks one that includes keepalived."""
         self.file.write_text(self.text.replace("{}", lines))
         self.steps.clear()
-        gateways.Gateways(load(self.file), Request(str(self.file)), Options(), self.lines.append).deploy()
+        self.gateways = gateways.Gateways(load(self.file), Request(str(self.file)), Options(), self.lines.append)
+        self.gateways.deploy()
         return self.steps
 
 
@@ -201,6 +204,45 @@ def test_the_new_holder_is_named_if_the_address_has_moved(tmp_path: Path, monkey
     desk.next_holder = "b"
     desk.deploy()
     assert "; b holds " in desk.lines[-1]
+    assert not desk.gateways.needs_attention
+
+
+@pytest.mark.slow
+def test_a_deployment_after_which_no_host_holds_the_address_is_no_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk = Desk(tmp_path, monkeypatch)
+    desk.holder = ""
+    desk.deploy()
+    assert (desk.lines[-1].startswith("warning: no host holds"), desk.gateways.needs_attention) == (True, True)
+
+
+@pytest.mark.slow
+def test_the_address_of_another_machine_is_not_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    desk = Desk(tmp_path, monkeypatch)
+    desk.holder, desk.is_taken = "", True
+    with pytest.raises(DeployError, match="a machine that is not a front host has"):
+        desk.deploy()
+    assert desk.steps == []
+
+
+@pytest.mark.parametrize(
+    ("address", "holder", "hosts", "state"),
+    [
+        ("192.0.2.200", "a", ("ready", "ready"), "serving"),
+        ("192.0.2.200", "a", ("unknown", "unknown"), "serving"),
+        ("192.0.2.200", "a", ("ready", "no answer"), "degraded"),
+        ("192.0.2.200", "a", ("not ready", "no answer"), "not_serving"),
+        ("192.0.2.200", "unknown", ("ready", "ready"), "not_serving"),
+        ("192.0.2.200", None, ("ready", "ready"), "unknown"),
+        ("", None, ("ready", "ready"), "serving"),
+        ("", None, ("no answer", "no answer"), "unknown"),
+    ],
+)
+def test_a_front_serves_only_if_its_address_and_its_hosts_answer(
+    address: str, holder: str | None, hosts: tuple[str, str], state: str
+) -> None:
+    assert FrontStatus("", address, holder, dict(zip("ab", hosts, strict=True))).state == state
 
 
 class Proxy(http.server.ThreadingHTTPServer):

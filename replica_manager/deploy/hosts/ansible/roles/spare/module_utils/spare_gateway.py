@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from .spare_common import Failure, decode_files, write_directory
-from .spare_network import floating_place, source_address
+from .spare_network import floating_place, is_in_use, source_address
 from .spare_supplies import PACKAGE, build_of, installed, release_of
 from .spare_system import CELLS, done, failure_of, read, require, run, stage, unit_state
 
@@ -155,6 +155,9 @@ def front_place(layout: Any) -> dict[str, Any]:
             )
     place: dict[str, Any]
     place = floating_place(front) if front["address"] else {"address": source_address(front["servers"])}
+    # With `interface`, the operator vouches for the address. A provider's router may answer for it.
+    if layout["action"] == "survey" and front["address"] and not front["interface"] and not place["holds_address"]:
+        place["sees_address"] = is_in_use(front["address"], place["interface"])
     for key, template in (("runs_proxy", "gateway"), ("runs_keepalived", "keepalived")):
         place[key] = unit_state(gateway_unit(layout, template)[0])["ActiveState"] == "active"
     return {"answer": {**place, "has_ipv6": os.path.exists("/proc/net/if_inet6")}}

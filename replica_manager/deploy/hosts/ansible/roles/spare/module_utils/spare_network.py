@@ -5,10 +5,14 @@ import ipaddress
 import json
 import shutil
 import socket
+import time
 from typing import Any
 
 from .spare_common import Failure
 from .spare_system import run
+
+ANSWER_S = 1.5
+"""The kernel repeats its question after a second."""
 
 
 def floating_place(front: Any) -> dict[str, Any]:
@@ -33,6 +37,16 @@ def floating_place(front: Any) -> dict[str, Any]:
         hint = "correct `address` in [front], or name the network interface in `interface`"
         raise Failure(cause or f"no interface is in the network of {floating}", hint)
     return {"interface": suitable[0][0], "address": str(suitable[0][1].ip), "holds_address": bool(held)}
+
+
+def is_in_use(address: str, interface: str) -> bool:
+    """Return whether another machine on the link has `address`. Even one with a firewall answers ARP and NDP."""
+    run("ip", "neighbour", "delete", address, "dev", interface)
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.sendto(b"", (address, 9))
+    time.sleep(ANSWER_S)
+    return "lladdr" in run("ip", "neighbour", "show", address, "dev", interface).stdout
 
 
 def source_address(servers: list[str]) -> str:
