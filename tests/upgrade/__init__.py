@@ -7,8 +7,8 @@ Owns:   the recordings.
 Never:  looks into the history of the repository: a shallow checkout has none.
 Source: docs/internals/decisions.md, 0026.
 
-Versions 2 to 5 are the releases 0.1.0 to 0.4.0. Version 1 has only the first two kinds of file, version 2 the first
-four, version 3 the first six, and version 4 the first seven:
+Versions 2 to 6 are the releases 0.1.0 to 0.5.0. Version 1 has only the first two kinds of file, version 2 the first
+four, version 3 the first six, version 4 the first seven, and version 5 the first ten:
 
 - `program.tar.xz`: a mixed cell serves during a rolling upgrade;
 - `messages.xz`, `orders.xz`: encodings and state digests are unchanged;
@@ -19,7 +19,9 @@ four, version 3 the first six, and version 4 the first seven:
 - `postgresql.tar.xz`, `outbox.tar.xz`, `repository.tar.xz`: a database, waiting mail and archived updates survive;
 - `nfs.tar.xz`, `selective.tar.xz`: files, their handles and the rows of a record store survive;
 - `pair-MODE.tar.xz`: a standby catches up, and takes over with every write;
-- `container.tar.xz`: a container image's cell keeps its data, with the release's image and with a rebuilt one.
+- `container.tar.xz`: a container image's cell keeps its data, with the release's image and with a rebuilt one;
+- `daemon.tar.xz`, `tpm-MODE.tar.xz`, `fabric.tar.xz`: a daemon, a cell with TPMs and a chain of blocks continue;
+- `redo.tar.xz`: a record store that was killed has the rows of its redo file.
 
 The fixtures do not cover the meaning of values, attributes set only in `__init__`, JSON keys that appear only during
 faults or operations, disks of virtual machines, or `pbft` and `rebft` with best-effort determinism.

@@ -15,6 +15,15 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("agreement", "benchmarks", "exec_wrapper", "images", "replica_manager", "rubis_adapter")
 PROGRAMS = ("__main__", "wsgi")
 """Modules that start something when they are imported."""
+SHOWN = re.compile(
+    r"agreement\b.*"
+    r"|benchmarks\.(cell_costs|chaos\.disk_faults|domain_costs|heterogeneous|linearizability.*|machine_replay)"
+    r"|benchmarks\.(null_cell|refresh_costs|replay)"
+    r"|exec_wrapper\.(adapter_contract|examples.*|main|records|scrub\.steps|service_adapter|state_parts)"
+    r"|images\.fault_orders|rubis_adapter\.guest"
+    r"|replica_manager\.(client\.(failover_client|framed_client|labels|paired_client|voting_client)|intake\.port)"
+)
+"""The modules that the pages for users have named."""
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -41,14 +50,14 @@ def broken_names(recorded: dict[str, Parameters | None]) -> list[str]:
     """Return a line for each recorded name that is gone or no longer accepts the recorded calls.
 
     This is the promise of docs/reference/python-api.md. The names that it lists, and all of `agreement`, keep their
-    members and signatures. Any other class or function of a module only has to be importable.
+    members and signatures. Any other class or function only has to be importable, and only from a module in `SHOWN`.
     """
     broken = []
     for name, before in recorded.items():
         module, _, path = name.partition(":")
         is_public = _is_public(module, path.partition(".")[0])
-        if not is_public and ("." in path or (path.isupper() and before is None)):
-            continue  # a member of an internal class, or an internal constant
+        if not is_public and (not SHOWN.fullmatch(module) or "." in path or (path.isupper() and before is None)):
+            continue  # an internal module, a member of an internal class, or an internal constant
         try:
             value = _resolve(name)
         except (ImportError, AttributeError):

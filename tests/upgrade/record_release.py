@@ -15,11 +15,14 @@ from tests.upgrade.python_names import public_names
 from tests.upgrade.recordings import packed, unpack
 from tests.upgrade.stored_byzantine import make_byzantine
 from tests.upgrade.stored_container import make_container
+from tests.upgrade.stored_daemon import make_daemon
+from tests.upgrade.stored_fabric import make_fabric
 from tests.upgrade.stored_files import make_stored, new_cell, require_every_write, restore_cell, wait_for_the_operator
 from tests.upgrade.stored_pairs import make_pairs
 from tests.upgrade.stored_records import make_record_stores
 from tests.upgrade.stored_services import make_services
 from tests.upgrade.stored_stores import make_stores
+from tests.upgrade.stored_tpms import make_tpm_cells
 from tests.upgrade.vocabulary import required_inputs, vocabulary
 
 RUNS = 3
@@ -36,6 +39,9 @@ def record_release(directory: Path) -> None:
     make_record_stores(directory)
     make_pairs(directory)
     make_container(directory)
+    make_daemon(directory)
+    make_tpm_cells(directory)
+    make_fabric(directory)
     record_interface(directory)
 
 

@@ -4,23 +4,28 @@
 | --- | --- |
 | `nfs.tar.xz` | an NFS cell with directories, links, a sparse file and a directory that needs several replies |
 | `selective.tar.xz` | a `pbft` cell with selective execution, and the rows `BALANCES` |
+
+`redo.tar.xz` is no cell, but the files of a killed store. Only its redo file has the rows `BALANCES`.
 """
 
 import hashlib
 import json
 import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from benchmarks.nfs.servers import Server
 from exec_wrapper.examples import slow_records
 from exec_wrapper.protocol.buckets import ALL_BUCKETS
+from exec_wrapper.service_adapter import RequestContext
 from images.services.front_key import public_half
 from images.services.secrets import create_secret
 from replica_manager.client.nfs_client import NfsClient, over_tcp
 from replica_manager.deploy.machine.cell import spare_command
 from tests.operations.live_cell import LiveCell
+from tests.upgrade.recordings import archive_of, packed
 from tests.upgrade.stored_files import configure
 from tests.upgrade.stored_services import store_cell
 
@@ -32,6 +37,17 @@ def make_record_stores(directory: Path) -> None:
     """Write the archives."""
     store_cell(directory / "nfs.tar.xz", _fill_nfs)
     store_cell(directory / "selective.tar.xz", _fill_selective)
+    (directory / "redo.tar.xz").write_bytes(packed(_killed_store()))
+
+
+def _killed_store() -> bytes:
+    with tempfile.TemporaryDirectory() as place, closing(slow_records.create_adapter(["--directory", place])) as store:
+        requests = [slow_records.encode_add(*row, ALL_BUCKETS) for row in [(b"first", 1), *BALANCES.items()]]
+        for sequence, request in enumerate(requests, 1):
+            store.execute(request, RequestContext(sequence, sequence, bytes(32)))
+            if sequence == 1:
+                store.sync()
+        return archive_of({path.name: path.read_bytes() for path in Path(place).iterdir()})
 
 
 @contextmanager

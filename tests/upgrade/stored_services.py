@@ -60,6 +60,7 @@ QUERIES = (
 NEEDS = {
     "repository": ["restic"],
     "outbox": ["gcc"],
+    "daemon": ["gcc"],
     "postgresql": ["gcc", "root", "/usr/lib/postgresql/*/bin/postgres"],
 }
 RECIPIENTS = ["first@example.test", "second@example.test"]
@@ -101,12 +102,14 @@ def _is_of_this_machine(path: Path) -> bool:
     return path.suffix in (".log", ".console") or not names.isdisjoint(path.parts)
 
 
-def restore_service(cell: LiveCell, version: int, name: str) -> dict:
+def restore_service(cell: LiveCell, version: int, name: str, install: Callable | None = None) -> dict:
     """Put the stored cell in the place of `cell`, with today's code in its domains. Return the recorded facts."""
     need("xz", *NEEDS.get(name, ()))
     subprocess.run(["tar", "-xf", RECORDED / f"version-{version}/{name}.tar.xz", "-C", cell.directory], check=True)
     if name in ("outbox", "postgresql"):
-        _install(cell, name)
+        install_domain(cell, name)
+    elif install is not None:
+        install(cell)
     configure_as_stored(cell)
     return json.loads((cell.directory / "facts.json").read_text())
 
@@ -115,7 +118,7 @@ def configure_as_stored(cell: LiveCell) -> None:
     configure(cell, (cell.directory / "template.toml").read_text().replace("HERE", str(cell.directory)))
 
 
-def _install(cell: LiveCell, name: str) -> None:
+def install_domain(cell: LiveCell, name: str) -> None:
     """Write what takes the place of an image."""
     domain, shim = cell.directory / "domain", str(cell.directory / "shim.so")
     for old in (domain, cell.directory / "site"):
@@ -138,7 +141,7 @@ def _install(cell: LiveCell, name: str) -> None:
     (domain / "start").write_text(_START_POSTGRESQL)
 
 
-def _configure_wrapped(cell: LiveCell, rest: str = "") -> None:
+def configure_wrapped(cell: LiveCell, rest: str = "") -> None:
     lines = _WRAPPED + json.dumps(domain_command(cell.directory / "domain", sys.executable))
     rest = f"stall_start_ms = 5000\nstall_max_ms = 300000\n{rest}"
     written = LiveCell(cell.directory, rest=rest, service_lines=lines, crash_ms=30_000, is_http=True)
@@ -168,11 +171,11 @@ def _fill_postgresql(cell: LiveCell) -> dict:
     (cell.directory / "secrets").mkdir()
     (cell.directory / "secrets/password").write_text(PASSWORD)
     (cell.directory / "secrets/front_key").write_text("the-key-of-the-front-of-a-stored-cell")
-    _install(cell, "postgresql")
+    install_domain(cell, "postgresql")
     domain = cell.directory / "domain"  # All replicas begin with one state, because a password gets a random salt.
     cell.directory.chmod(0o755)
     SqlAdapter(parse_description((domain / "service.json").read_text().replace("@DISK@", str(domain)))).close()
-    _configure_wrapped(cell)
+    configure_wrapped(cell)
     cell.ok("cell", "up")
     with sql_session(cell) as db:
         for statement in SQL:
@@ -183,9 +186,9 @@ def _fill_postgresql(cell: LiveCell) -> dict:
 
 
 def _fill_outbox(cell: LiveCell) -> dict:
-    _install(cell, "outbox")
+    install_domain(cell, "outbox")
     address = f"127.0.0.1:{free_port()}"
-    _configure_wrapped(cell, f'[gateway]\naddress = "{address}"\nservice = "site"\n')
+    configure_wrapped(cell, f'[gateway]\naddress = "{address}"\nservice = "site"\n')
     cell.ok("cell", "up")
     for recipient in RECIPIENTS:
         urllib.request.urlopen(f"http://{address}/quotes", f"email={recipient}".encode()).close()

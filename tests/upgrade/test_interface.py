@@ -1,6 +1,6 @@
-"""Nothing that a release offered has disappeared.  Additions are fine, unless they are required.
+"""Nothing that a release offered to its users has disappeared.  Additions are fine, unless they are required.
 
-If a test fails here, restore the name, or keep it as an alias.  A recording is never made again.
+If a test fails here, restore the name.  A recording is never made again.
 """
 
 from collections.abc import Callable
@@ -89,10 +89,10 @@ def test_only_listed_names_keep_their_signatures_and_members() -> None:
     assert broken_names(recorded) == [f"{name}: parameter former is gone" for name in public]
 
 
-def test_internal_classes_and_functions_and_the_constants_of_listed_modules_must_exist() -> None:
-    internal = "replica_manager.core.manager"
-    names = [f"{internal}:Missing", f"{internal}:missing", "exec_wrapper.examples.key_value:MISSING"]
-    assert broken_names(dict.fromkeys([*names, f"{internal}:MISSING"])) == [f"{name} is gone" for name in names]
+def test_the_classes_and_functions_of_shown_modules_and_the_constants_of_listed_ones_must_exist() -> None:
+    shown, internal = "replica_manager.client.voting_client", "replica_manager.core.manager:Missing"
+    names = [f"{shown}:Missing", f"{shown}:missing", "exec_wrapper.examples.key_value:MISSING"]
+    assert broken_names(dict.fromkeys([*names, f"{shown}:MISSING", internal])) == [f"{name} is gone" for name in names]
 
 
 def test_key_paths_ignore_list_positions_and_the_names_of_domains() -> None:

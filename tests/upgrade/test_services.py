@@ -46,7 +46,7 @@ def test_the_database_keeps_its_rows_roles_indexes_and_sequences(make_cell, vers
 
 
 @pytest.mark.netns
-@pytest.mark.parametrize("version", sample(versions_with("outbox.tar.xz"), keep=[5]))
+@pytest.mark.parametrize("version", sample(versions_with("outbox.tar.xz"), keep=[6]))
 def test_waiting_mail_is_sent_once(make_cell, version, tmp_path) -> None:
     cell = make_cell()
     assert len(restore_service(cell, version, "outbox")["items"]) == len(RECIPIENTS)
