@@ -22,6 +22,7 @@ import msgspec
 
 from images.approval_key import is_signed_by
 from images.errors import ImageNotApproved
+from images.input_limits import load_json
 from images.manifest import DIGEST_CHARACTERS, Sha256, stored_image_name
 
 STATEMENT_FORMAT = 1
@@ -214,7 +215,7 @@ def ledger_of(service: str, key: str, files: Iterable[tuple[str, bytes]]) -> Led
 def _decode(name: str, content: bytes, key: str) -> Statement | Rejected | None:
     encoded, _, rest = content.partition(b"\n")
     try:
-        statement = msgspec.json.decode(encoded, type=Statement)
+        statement = load_json(encoded, Statement)
         label, hexadecimal = rest.decode()[: len(SIGNATURE_LABEL)], rest.decode()[len(SIGNATURE_LABEL) :]
         signature = bytes.fromhex(hexadecimal)
     except (msgspec.DecodeError, ValueError):

@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from images.errors import ImageCorrupt
+from images.input_limits import load_json
 
 MANIFEST_FILE: Final = "manifest.json"
 KERNEL_FILE: Final = "vmlinuz"
@@ -134,7 +135,7 @@ def read_manifest(directory: Path) -> tuple[Manifest, str]:
     if len(encoded) > MANIFEST_BYTES_MAX:
         raise ImageCorrupt(f"The manifest {path} has more than {MANIFEST_BYTES_MAX} bytes.", hint)
     try:
-        manifest = msgspec.json.decode(encoded, type=Manifest)
+        manifest = load_json(encoded, Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ImageCorrupt(f"The manifest {path} is damaged: {error}.", hint) from error
     return manifest, manifest_digest(encoded)

@@ -14,6 +14,7 @@ import msgspec
 
 from images.apt_sources import DEBIAN_RELEASES
 from images.errors import RecipeInvalid, RecipeUnknown
+from images.input_limits import TooComplex, load_toml, read_limited
 from images.manifest import ContainerOrigin, primary_variant, stored_variant
 from images.typed_text import NotText, character_hint, decode_text
 
@@ -167,10 +168,12 @@ def load_recipe(name: str, directory: Path = RECIPES) -> Recipe:
         known = ", ".join(recipe_names(directory)) or "none"
         raise RecipeUnknown(f"There is no recipe {name!r}.", f"Known recipes: {known}.")
     try:
-        text = decode_text(path.read_bytes())
-        recipe = msgspec.convert(tomllib.loads(text), Recipe)
+        text = decode_text(read_limited(path))
+        recipe = msgspec.convert(load_toml(text), Recipe)
     except NotText as error:
         raise RecipeInvalid(f"{path.name} {error}.", error.hint) from error
+    except TooComplex as error:
+        raise RecipeInvalid(f"{path.name}:{error.line}: {error}.", "Simplify the file.") from error
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         place = re.search(r"at line (\d+)", str(error))
         hint = character_hint(text.split("\n")[int(place[1]) - 1]) if place else ""

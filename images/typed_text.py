@@ -13,6 +13,7 @@ _MARKS: Final = (
 )
 _UNMARKED: Final = ((re.compile(rb"(?:[^\0]\0){2}"), "utf-16-le"), (re.compile(rb"(?:\0[^\0]){2}"), "utf-16-be"))
 _STRING_OR_COMMENT: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*')|#.*""")
+_EXAMINED_CHARACTERS_MAX: Final = 1000
 _QUOTES: Final = re.compile("[\u00ab\u00b4\u00bb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c\u300d\uff02\uff07]")
 
 
@@ -63,7 +64,7 @@ def character_hint(line: str) -> str:
     """Return a hint if a TOML line contains artifacts of copy and paste outside its strings and comment."""
     if line.lstrip().startswith("```"):
         return "delete this line of Markdown"
-    bare = _STRING_OR_COMMENT.sub("", line)
+    bare = _STRING_OR_COMMENT.sub("", line[:_EXAMINED_CHARACTERS_MAX])
     if quote := _QUOTES.search(bare):
         return f'the line contains a curly quote, the {name_character(quote[0])}; type a straight one: "'
     hidden = hidden_character(re.split("[\"']", bare)[0])

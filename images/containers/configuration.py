@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.container_root import USER_COUNT
 from images.errors import RecipeInvalid
+from images.input_limits import load_json
 from images.services.schema import Account, Argument, Container, Daemon, GuestPath, ServiceDescription
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -63,7 +64,7 @@ def parse_configuration(encoded: bytes) -> Configuration:
         RecipeInvalid: it is malformed, or the image is for another platform.
     """
     try:
-        document = msgspec.json.decode(encoded, type=_Document)
+        document = load_json(encoded, _Document)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise RecipeInvalid(f"The container image's configuration is invalid: {error}.", "Build it again.") from error
     if (platform := f"{document.os}/{document.architecture}") != "linux/amd64":

@@ -10,7 +10,7 @@ import click
 from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, all_option, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json
-from replica_manager.cli.streams import end_with_reader, stop_heartbeat
+from replica_manager.cli.streams import allow_controls, end_with_reader, stop_heartbeat
 
 if TYPE_CHECKING:
     from replica_manager.admin.cell_view import CellView
@@ -144,6 +144,7 @@ def _redraw(take: Any, output: str, interval_s: float, is_all: bool) -> None:
     def tables() -> Any:
         return _tables(view := take(), _front(view), is_all)
 
+    allow_controls()
     with Live(tables(), console=console(), auto_refresh=False, screen=True) as live:
         while True:
             live.update(tables(), refresh=True)

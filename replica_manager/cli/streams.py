@@ -1,5 +1,7 @@
 """Standard streams that cope with closed descriptors, broken pipes, full disks and limited encodings.
 
+They escape what could control a terminal, whichever command prints it and wherever the text comes from.
+
 They also know when a command has last written, so that one mechanism keeps every command from being silent for long.
 """
 
@@ -7,6 +9,7 @@ import codecs
 import contextlib
 import io
 import os
+import re
 import select
 import signal
 import sys
@@ -17,6 +20,8 @@ from typing import Any, TextIO
 
 SILENCE_S_MAX = 12.0
 """A command that has written nothing for this long says that it is still working."""
+_CONTROL = re.compile(r"(\x1b\[[0-9;]*m|\A\r|\r\n)|[\0-\x08\x0b-\x1f\x7f-\x9f\udc80-\udc9f]")
+"""Group 1 is what commands use themselves: a colour, or the return with which a progress line begins."""
 _ERRORS = "spare-transliterate"
 _PLAIN = {"…": "...", "→": "->", "←": "<-", "≤": "<=", "≥": ">=", "µ": "u", "·": "-", "±": "+-", "─": "-"}
 _PLAIN |= {"\N{MULTIPLICATION SIGN}": "x", "\N{EN DASH}": "-", "\N{EM DASH}": "-"}
@@ -111,6 +116,21 @@ class _Descriptor(io.FileIO):
         return count
 
 
+class _EscapingStream(io.TextIOWrapper):
+    """A stream that a person reads."""
+
+    allows_controls = False
+
+    def write(self, text: str) -> int:
+        super().write(text if self.allows_controls else _CONTROL.sub(lambda one: one[1] or ascii(one[0])[1:-1], text))
+        return len(text)
+
+
+def allow_controls() -> None:
+    """Let a command that draws the whole screen move the cursor. It must escape all other text itself."""
+    _EscapingStream.allows_controls = True
+
+
 def prepare_streams() -> None:
     """Replace `sys.stdout` and `sys.stderr` with streams that accept any character and fail only with
     `OutputFailed`.
@@ -132,7 +152,8 @@ def end_with_reader() -> None:
 def _stream(descriptor: int, former: TextIO | None) -> TextIO:
     raw = _Descriptor(descriptor, "w", closefd=False)
     is_prompt = descriptor == 2 or raw.isatty() or bool(getattr(former, "write_through", False))
-    return io.TextIOWrapper(io.BufferedWriter(raw), former.encoding if former else "utf-8", _ERRORS, None, is_prompt)
+    kind = _EscapingStream if descriptor == 2 or raw.isatty() else io.TextIOWrapper
+    return kind(io.BufferedWriter(raw), former.encoding if former else "utf-8", _ERRORS, None, is_prompt)
 
 
 def _transliterate(error: UnicodeError) -> tuple[str | bytes, int]:

@@ -7,6 +7,7 @@ replaced by a placeholder and tainted in the report, which suppresses follow-up 
 import types
 import typing
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -15,7 +16,7 @@ from msgspec import Meta
 from msgspec.structs import FieldInfo
 
 from images.typed_text import hidden_character
-from replica_manager.config.findings import Report, closest, did_you_mean
+from replica_manager.config.findings import Report, closest, did_you_mean, escaped
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, key_spellings
 
@@ -38,9 +39,10 @@ def decode_as(document: type[Section], values: Mapping[str, Any], report: Report
     return _decode_section(document, values, (), report)
 
 
+@cache
 def section_fields(section: type[msgspec.Struct]) -> Sequence[FieldInfo]:
     """Return the fields of `section` that a file may set. That excludes the `Path` field, which the loader sets."""
-    return [field for field in msgspec.structs.fields(section) if field.type is not Path]
+    return tuple(field for field in msgspec.structs.fields(section) if field.type is not Path)
 
 
 def section_type(field: FieldInfo) -> tuple[type[msgspec.Struct] | None, bool]:
@@ -122,6 +124,8 @@ def _decode_field(field: FieldInfo, values: Mapping[str, Any], parent: KeyPath, 
 def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> None:
     """Report an invalid value. For a table or a list with constrained elements, report each invalid element."""
     origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
+    if report.is_full:
+        return
     if origin is dict and isinstance(value, dict):
         elements = [(key, *pair) for key, item in value.items() for pair in zip(arguments, (key, item), strict=True)]
     elif origin is list and isinstance(value, list) and arguments[0] is not str:
@@ -173,7 +177,7 @@ def _stand_in(field: FieldInfo) -> Any:
 def _report_unknown(values: Mapping[str, Any], known: Sequence[str], path: KeyPath, report: Report) -> None:
     absent = [name for name in known if name not in values]
     for name in values:
-        if name in known:
+        if name in known or report.is_full:
             continue
         is_section = isinstance(values[name], dict) or _is_list_of_tables(values[name])
         homes = [home for home in _homes_of(name, report.document or Config) if home != _section_name(path)]
@@ -219,5 +223,5 @@ def _show(value: Any) -> str:
     if isinstance(value, dict):
         return "a section"
     text = f'"{value}"' if isinstance(value, str) else str(value)
-    text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    text = escaped(text[: _VALUE_CHARACTERS_MAX + 1])
     return text if len(text) <= _VALUE_CHARACTERS_MAX else text[:_VALUE_CHARACTERS_MAX] + "…"

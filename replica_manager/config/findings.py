@@ -9,6 +9,8 @@ from replica_manager.config.positions import KeyPath, line_of
 from replica_manager.config.schema import key_spellings
 
 Severity = Literal["error", "warning"]
+ERRORS_MAX = 100
+"""A report lists no more errors than this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +28,14 @@ class Finding:
     """How to fix it. Empty if that is obvious."""
 
     def render(self, file_name: str) -> str:
-        """Return the finding as one `file:line: severity: message` line, which editors can jump to."""
+        """Return the finding as one `file:line: severity: message` line, which editors can jump to.
+
+        Any part may quote the file, so control characters are escaped.
+        """
         place = f"{file_name}:{self.line}" if self.line else file_name
         subject = f"{self.path}: " if self.path else ""
         suggestion = f" ({self.suggestion})" if self.suggestion else ""
-        return f"{place}: {self.severity}: {subject}{self.message}{suggestion}"
+        return escaped(f"{place}: {self.severity}: {subject}{self.message}{suggestion}")
 
 
 class ConfigError(Exception):
@@ -61,6 +66,12 @@ class Report:
     """The schema class of the file. Set by `decode.decode_as`."""
     _tainted: set[KeyPath] = field(default_factory=set)
     """Keys whose decoded value is a placeholder or default instead of what the operator intended."""
+    _error_count: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further findings are dropped."""
+        return self._error_count >= ERRORS_MAX
 
     def error(self, path: KeyPath, message: str, suggestion: str = "", *, uses: Sequence[KeyPath] = ()) -> None:
         """Record an error at `path`, unless `path` or one of the keys in `uses` is already known to be wrong."""
@@ -88,8 +99,9 @@ class Report:
         return sorted(self.findings, key=lambda finding: (finding.line, finding.severity, finding.path))
 
     def _add(self, severity: Severity, path: KeyPath, message: str, suggestion: str, uses: Sequence[KeyPath]) -> None:
-        if any(self._is_tainted(used) for used in (path, *uses)):
+        if self.is_full or any(self._is_tainted(used) for used in (path, *uses)):
             return
+        self._error_count += severity == "error"
         line = line_of(self.positions, self._anchor(path, uses))
         self.findings.append(Finding(severity, line, render_path(path), message, suggestion))
 
@@ -104,6 +116,11 @@ class Report:
         if any(key in self.broken_keys for key in path):
             return True
         return any(path[:length] in self._tainted for length in range(1, len(path) + 1))
+
+
+def escaped(text: str) -> str:
+    """Return `text` with an escape for each character that is not printable."""
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def render_path(path: KeyPath) -> str:

@@ -17,6 +17,8 @@ from images.typed_text import character_hint, hidden_character
 from replica_manager.config.findings import did_you_mean
 from replica_manager.config.schema import key_spellings
 
+_CHARACTERS_MAX = 1000
+"""A longer value or line gets no hint that quotes it."""
 _ASSIGNMENT = re.compile(r"\s*([\w-]+)\s*=\s*(.*?)(?:\s+#.*)?\s*")
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 _NUMBER = re.compile(r"(?:0|[1-9][0-9]{0,30}(?:_[0-9]{3})*)(\.[0-9]+)?")
@@ -58,7 +60,7 @@ def line_hint(message: str, line: str, document: type | None) -> str:
         return "write each backslash twice, or put the text in single quotes"
     if message.startswith(("Illegal character '\\n'", "Unterminated", 'Expected "\'"')):
         return "the closing quote is missing"
-    found = _ASSIGNMENT.fullmatch(line)
+    found = _ASSIGNMENT.fullmatch(line) if len(line) <= _CHARACTERS_MAX else None
     if found is None or not found[2] or found[2][0] in "\"'[{":
         return ""
     hints = {_text_hint(found[1], wanted, found[2]) for wanted in _types_of(found[1], document)} - {""}
@@ -72,7 +74,7 @@ _REPEATED_SECTION = "a section may appear only once, unless every occurrence has
 def command_hint(command: str) -> str:
     """Return a hint that shows how to write a command line as a TOML list."""
     try:
-        words = shlex.split(command)
+        words = shlex.split(command) if len(command) <= _CHARACTERS_MAX else []
     except ValueError:
         words = []
     if not words or _SHELL_SYNTAX.search(command):

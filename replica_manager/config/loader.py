@@ -12,6 +12,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+from images.input_limits import TEXT_BYTES_MAX, TooComplex, load_toml
 from images.typed_text import NotText, decode_text
 from replica_manager.config.decode import decode
 from replica_manager.config.defaults import complete, derive_defaults, with_image_defaults
@@ -21,7 +22,7 @@ from replica_manager.config.positions import find_positions
 from replica_manager.config.schema import Config, FrontSection
 from replica_manager.config.value_rules import check_paths, check_values
 
-FILE_BYTES_MAX = 1024 * 1024
+FILE_BYTES_MAX = TEXT_BYTES_MAX
 """A configuration has a few kilobytes. A much larger file is probably the wrong file."""
 
 
@@ -83,8 +84,8 @@ def examine(path: Path) -> tuple[Config, Report]:
 def _parse(text: str) -> tuple[dict[str, Any], Report]:
     """Return the values in `text`, and a report with their line numbers and with the syntax errors."""
     try:
-        return tomllib.loads(text), Report(positions=find_positions(text))
-    except tomllib.TOMLDecodeError:
+        return load_toml(text), Report(positions=find_positions(text))
+    except (tomllib.TOMLDecodeError, TooComplex):
         from replica_manager.config.syntax import parse
 
         parsed = parse(text, Config)

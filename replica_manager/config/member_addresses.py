@@ -12,7 +12,7 @@ MANAGEMENT_PORT_OFFSET = 100
 
 def is_host_name(host: str) -> bool:
     """Return whether the host of an address is a name that may stand for another machine."""
-    return not re.fullmatch(r"[0-9.]+|.*:.*|(.*\.)?localhost\.?", host)
+    return not re.fullmatch(r"[0-9.]+|[^:]*:.*|(.*\.)?localhost\.?", host)
 
 
 def private_addresses(config: Config) -> dict[MemberId, Address]:

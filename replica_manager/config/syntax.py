@@ -9,17 +9,19 @@ import tomllib
 from dataclasses import dataclass
 from typing import Any
 
+from images.input_limits import TooComplex, load_toml
 from replica_manager.config.findings import Finding
 from replica_manager.config.hints import line_hint
 
 SYNTAX_ERRORS_MAX = 20
 """Parsing stops after this many errors: the file is probably not a configuration."""
+_CHARACTERS_PARSED_MAX = 1 << 20
+"""Parsing also stops once its repetitions have read this much, since each one starts from the top."""
 
 _PLACE = re.compile(r" \(at (?:line (?P<line>\d+), column (?P<column>\d+)|end of document)\)$")
-_OPEN_VALUE = re.compile(r"=.*(?:\[[^\]]*|\{[^}]*|\"\"\"|''')$")
 _HEADER = re.compile(r"\s*\[{1,2}[\w. -]+\]{1,2}\s*(?:#.*)?")
-_KEY = re.compile(r"\W*([\w-]+)\W*?[=:]")
-_STATEMENT = re.compile(r"\s*(?:\[|[\w.\"' -]+=)")
+_KEY = re.compile(r"(?<![\w-])([\w-]++)[^\w=:-]*+[=:]")
+_STATEMENT = re.compile(r"\s*+(?:\[|[\w.\"' -]+=)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +44,13 @@ def parse(text: str, document: type | None = None) -> ParsedText:
     lines = text.replace("\r\n", "\n").split("\n")
     findings: list[Finding] = []
     broken_keys: set[str] = set()
-    continues_at = -1
+    continues_at, parsed_characters = -1, 0
     while True:
         current = "\n".join(lines)
         try:
-            return ParsedText(tomllib.loads(current), current, tuple(findings), frozenset(broken_keys))
+            return ParsedText(load_toml(current), current, tuple(findings), frozenset(broken_keys))
+        except TooComplex as error:
+            return ParsedText({}, "", (*findings, Finding("error", error.line, "", str(error))), frozenset(broken_keys))
         except tomllib.TOMLDecodeError as error:
             line, message = _place_of(str(error), lines)
             # The lines after a blanked `key = [` are the rest of that list. Do not report them as further errors.
@@ -57,7 +61,8 @@ def parse(text: str, document: type | None = None) -> ParsedText:
             goes_on = _goes_on(lines[line], message, is_rest=line == continues_at)
             last = _blank_statement(lines, line)
             continues_at = last + 1 if goes_on else -1
-            if len(findings) >= SYNTAX_ERRORS_MAX:
+            parsed_characters += len(current)
+            if len(findings) >= SYNTAX_ERRORS_MAX or parsed_characters > _CHARACTERS_PARSED_MAX:
                 return ParsedText({}, "", tuple(findings), frozenset(broken_keys))
 
 
@@ -108,4 +113,6 @@ def _goes_on(line: str, message: str, *, is_rest: bool) -> bool:
     """Return whether the invalid statement continues on the next line."""
     if message.startswith("Unclosed"):
         return False
-    return bool(_OPEN_VALUE.search(line)) or (is_rest and not _STATEMENT.match(line))
+    value = line.partition("=")[2]
+    has_open_bracket = value.rfind("[") > value.rfind("]") or value.rfind("{") > value.rfind("}")
+    return has_open_bracket or value.endswith(('"""', "'''")) or (is_rest and not _STATEMENT.match(line))

@@ -13,7 +13,7 @@ _EPOCH: Final = re.compile(rb"(?<!\d)(\d{10})(?:\d{3}|\d{6}|\d{9}|\.\d+)?(?!\d)"
 _TIME_OF_DAY: Final = re.compile(rb"(?:\d\d:(\d\d):(\d\d)|(?<!\d)\d{8}T?\d\d(\d\d)(\d\d))(?:\.\d+)?")
 _ADDRESS: Final = re.compile(rb"0x[57][0-9a-f]{11}\b")
 _DURATION_HEADER: Final = re.compile(
-    rb"(?i)([\w-]*(?:runtime|(?:response|process|execution)-time|timing|duration|elapsed)[\w-]*):"
+    rb"(?i)(?<![\w-])(?=[\w-]++:)([\w-]*(?:runtime|(?:response|process|execution)-time|timing|duration|elapsed)[\w-]*):"
 )
 _DURATION_TEXT: Final = re.compile(rb'(?i)(?:took|elapsed|_ms|(?:generated|rendered) in)[":= ]+\d{1,6}\.\d+.?')
 _HEADER: Final = re.compile(rb"([\w-]+):")

@@ -15,6 +15,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from images.input_limits import load_json, read_limited
 from images.typed_text import decode_text
 from replica_manager.services.errors import ServiceError
 from replica_manager.services.rehearsal.browser import Browser
@@ -29,6 +30,7 @@ _TOKEN: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches the name and the value of a token in a form field, a meta tag, JSON or a script."""
+_FILE_BYTES_MAX = 512 << 20
 _HINT: Final = 'Export it from the network tab of a browser with "Save all as HAR".'
 
 
@@ -81,7 +83,7 @@ def read_har(path: Path) -> list[Entry]:
         ServiceError: the file is not a HAR file, or contains no HTTP request.
     """
     try:
-        entries = msgspec.json.decode(decode_text(path.read_bytes()), type=_Archive).log.entries
+        entries = load_json(decode_text(read_limited(path, _FILE_BYTES_MAX)).encode(), _Archive).log.entries
         entries = [entry for entry in entries if urlsplit(entry.request.url).scheme in ("http", "https")]
     except (msgspec.DecodeError, ValueError) as error:
         raise ServiceError(f"{path} is not a HAR file: {error}", _HINT) from error
