@@ -13,6 +13,7 @@ from images.services.secrets import SECRETS_DIRECTORY_NAME, variable_value
 from replica_manager.services.compose.draft import Draft, checked, option_values, program_name, simple_commands
 from replica_manager.services.compose.forms import Service, command_of, mapping, text
 from replica_manager.services.compose.jobs import convert_migrations, convert_worker, share_environment, unfit_workers
+from replica_manager.services.compose.limits import ENTRIES_MAX
 from replica_manager.services.compose.mounts import convert_mounts
 from replica_manager.services.compose.network import convert_health_check, convert_hosts, convert_ports, convert_proxy
 from replica_manager.services.compose.notes import Notes, Refusal
@@ -31,13 +32,15 @@ _GUEST_MEMORY_MIB: Final = 512
 """What the wrapper, the databases and a job need in addition to the application's own limit."""
 _DAEMON_MEMORY_MIB: Final = 256
 """For each daemon without a limit."""
-_DEFAULT_CELERY_BEAT: Final = re.compile(r"\bcelery\b(?!.*Scheduler)(?!.* (-S|--scheduler)\b).* (beat|--beat|-B)\b")
+_DEFAULT_CELERY_BEAT: Final = re.compile(
+    r"(?m)^(?>.*?\bcelery\b)(?!.*Scheduler)(?!.* (-S|--scheduler)\b).* (beat|--beat|-B)\b"
+)
 _BUILD_KEYS: Final = ("context", "dockerfile", "dockerfile_inline", "target", "args")
 _DROPPED_BUILD_KEYS: Final = re.compile(
     "cache_from|cache_to|no_cache|pull|tags|labels|platforms|network|shm_size|ulimits|isolation|provenance|sbom|x-.*"
 )
 _WORKER_COUNT: Final = re.compile(
-    r"(\b(?:gunicorn|uvicorn|hypercorn|granian|uwsgi|fastapi)\b(?:\\\n|[^;&|\n])*?"
+    r"(\b(?:gunicorn|uvicorn|hypercorn|granian|uwsgi|fastapi)\b(?:\\\n|[^;&|\n]){0,2000}?"
     r"[ \0](?:-w|--workers|--processes)[ =\0]?)[0-9]+\b"
 )
 """Matches a server's option for its number of workers. The words of a command may be joined by NUL."""
@@ -66,6 +69,11 @@ def convert(project: Project, name: str, site: str, choices: Choices, notes: Not
     service = project.services[application]
     description = {"name": name, "container": {}}
     draft = Draft(project, application, site, notes, Passwords(project), description, dict(service["environment"]))
+    if draft.passwords.count > ENTRIES_MAX:
+        notes.refuse_alone(
+            "", "services", f"have more than {ENTRIES_MAX} passwords; pass them as files, under `secrets`"
+        )
+        return None
 
     def having(role: str) -> list[str]:
         return [name for name in roles if roles[name] == role]

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import yaml
 
 from images.typed_text import character_hint
+from replica_manager.services.compose.limits import CHARACTERS_MAX, ENTRIES_MAX
 from replica_manager.services.compose.notes import Refusal
 
 _DEPTH_MAX: Final = 50
@@ -49,25 +50,34 @@ def parse_documents(text: str) -> list[Any]:
     return [document for document in documents if document is not None]
 
 
+class _Anchor(NamedTuple):
+    """A value, and what an alias of it adds to the document."""
+
+    value: Any
+    values: int
+    characters: int
+    levels: int
+
+
 class _Builder:
-    """Builds values from the parser's events, and counts them. `_anchors` has each anchor's value and its count."""
+    """Builds values from the parser's events, and measures them as if each alias were written out."""
 
     def __init__(self, events: Iterator[Any]) -> None:
         self._events = events
-        self._anchors: dict[str, tuple[Any, int]] = {}
-        self._count = 0
+        self._anchors: dict[str, _Anchor] = {}
+        self._count = self._characters = 0
+        self._deepest = 0
+        """The greatest depth within the value that is being built."""
 
     def value(self, event: Any, depth: int) -> Any:
-        if depth > _DEPTH_MAX or self._count > _VALUES_MAX:
-            raise _refusal(event, f"more than {_DEPTH_MAX} levels or {_VALUES_MAX} values; simplify the file")
         if isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
                 raise _refusal(event, "no anchor precedes this alias; define it first, or put the value in quotes")
-            value, count = self._anchors[event.anchor]
-            self._count += count
-            return value
-        before = self._count
-        self._count += 1
+            anchor = self._anchors[event.anchor]
+            self._add(event, anchor.values, anchor.characters, depth + anchor.levels)
+            return anchor.value
+        count, characters, deepest, self._deepest = self._count, self._characters, self._deepest, depth
+        self._add(event, 1, len(getattr(event, "value", "")), depth)
         if isinstance(event, yaml.MappingStartEvent):
             value = self._mapping(depth + 1)
         elif isinstance(event, yaml.SequenceStartEvent):
@@ -77,13 +87,26 @@ class _Builder:
         else:
             is_text = event.style or event.tag in ("tag:yaml.org,2002:str", "!override")
             value = event.value if is_text else _scalar(event.value)
+        if isinstance(value, dict | list) and len(value) > ENTRIES_MAX:
+            raise _refusal(event, f"more than {ENTRIES_MAX} entries; remove some")
         if event.tag in ("!reset", "!override"):
             value = Tagged(event.tag, value)
         elif event.tag and not re.fullmatch("tag:yaml.org,2002:(str|int|float|bool|null|map|seq)", event.tag):
             raise _refusal(event, "unknown tag; put a value that starts with ! in quotes")
         if event.anchor:
-            self._anchors[event.anchor] = value, self._count - before
+            size = self._count - count, self._characters - characters, self._deepest - depth
+            self._anchors[event.anchor] = _Anchor(value, *size)
+        self._deepest = max(self._deepest, deepest)
         return value
+
+    def _add(self, event: Any, values: int, characters: int, depth: int) -> None:
+        self._count += values
+        self._characters += characters
+        self._deepest = max(self._deepest, depth)
+        if depth > _DEPTH_MAX or self._count > _VALUES_MAX:
+            raise _refusal(event, f"more than {_DEPTH_MAX} levels or {_VALUES_MAX} values; simplify the file")
+        if self._characters > CHARACTERS_MAX:
+            raise _refusal(event, f"the aliases expand to more than {CHARACTERS_MAX >> 20} MiB; simplify the file")
 
     def _children(self) -> Iterator[Any]:
         while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
@@ -91,12 +114,13 @@ class _Builder:
 
     def _mapping(self, depth: int) -> dict[str, Any]:
         own: dict[str, Any] = {}
-        merged: dict[str, Any] = {}
+        others: list[dict[str, Any]] = []
         for event in self._children():
             is_scalar = isinstance(event, yaml.ScalarEvent) and not event.anchor
             key, value = event.value if is_scalar else self.value(event, depth), self.value(next(self._events), depth)
             if not isinstance(key, str):
                 raise _refusal(event, "a key must be text; if this file is a template, fill it in first")
+            self._add(event, 0, len(key), depth)
             if key in own:
                 raise _refusal(event, f"the key `{key}` is repeated; keep one")
             if key != "<<":
@@ -105,7 +129,8 @@ class _Builder:
             for other in value if isinstance(value, list) else [value]:
                 if not isinstance(other, dict):
                     raise _refusal(event, "<< can merge only mappings; write the anchor's entries as NAME: VALUE")
-                merged = other | merged
+                others.append(other)
+        merged = {key: value for other in reversed(others) for key, value in other.items()}
         for key in merged.keys() & own.keys():
             if isinstance(own[key], Tagged) and own[key].tag == "!reset":  # It resets other files, but not anchors.
                 own[key] = Tagged("!override", merged[key])

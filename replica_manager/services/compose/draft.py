@@ -11,6 +11,7 @@ import msgspec
 from images.containers.sources import parse_source
 from images.errors import RecipeInvalid
 from replica_manager.services.compose.forms import Service, command_of, is_true, script_index, split_words, unknown_key
+from replica_manager.services.compose.limits import require_small
 from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.passwords import Passwords
 from replica_manager.services.compose.project import Project
@@ -144,7 +145,8 @@ def simple_commands(service: Service) -> list[list[str]]:
     commands = []
     try:
         script = interpolate(words[index], service["environment"], lambda *_: None).replace("\\\n", "")
-        rest = re.sub(r"(?m)^\s*#.*", "", script).replace("\n", ";")
+        require_small("command", script)
+        rest = re.sub(r"(?m)^[^\S\n]*#.*", "", script).replace("\n", ";")
         while rest:
             command, rest = split_words(rest.lstrip(";&|<>"))
             commands += [command] if command else []

@@ -6,11 +6,13 @@ Ports and mounts become mappings by whatever identifies an entry, so that one ru
 import posixpath
 import re
 from collections.abc import Callable, Collection, Iterator
+from itertools import islice
 from pathlib import PurePosixPath
 from typing import Any, Final, NamedTuple
 
 from images.typed_text import hidden_character
 from replica_manager.config.findings import did_you_mean
+from replica_manager.services.compose.limits import ENTRIES_MAX, require_few
 from replica_manager.services.compose.notes import Refusal
 
 Service = dict[str, Any]
@@ -19,8 +21,11 @@ Service = dict[str, Any]
 _TEXTS: Final = ("image", "user", "working_dir", "hostname", "container_name", "network_mode", "platform", "restart")
 _LISTS: Final = ("expose", "links", "profiles", "tmpfs", "volumes_from", "cap_add")
 _REPLACED: Final = ("command", "entrypoint", "test")
+_PORTS_MAX: Final = 65_536
 _ESCAPES: Final = {"n": "\n", "t": "\t"}
-_WORD_PART: Final = re.compile(r"""'([^']*)'|"((?:\\.|[^"\\])*)"|(\\.|\$\([^)]*\)|`[^`]*`|[^ \t\r\n'"\\;&|<>])""", re.S)
+_WORD_PART: Final = re.compile(
+    r"""'([^']*)'|"((?:\\.|[^"\\])*)"|(\\.|\$\([^)]{0,4096}+\)|`[^`]*`|[^ \t\r\n'"\\;&|<>])""", re.S
+)
 """A part of a word. Group 1 is text in single quotes, 2 is text in double quotes, and 3 is an unquoted piece."""
 
 
@@ -47,7 +52,9 @@ def long_form(key: str, value: Any, place: Place, warn: Callable[[str], None]) -
         case "build":
             return _build(value, place)
         case "ports":
-            return {str(port): port for item in sequence(value) for port in _ports(item)}
+            ports = list(islice((port for item in sequence(value) for port in _ports(item)), _PORTS_MAX + 1))
+            require_few(ports, _PORTS_MAX, "ports")
+            return {str(port): port for port in ports}
         case "volumes":
             return {mount["target"]: mount for mount in (_mount(item, place) for item in sequence(value))}
         case "secrets" | "configs":
@@ -68,6 +75,7 @@ def merge(base: Any, other: Any, key: str = "") -> Any:
     if isinstance(base, dict) and isinstance(other, dict):
         return base | {name: merge(base.get(name), value, name) for name, value in other.items()}
     if isinstance(base, list) and isinstance(other, list) and key not in _REPLACED:
+        require_few(base, ENTRIES_MAX, f"entries in `{key}`")
         return base + [item for item in other if item not in base]
     return other
 

@@ -213,7 +213,7 @@ def _sidekiq(draft: Draft, name: str, words: list[str]) -> tuple[str, list[str]]
     # If the command names no queues, read Sidekiq's settings. Queues that an ERB template computes stay unknown.
     source = _source(draft, ["config/sidekiq.yml", *option_values(words, "-C", "--config")][-1])
     with Notes().at("", ""):  # Without queues, the operator is asked for them.
-        for settings in map(mapping, [] if queues else parse_documents(re.sub("<%.*?%>", "ERB", source))):
+        for settings in map(mapping, [] if queues else parse_documents(re.sub("<%.{0,1000}?%>", "ERB", source))):
             stage = draft.environment.get("RAILS_ENV", "production")
             settings |= mapping(settings.get(stage) or settings.get(f":{stage}"))
             listed = sequence(settings.get(":queues") or settings.get("queues"))

@@ -4,6 +4,7 @@ import posixpath
 import re
 import shlex
 from collections.abc import Iterable
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ from images.services.schema import GuestPath
 from images.services.secrets import SECRETS_DIRECTORY_NAME
 from replica_manager.services.compose.draft import Draft, checked
 from replica_manager.services.compose.forms import is_true, text
+from replica_manager.services.compose.limits import MOUNTS_MAX
 from replica_manager.services.compose.notes import Refusal
 from replica_manager.services.compose.roles import dockerfile_of
 
@@ -27,7 +29,13 @@ _DATA_DIRECTORY: Final = re.compile(r"(?i)upload|media|data|storage|files|attach
 
 
 def is_within(path: str, *directories: str) -> bool:
-    return any(map(PurePosixPath(path).is_relative_to, directories))
+    parts = _parts(path)
+    return any(parts[: len(outer)] == outer for outer in map(_parts, directories))
+
+
+@lru_cache(maxsize=8 * MOUNTS_MAX)
+def _parts(path: str) -> tuple[str, ...]:
+    return PurePosixPath(path).parts
 
 
 def convert_mounts(draft: Draft, names: list[str]) -> None:
@@ -42,6 +50,11 @@ def convert_mounts(draft: Draft, names: list[str]) -> None:
                 draft.notes.add("refused", name, "volumes", problem)
             elif other["read_only"] and not mount["read_only"]:
                 mounts[mount["target"]] = name, mount
+    if len(mounts) > MOUNTS_MAX:
+        draft.notes.add(
+            "refused", draft.application, "volumes", f"has more than {MOUNTS_MAX} mounts; mount their parents"
+        )
+        return
     application_targets = {
         mount["target"] for name in names if name not in draft.daemons for mount in _mounts_of(draft, name)
     }
@@ -83,8 +96,9 @@ def _report_sharing(draft: Draft, name: str, mount: Mount, mounts: list[Mount]) 
         advice = "becomes a copy in the cell, without its `driver` and `driver_opts`; nothing outside shares its files"
         draft.notes.add("check", name, key, advice)
     for other in mounts:
-        outer = PurePosixPath(*_origin(other))
-        if other["source"] and outer in origin.parents and not (mount["read_only"] and other["read_only"]):
+        outer = posixpath.join(*_origin(other))
+        is_below = is_within(str(origin), outer) and _parts(outer) != origin.parts
+        if other["source"] and is_below and not (mount["read_only"] and other["read_only"]):
             alias = posixpath.join(other["target"], origin.relative_to(outer))
             if alias != mount["target"]:
                 advice = f"no longer shares its files with {alias}; the application must use only one of these paths"
@@ -208,7 +222,7 @@ def _convert_code(draft: Draft, name: str, mount: Mount) -> str:
     """Convert a mount of the application's source, with which developers avoid rebuilding the image."""
     source, target, service = mount["source"], mount["target"], draft.project.services[draft.application]
     is_context = source == service.get("build", {}).get("context")
-    copies_all = r"""(?im)^\s*(COPY|ADD)\s+(--(?!from)\S+\s+)*(\[\s*")?\./?["\s]"""
+    copies_all = r"""(?im)^[ \t]*(COPY|ADD)\s+(--(?!from)\S+\s+)*(\[\s*")?\./?["\s]"""
     is_copied = is_context and re.search(copies_all, dockerfile_of(draft.project, service))
     if not is_copied:
         if is_within(draft.site, source):

@@ -11,11 +11,13 @@ from replica_manager.services.compose.notes import Refusal
 
 LOOPBACK: Final = ("localhost", "127.0.0.1", "0.0.0.0", "::", "::1", "[::1]")  # noqa: S104 - names, not a listener
 URL: Final = re.compile(
-    r"(?P<scheme>[\w+]+)://(?:(?P<user>[^\s:/@]*)(?::\S*)?@)?(?P<host>[\w.-]+)(?::(?P<port>[0-9]*))?(?:/(?P<path>[^?;\s]*))?"
+    r"(?<![\w+])(?P<scheme>[\w+]++)://(?:(?P<user>[^\s:/@]*+)(?::\S{0,4096})?@)?"
+    r"(?P<host>[\w.-]+)(?::(?P<port>[0-9]*))?(?:/(?P<path>[^?;\s]*))?"
 )
 _NOT_HTTP: Final = frozenset({22, 25, 443, 465, 587, 2222, 2525, 3443, 8443, 9229, 9443, 35729})
 """SSH, mail, HTTPS, and the ports of Node.js's debugger and of LiveReload."""
 _DEFAULT_PORT: Final = 8080
+_URL_PART_CHARACTERS_MAX: Final = 256
 _CALLS: Final = "docs/serve/mail-calls-jobs.md"
 _API_KEY: Final = re.compile("(?i)api_?(key|token)$|access_(key|token)$|client_secret$|dsn$")
 _CALLS_ANY_HOST: Final = re.compile(
@@ -126,9 +128,10 @@ def convert_health_check(draft: Draft) -> int | None:
     """Turn an HTTP health check into `warm_up`, and return its port."""
     check = mapping(draft.project.services[draft.application].get("healthcheck"))
     test = "" if is_true(check.get("disable")) else " ".join(check.get("test") or ())
-    test = re.sub(r"\$\{?(\w+)\}?", lambda found: draft.environment.get(found[1], found[0]), test)
+    short = {key: value for key, value in draft.environment.items() if len(value) <= _URL_PART_CHARACTERS_MAX}
+    test = re.sub(r"\$\{?(\w+)\}?", lambda found: short.get(found[1], found[0]), test)
     hosts = "|".join(map(re.escape, [*LOOPBACK, draft.application]))
-    start = r"(?:http://|\b(?:curl|wget)\b.* ['\"]?)"
+    start = r"(?:http://|\b(?:curl|wget)\b.{0,1000} ['\"]?)"
     found = re.search(rf"""{start}(?:{hosts})(?::([0-9]+))?(/[\w./?=&%~+,:@-]*)?(?=$|[\s'"`;|)\\])""", test, re.ASCII)
     if not found:
         return None
@@ -144,7 +147,7 @@ def convert_ports(draft: Draft, proxies: list[str], chosen: int | None, checked_
     ports, exposed = draft.take(name, "ports", {}).values(), draft.take(name, "expose", [])
     published = {binding["target"]: binding["published"] for binding in ports if binding["protocol"] == "tcp"}
     exposed_tcp = [entry.split("/")[0] for entry in exposed if "udp" not in entry]
-    offered = set(published) or {port for entry in exposed_tcp for port in port_range(entry)}
+    offered = set(published) or set().union(*map(port_range, set(exposed_tcp)))
     # Prefer the ports to which a proxy forwards. The port of the health check decides among several.
     candidates = _forwarded_ports(draft, proxies) or offered - _NOT_HTTP
     if checked_port and (checked_port in candidates or not candidates):

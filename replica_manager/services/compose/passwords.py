@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from replica_manager.services.compose.forms import command_of, script_index
+from replica_manager.services.compose.limits import require_few
 from replica_manager.services.compose.notes import Refusal
 from replica_manager.services.compose.project import Project
 
@@ -24,33 +25,51 @@ _CERTAIN_NAME: Final = re.compile(
 """Unlike a name such as TOKEN_TYPE, these justify a refusal, and a search for their value in other places."""
 _SWITCH: Final = re.compile(r"(?i)|true|false|yes|no|on|off|none|null|[01]")
 _VALUE: Final = r"""(?:"([^"]*)"|'([^']*)'|([^\s;&|"',]+))"""
-_NAMED: Final = re.compile(rf"""(?<![\w./-])(?=(--[\w.-]+ +(?!-)|[\w.-]+(?: ?= ?|["']: *|: +)){_VALUE})""")
-"""Matches `--name VALUE`, `name=VALUE` and `name: VALUE`. Group 1 has the name, and the last group the value."""
+_NAME: Final = re.compile(r"""(?<![\w./-])(?=(--[\w.-]++ ++(?!-)|[\w.-]++(?: ?= ?|["']: *|: +)))""")
+"""Group 1 is what precedes the value in `--name VALUE`, `name=VALUE` and `name: VALUE`."""
+_NAMED_VALUE: Final = re.compile(_VALUE)
+_PATH_NAME: Final = re.compile(r"(?i)(file|path|dir)\W*$")
 _PLACED: Final = (
-    re.compile(r"://[^\s/:]*:(?![0-9]+/)(\S+)@"),
+    re.compile(r"://[^\s/:]*:(?![0-9]+/)(?:(\S+)@|\S*)"),
     re.compile(r"://(\w{16,})@"),
     re.compile(r":([^\s:]+)@(?:tcp|unix)\("),
     re.compile(r"\bBearer +([\w.+/=-]+)"),
-    re.compile(rf"\b(?:(?:mysql|mariadb)[\w-]* (?:[^;&|]* )?-p|(?:redis|valkey)-cli (?:[^;&|]* )?-a +){_VALUE}"),
-    re.compile(r"""\bcurl (?:[^;&|]* )?(?:-u|--user) +["']?[^\s:]+:([^\s"']+)"""),
+    re.compile(rf"\b(?:mysql|mariadb)[\w-]{{0,64}} (?:(?:[^;&|]* )?-p{_VALUE}|[^;&|]*)"),
+    re.compile(rf"\b(?:redis|valkey)-cli (?:(?:[^;&|]* )?-a +{_VALUE}|[^;&|]*)"),
+    re.compile(r"""\bcurl (?:(?:[^;&|]* )?(?:-u|--user) +["']?[^\s:]+:([^\s"']+)|[^;&|]*)"""),
 )
-"""The places of passwords in URLs, DSNs, headers and clients' options. The last group that matches is the password."""
-_RANDOM: Final = re.compile(r"(?=[A-Za-z+]*[0-9])[A-Za-z0-9+]{24}|PRIVATE KEY")
+"""The places of passwords in URLs, DSNs, headers and clients' options. The last group that matches is the password.
+
+An alternative without a group skips text that has no password, so that it is not searched again from each position.
+"""
+_RANDOM: Final = re.compile(r"(?<![A-Za-z0-9+])(?=[A-Za-z+]*+[0-9])[A-Za-z0-9+]{24}|PRIVATE KEY")
 _DISTINCTIVE_CHARACTERS_MIN: Final = 6
+_IN_SCRIPT_MAX: Final = 200
 
 
 def is_secret(name: str, value: str) -> bool:
     """Return whether a variable or an option is a password, to judge by its name."""
-    is_path = re.search(r"(?i)(file|path|dir)\W*$", name) and "/" in value
+    is_path = _PATH_NAME.search(name) and "/" in value
     return bool(_SECRET_NAME.search(name)) and not is_path and not _SWITCH.fullmatch(value)
 
 
 def _embedded(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each password that its name or its place in `text` reveals."""
-    named = [found for found in _NAMED.finditer(text) if is_secret(found[1], found[found.lastindex or 0])]
-    for found in (*named, *(match for pattern in _PLACED for match in pattern.finditer(text))):
-        if found[found.lastindex or 0]:
-            yield found.span(found.lastindex or 0)
+    for found in (*_named(text), *(match for pattern in _PLACED for match in pattern.finditer(text))):
+        if found.lastindex and found[found.lastindex]:
+            yield found.span(found.lastindex)
+
+
+def _named(text: str) -> Iterator[re.Match[str]]:
+    """Yield the values that have the name of a password. In `pw=pw=pw=x`, the later ones are part of the first."""
+    ends = {True: 0, False: 0}  # by whether the name is that of a path, whose value may be no password but contain one
+    for name in _NAME.finditer(text):
+        if not _SECRET_NAME.search(name[1]) or name.end(1) < ends[is_path := bool(_PATH_NAME.search(name[1]))]:
+            continue
+        if found := _NAMED_VALUE.match(text, name.end(1)):
+            ends[is_path] = found.end(3)  # Only a value without quotes has this group.
+            if is_secret(name[1], found[found.lastindex or 0]):
+                yield found
 
 
 class Passwords:
@@ -76,6 +95,11 @@ class Passwords:
         public = " ".join([*names, "password secrets example"])
         known = {text for text in known if len(text) >= _DISTINCTIVE_CHARACTERS_MIN and text not in public}
         self._known = sorted(known, key=lambda password: (-len(password), password))
+
+    @property
+    def count(self) -> int:
+        """The number of passwords that are searched for in each value."""
+        return len(self._known)
 
     def is_in(self, name: str, value: str) -> bool:
         """Return whether a value has a password."""
@@ -125,7 +149,8 @@ class Passwords:
 
     def _hide_in_script(self, script: str) -> str:
         result, position = "", 0
-        for start, end in self._spans(script):
+        require_few(spans := self._spans(script), _IN_SCRIPT_MAX, "passwords")
+        for start, end in spans:
             password, quote = script[start:end], _open_quote(script[:start])
             if re.fullmatch(r"\$\w+|\$\{\w+\}|(\$\(|`).*", password):
                 continue
@@ -144,7 +169,8 @@ class Passwords:
 
     def _spans(self, text: str) -> list[tuple[int, int]]:
         """Return the places of the passwords in `text`, in order and without overlaps."""
-        known = [found.span() for password in self._known for found in re.finditer(re.escape(password), text)]
+        present = [password for password in self._known if password in text]
+        known = [found.span() for password in present for found in re.finditer(re.escape(password), text)]
         spans: list[tuple[int, int]] = []
         for start, end in sorted([*known, *_embedded(text)]):
             if spans and start < spans[-1][1]:

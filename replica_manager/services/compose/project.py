@@ -23,6 +23,7 @@ from replica_manager.services.compose.forms import (
     texts,
     unknown_key,
 )
+from replica_manager.services.compose.limits import SERVICES_MAX, Budget, TooLarge, require_few, require_small
 from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.variables import interpolate, parse_variables
 
@@ -77,8 +78,25 @@ def read_project(
     profiles: Sequence[str] = (),
 ) -> Project:
     """Read the compose files `paths`, or those of one directory. What cannot be read is refused in `notes`."""
-    reader = _Reader(files, notes)
     directory = PurePosixPath(paths[0] if files.is_directory(str(paths[0])) else paths[0].parent)
+    try:
+        return _read_project(paths, directory, files, shell, notes, env_files, profiles)
+    except TooLarge as excess:
+        problem = f"expands to more than {excess}; use fewer aliases, variables, `include` and `extends`"
+        notes.refuse_alone("", str(paths[0]), problem)
+        return Project("", str(directory), {}, {}, [], [], set(), files)
+
+
+def _read_project(
+    paths: Sequence[PurePath],
+    directory: PurePosixPath,
+    files: Files,
+    shell: Mapping[str, str],
+    notes: Notes,
+    env_files: Sequence[PurePath],
+    profiles: Sequence[str],
+) -> Project:
+    reader = _Reader(files, notes)
     scope = reader.scope(Place(directory, shell.get("HOME", "~")), shell, list(map(str, env_files)))
     chosen = _compose_files(list(map(str, paths)), scope, files)
     name = scope.variables.get("COMPOSE_PROJECT_NAME") or _project_name(chosen, scope, files)
@@ -136,9 +154,12 @@ def _compose_files(paths: list[str], scope: _Scope, files: Files) -> list[str]:
 
 def _project_name(paths: list[str], scope: _Scope, files: Files) -> str:
     name, ignored = scope.place.directory.name, Notes()  # The files are read again, with the name as a variable.
+    budget = Budget()
     for path in paths:
         with ignored.at("", ""):
-            for document in parse_documents(read_text(files, path)):
+            budget.spend(content := read_text(files, path))
+            for document in parse_documents(content):
+                budget.spend(document, reads=1)
                 name = interpolate(text(mapping(document).get("name", "")), scope.variables, lambda *_: None) or name
     return re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
 
@@ -162,6 +183,7 @@ def _location(path: KeyPath) -> tuple[str, str]:
 class _Reader:
     def __init__(self, files: Files, notes: Notes) -> None:
         self._files, self._notes = files, notes
+        self._budget = Budget()
         self.sources: dict[str, None] = {}
         self.substituted: set[tuple[str, str]] = set()
 
@@ -184,7 +206,9 @@ class _Reader:
                             model = merge(model, self._included(include, scope, (*chain, path)))
                     for reset in layer.resets:
                         model = _without(model, reset)
-                    model = merge(model, values)
+                    merged = merge(model, values)
+                    require_few(merged.get("services", {}), SERVICES_MAX, "services")
+                    model = merged
         return model
 
     def finish(self, name: str, service: Service, scope: _Scope) -> Service:
@@ -202,14 +226,22 @@ class _Reader:
                 else:
                     values = parse_variables(content, own | scope.variables, values, partial(self._observe, name, path))
         service["environment"] = {key: value for key, value in values.items() if key not in listed} | own
+        self._budget.spend(own)
         if build := service.get("build"):
             arguments = _inherit(build.get("args", {}), scope)
             service["build"] = {"context": str(scope.place.directory), **build, "args": arguments}
+        for key in ("environment", "labels"):  # Each of their files may be within the limit, and their sum not.
+            if value := service.get(key):
+                service[key] = {}
+                with self._notes.at(name, key):
+                    require_small(key, value)
+                    service[key] = value
         return service
 
     @contextmanager
     def _open(self, path: str) -> Iterator[str]:
-        content = read_text(self._files, path)
+        self._budget.spend(path, reads=1)
+        self._budget.spend(content := read_text(self._files, path))
         self.sources[path] = None
         try:
             yield content
@@ -217,6 +249,7 @@ class _Reader:
             raise Refusal(f"{path}: {refusal}") from None
 
     def _observe(self, service: str, key: str, name: str, value: str | None) -> None:
+        self._budget.spend(value)
         if value is not None:
             self.substituted.add((name, value))
             return
@@ -228,6 +261,7 @@ class _Reader:
         layers = []
         with self._open(path) as content:
             for document in map(mapping, parse_documents(content)):
+                self._budget.spend(document, reads=1)
                 resets: list[KeyPath] = []
                 values = {key: value for key, value in document.items() if not key.startswith("x-")}
                 layers.append(_Layer(self._substitute(values, (), scope, resets), resets))
@@ -257,6 +291,7 @@ class _Reader:
         for key, value in layer.values.items():
             with self._notes.at("", key):
                 if key == "services":
+                    require_few(mapping(value), SERVICES_MAX, "services")
                     values[key] = {name: self._service(name, name, layer, scope, 0) for name in mapping(value)}
                 elif key in _RESOURCES:
                     values[key] = {name: _resource(mapping(keys), scope) for name, keys in mapping(value).items()}
@@ -274,11 +309,13 @@ class _Reader:
             for key, value in mapping(layer.values["services"][name]).items():
                 with self._notes.at(owner, key):
                     if value is not None and not key.startswith("x-"):
+                        require_small(key, value)
                         service[key] = long_form(key, value, scope.place, partial(self._notes.add, "check", owner, key))
                     elif key in ("command", "entrypoint"):
                         service[key] = None
                     if key == "environment" and isinstance(value, list):  # Only this form sees an included `.env`.
                         service[key] |= _inherit(service[key], scope)
+                    self._budget.spend(service.get(key))
         if "extends" in service:
             with self._notes.at(owner, "extends"):
                 base = self._extended(owner, entry(service.pop("extends"), "service", ["file"]), layer, scope, depth)

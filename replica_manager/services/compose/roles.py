@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from replica_manager.services.compose.forms import Service, command_of
 from replica_manager.services.compose.jobs import worker_command
+from replica_manager.services.compose.limits import ENTRIES_MAX, require_few, require_small
 from replica_manager.services.compose.notes import Notes, Refusal
 from replica_manager.services.compose.project import Project, read_text
 from replica_manager.services.compose.variables import interpolate
@@ -37,8 +38,10 @@ _INSTEAD: Final = {
     "pgbouncer": "connect the application directly to the database",
 }
 _EXTENSION: Final = re.compile("postgis|vectorchord|pgvecto-?rs?|timescaledb")
-_SCHEDULER: Final = re.compile(r"\b(crond?|supercronic|(celery.*)beat|rq-?scheduler|schedule:(work|run)|clockwork)\b")
-_MIGRATION: Final = re.compile(r"\b(migrate|db:prepare|(db|alembic) upgrade|collectstatic)\b[^;&|\n]*\s*\Z")
+_SCHEDULER: Final = re.compile(
+    r"\b(crond?|supercronic|(celery.{0,1000})beat|rq-?scheduler|schedule:(work|run)|clockwork)\b"
+)
+_MIGRATION: Final = re.compile(r"\b(migrate|db:prepare|(db|alembic) upgrade|collectstatic)\b[^;&|\n]{0,2000}+\s*+\Z")
 
 
 class Image(NamedTuple):
@@ -63,30 +66,31 @@ def dockerfile_of(project: Project, service: Service) -> str:
     return build.get("dockerfile_inline") or read_text(project.files, path)
 
 
-def _stages(project: Project, service: Service) -> list[tuple[str, str]]:
-    """Return the base image and the instructions of each stage of a Dockerfile, up to the target."""
-    stages: dict[str, tuple[str, str]] = {}
+def _stages(project: Project, service: Service) -> list[str]:
+    """Return the base image of each stage of a Dockerfile, up to the target."""
+    stages: dict[str, str] = {}
     with Notes().at("", ""):  # An unreadable Dockerfile is reported only if the cell needs it.
         if "build" in service:
             start = r"(?im)^[ \t]*FROM\s+(?:--\S+\s+)*(\S+)(?:[ \t]+AS\s+(\S+))?[ \t]*$"
             head, *parts = re.split(start, dockerfile_of(project, service))
             arguments = dict(re.findall(r"""(?im)^ARG\s+(\w+)=["']?([^\s"']*)""", head)) | service["build"]["args"]
-            for base, name, body in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
-                image, inherited = stages.get(base, (interpolate(base, arguments, lambda *_: None), ""))
-                stages[name or str(len(stages))] = image, inherited + body
+            for base, name in zip(parts[::3], parts[1::3], strict=True):
+                require_small("image", image := stages.get(base, interpolate(base, arguments, lambda *_: None)))
+                require_few(stages, ENTRIES_MAX, "stages")
+                stages[name or str(len(stages))] = image
                 if name and name == service["build"].get("target"):
                     break
     return list(stages.values())
 
 
 def _image(reference: str) -> Image:
-    repository, *tag = re.split(r":(?=[^/]*$)", reference.partition("@")[0], maxsplit=1)
+    repository, *tag = re.split(r":(?=[^/]{0,256}+$)", reference.partition("@")[0], maxsplit=1)
     return Image(repository, "".join(tag))
 
 
 def image_of(project: Project, service: Service) -> Image:
     stages = _stages(project, service)
-    return _image(stages[-1][0] if stages else service.get("image", ""))
+    return _image(stages[-1] if stages else service.get("image", ""))
 
 
 def has_same_image(one: Service, other: Service) -> bool:
@@ -116,7 +120,7 @@ def _role(project: Project, name: str) -> Role:
         if re.fullmatch(pattern, product):
             return role
     command = " ".join(command_of(service))
-    if re.search(r"\bcelery\b.* flower\b|\brq-dashboard\b", command):
+    if re.search(r"\bcelery\b.{0,1000} flower\b|\brq-dashboard\b", command):
         return "tool"
     if worker_command(service):
         return "worker"

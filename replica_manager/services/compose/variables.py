@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from images.typed_text import character_hint
+from replica_manager.services.compose.limits import ENTRIES_MAX, require_few
 from replica_manager.services.compose.notes import Refusal
 
 Observer = Callable[[str, str | None], None]
@@ -24,13 +25,15 @@ _ESCAPES: Final = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"
 
 def interpolate(text: str, variables: Mapping[str, str], observe: Observer, depth: int = 0) -> str:
     """Replace `$NAME`, `${NAME}`, the forms with `-`, `+` and `?`, and `$$`."""
-    result, position = "", 0
+    parts: list[str] = []
+    position = substituted = 0
     while found := _REFERENCE.search(text, position):
-        if depth > _DEPTH_MAX or len(result) > _CHARACTERS_MAX:
+        if depth > _DEPTH_MAX or substituted > _CHARACTERS_MAX:
             raise Refusal("its variables are nested too deeply or are too long; simplify the value")
-        result, position = result + text[position : found.start()], found.end()
+        parts.append(text[position : found.start()])
+        position = found.end()
         if found[1]:
-            result += "$"
+            parts.append("$")
             continue
         name, operator = found[2] or found[3], found[4] or "}"
         if not name:
@@ -46,8 +49,9 @@ def interpolate(text: str, variables: Mapping[str, str], observe: Observer, dept
                 value = interpolate(text[position:end], variables, observe, depth + 1)
             value, position = value or "", end + 1
         observe(name, value)
-        result += value or ""
-    return result + text[position:]
+        parts.append(value or "")
+        substituted += len(parts[-1])
+    return "".join(parts) + text[position:]
 
 
 def _closing_brace(text: str, start: int) -> int:
@@ -64,9 +68,9 @@ def parse_variables(
 ) -> dict[str, str]:
     """Return `earlier` with the variables of an `.env` file. In a reference, `outer` takes precedence over both."""
     values, position = dict(earlier), 0
-    known = ChainMap(dict(outer), values)
+    known, line, counted = ChainMap(dict(outer), values), 1, 0
     while (blank := _BLANK.match(text, position)) and (position := blank.end()) < len(text):
-        line = text.count("\n", 0, position) + 1
+        line, counted = line + text.count("\n", counted, position), position
         if not (key := _KEY.match(text, position)):
             hint = character_hint(text[position:].partition("\n")[0]) or "correct it, or start it with #"
             raise Refusal(f"line {line} does not have the form NAME=VALUE; {hint}")
@@ -80,6 +84,7 @@ def parse_variables(
                 values[key[1]] = outer[key[1]]
         except Refusal as refusal:
             raise Refusal(f"line {line} {refusal}") from None
+        require_few(values, ENTRIES_MAX, "variables")
     return values
 
 
