@@ -28,6 +28,7 @@ SERVERS: KeyPath = ("cell", "servers")
 WEIGHTS: KeyPath = ("byzantine", "weights")
 PROXY: KeyPath = ("byzantine", "proxy_address")
 EXECUTION: KeyPath = ("byzantine", "execution")
+_NOT_STRICT = 'needs a strict service on the record store, but this one has determinism = "best-effort"'
 TENTATIVE: KeyPath = ("byzantine", "tentative")
 UNUSED_KEYS: Mapping[str, str] = {
     "cell": "speak_at_most max_protocol_version extra_active repair passive_mode",
@@ -137,11 +138,13 @@ def _check_selective(config: Config, report: Report) -> None:
     if config.cell.mode != "pbft":
         message = f'selective execution needs mode = "pbft", but the mode is "{config.cell.mode}"'
         report.error(EXECUTION, message, "remove this key, or change the mode", uses=(MODE,))
-    elif service.listen == "http" or service.determinism != "strict":
-        found = 'listen = "http"' if service.listen == "http" else 'determinism = "best-effort"'
-        message = f"selective execution needs a strict service on the record store, but this one has {found}"
+    elif service.determinism != "strict":
+        message = f"selective execution {_NOT_STRICT}"
         hint = "remove this key; a wrapped service cannot say which data a request touches"
-        report.error(EXECUTION, message, hint, uses=(("service", "listen"), ("service", "determinism")))
+        report.error(EXECUTION, message, hint, uses=(("service", "determinism"),))
+    elif service.listen == "http":
+        message = 'selective execution needs a label at the end of each request, which listen = "http" has no place for'
+        report.error(EXECUTION, message, 'remove this key, or write listen = "framed"', uses=(("service", "listen"),))
     elif service.unordered_reads and report.is_given(reads):
         report.warning(reads, "has no effect: selective execution orders all reads", "remove this key")
 
@@ -151,11 +154,10 @@ def _check_tentative(config: Config, report: Report) -> None:
     if config.byzantine.execution == "selective":
         message = "tentative execution needs the results of a quorum, but with selective execution only f + 1 execute"
         report.error(TENTATIVE, message, "remove this key or `execution`", uses=(EXECUTION,))
-    elif service.listen == "http" or service.determinism != "strict":
-        found = 'listen = "http"' if service.listen == "http" else 'determinism = "best-effort"'
-        message = f"tentative execution needs a strict service on the record store, but this one has {found}"
+    elif service.determinism != "strict":
+        message = f"tentative execution {_NOT_STRICT}"
         hint = "remove this key; only such a service can try a request, and later repeat it with the same result"
-        report.error(TENTATIVE, message, hint, uses=(("service", "listen"), ("service", "determinism")))
+        report.error(TENTATIVE, message, hint, uses=(("service", "determinism"),))
 
 
 def _check_tpm_mode(config: Config, report: Report) -> None:

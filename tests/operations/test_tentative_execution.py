@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -15,7 +16,7 @@ from replica_manager.deploy.machine.loopback_ports import free_port
 from replica_manager.protocol.addresses import Address
 from replica_manager.protocol.requests import Outcome
 from tests.benchmarks.linearizability.loaded_cell import assert_answered_and_linearizable, load_and_hurt
-from tests.operations.live_cell import LiveCell
+from tests.operations.live_cell import COMMAND, REPOSITORY, LiveCell
 from tests.replica_manager.proxy.web_cell import fetch, spare_proxy
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -70,6 +71,26 @@ def test_the_proxy_uses_early_replies_once_the_setting_is_on(make_cell: Callable
     assert cell.send(encode_get(b"kept"))[0].endswith(b"before")
     assert len(set(cell.json("checkpoint")["digests"].values())) == 1
     assert "no early replies" not in cell.ok("status")
+
+
+def test_http_clients_get_early_replies_and_each_request_counts_once(make_cell):
+    command = COMMAND.replace('["', f'["env", "PYTHONPATH={REPOSITORY}", "', 1)
+    lines = 'listen = "http"\n' + command.format(python=sys.executable, service="tests.operations.counting_site")
+    settings = {"tentative": True, "clients": ["proxy", "counted"]}
+    cell = make_cell(mode="pbft", service_lines=lines, is_http=True, byzantine=settings)
+    cell.ok("cell", "up")
+    status, counts = Address("127.0.0.1", free_port()), []
+    options = ("--client", "counted", "--metrics-listen", status.text, "--state-dir", str(cell.directory))
+    with spare_proxy(cell.file, *options) as proxy:
+
+        def has_used_five():
+            counts.append(fetch(proxy.address, "/", "POST"))
+            return re.search(r"(?m)^spare_proxy_early_replies_total ([5-9]|\d\d)", fetch(status, "/metrics")[1])
+
+        cell.wait("a healthy proxy", lambda: fetch(status, "/healthz")[0] == 200)
+        cell.wait("early results", has_used_five)
+    assert counts == [(200, str(number + 1)) for number in range(len(counts))]
+    assert cell.events("early_reply_differed", "results_contradicted", "internal_error") == []
 
 
 def test_a_service_that_cannot_try_is_served_with_a_warning(make_cell: Callable[..., LiveCell]) -> None:

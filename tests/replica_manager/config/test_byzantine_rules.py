@@ -100,8 +100,8 @@ def test_cell_check_prints_what_is_tolerated(tmp_path: Path) -> None:
     [
         ("spare", "", "error", 'needs mode = "pbft"'),
         ("rebft", "", "error", 'needs mode = "pbft"'),
-        ("pbft", 'listen = "http"', "error", "record store"),
         ("pbft", 'determinism = "best-effort"', "error", "record store"),
+        ("pbft", 'listen = "http"', "error", "needs a label"),
         ("pbft", "unordered_reads = true", "warning", "orders all reads"),
     ],
 )
@@ -118,7 +118,7 @@ def test_what_does_not_fit_selective_execution(
     ("mode", "service", "more", "words"),
     [
         ("spare", "", "", "applies only to"),
-        ("pbft", 'listen = "http"', "", "record store"),
+        ("pbft", 'listen = "http"', "", None),
         ("rebft", 'determinism = "best-effort"', "", "record store"),
         ("pbft", "", 'execution = "selective"', "only f + 1 execute"),
         ("pbft", "", "", None),
