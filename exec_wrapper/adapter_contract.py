@@ -371,7 +371,10 @@ def execute_all(adapter: ServiceAdapter, requests: Sequence[bytes]) -> List[_Exe
     executed = []
     for request in requests:
         context = make_context(adapter.cursor())
-        executed.append(_Executed(context, Outcome(*adapter.execute(request, context))))
+        outcome = Outcome(*adapter.execute(request, context))
+        for name, value in outcome._asdict().items():
+            _require(isinstance(value, bytes), "the %s must be bytes, not %s", name, type(value).__name__)
+        executed.append(_Executed(context, outcome))
         _require_cursor(adapter, context.sequence + 1, "execute")
     return executed
 

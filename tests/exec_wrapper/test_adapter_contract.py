@@ -219,3 +219,12 @@ def test_check_adapter_includes_the_check_of_reads() -> None:
     lying = type("Lying", (KeyValueAdapter,), {"read": lambda *_: b"wrong"})
     with pytest.raises(ContractViolation, match="read replied b'wrong'"):
         check_adapter(lying, REQUESTS)
+
+
+def test_a_reply_that_is_text_is_found():
+    class RepliesWithText(KeyValueAdapter):
+        def execute(self, request, context):
+            return super().execute(request, context)._replace(reply="ok")
+
+    with pytest.raises(ContractViolation, match="the reply must be bytes, not str"):
+        check_adapter(RepliesWithText, REQUESTS)
