@@ -24,6 +24,8 @@ Section = TypeVar("Section", bound=msgspec.Struct)
 
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60
+ELEMENTS_MAX = 1000
+"""Some rules compare all pairs of a list's elements."""
 READABLE_BOUND = 1 << 53
 """Messages omit upper bounds above this. Such bounds only prevent overflow and mean nothing to an operator."""
 
@@ -111,6 +113,10 @@ def _decode_field(field: FieldInfo, values: Mapping[str, Any], parent: KeyPath, 
         report.error((*parent, keys[1]), message, f"remove `{keys[1]}`")
         return _stand_in(field)
     path, value = (*parent, keys[0]), values[keys[0]]
+    if isinstance(value, list) and len(value) > ELEMENTS_MAX:
+        report.error(path, f"has {len(value)} elements, but at most {ELEMENTS_MAX} are allowed")
+        report.taint(path)
+        return _stand_in(field)
     if section is not None:
         return _decode_list(section, value, path, report) if is_list else _decode_section(section, value, path, report)
     try:

@@ -39,6 +39,11 @@ def test_the_number_of_errors_is_limited(tmp_path, check):
     assert len(check(path)) == ERRORS_MAX
 
 
+def test_a_list_is_limited_in_length(tmp_path):
+    (path := tmp_path / "file").write_text("[[server]]\nid = 0\n" * 1001)
+    assert "has 1001 elements, but at most 1000 are allowed" in [one.message for one in examine(path)[1].findings]
+
+
 def test_the_stream_for_people_passes_only_colours_and_progress_lines():
     program = "import sys; from replica_manager.cli.streams import prepare_streams; prepare_streams()\n"
     program += "for stream in sys.stdout, sys.stderr: stream.write(sys.argv[1])"
