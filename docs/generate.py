@@ -46,7 +46,7 @@ Each entry ends with what a [change of the key](../operate/settings-and-images.m
 [exceptions](deployments.md#settings-that-need-another-procedure).
 - *Not read by members:* `spare deploy`, or the command that reads the key, applies it when it next runs.
 
-`spare cell check` reports all errors at once, including violations of these rules:
+`spare cell check` reports up to 100 errors at once, including violations of these rules:
 
 - `request_bytes_max`, `state_part_bytes_max` and `refresh_bytes_max` must each be at least 4096 bytes below \
 `frame_bytes_max`, which limits a message between a server and its domain.

@@ -22,6 +22,7 @@ from images.containers import volume_runtime
 from images.containers.sources import is_loopback
 from images.containers.tools import Tools, credential_files, require
 from images.errors import RecipeInvalid
+from images.input_limits import read_limited
 from images.manifest import file_digest
 from images.services.private_files import PrivateFiles
 from images.services.schema import DESCRIPTION_FILE, Container
@@ -60,7 +61,7 @@ class Context:
 
     def fingerprint(self) -> str:
         """Return a digest of all that the build reads, apart from base images and downloads."""
-        digest = hashlib.sha256(repr((self.dockerfile.read_bytes(), self._ignored)).encode())
+        digest = hashlib.sha256(repr((read_limited(self.dockerfile), self._ignored)).encode())
         for path in self._entries():
             content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
             digest.update(ascii((str(path.relative_to(self.directory)), path.lstat().st_mode, content)).encode())

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from exec_wrapper.protocol.description import ANY_HOST, OutsideRule
 from images.errors import RecipeInvalid
+from images.input_limits import read_limited
 from images.services.schema import CallKind, Mail, Outside, ServiceDescription
 from images.services.secrets import create_secret, read_secret
 from images.whole_files import write_whole
@@ -170,7 +171,7 @@ def read_authorities(path: Path) -> str:
         RecipeInvalid: it has no certificate, or a malformed one.
         OSError: it cannot be read.
     """
-    content = path.read_bytes().replace(b"\0", b"").decode("ascii", "replace")  # UTF-16 has a NUL for each letter.
+    content = read_limited(path).replace(b"\0", b"").decode("ascii", "replace")  # UTF-16 has a NUL for each letter.
     bodies = re.findall(rf"{_BEGIN}([A-Za-z0-9+/=\s]+){_END}", content)
     text = "".join("\n".join([_BEGIN, *body.split(), _END, ""]) for body in bodies)
     try:

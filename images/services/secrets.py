@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from images.errors import RecipeInvalid
+from images.input_limits import read_limited
 from images.typed_text import NotText, decode_text
 
 SECRETS_DIRECTORY_NAME: Final = "secrets"
@@ -95,7 +96,7 @@ def read_secret(directory: Path, name: str, *, is_trimmed: bool = False) -> str:
 
 def _read_text(path: Path) -> str:
     try:
-        return decode_text(path.read_bytes())
+        return decode_text(read_limited(path))
     except NotText as error:
         raise RecipeInvalid(f"The secret {path} {error}.", error.hint) from error
 

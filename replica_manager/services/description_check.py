@@ -6,8 +6,8 @@ several keys, or the files next to the description.
 
 import os
 import re
-import tomllib
 from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -17,6 +17,7 @@ from exec_wrapper.errors import UsageError
 from exec_wrapper.protocol.wire import READ_PREFIXES_MAX
 from exec_wrapper.stores.redis import server as redis
 from images.errors import BuildFailed
+from images.input_limits import GENERATED_BYTES_MAX, load_toml, read_limited
 from images.npm import read_lock
 from images.services import outside
 from images.services.compiler import (
@@ -158,7 +159,7 @@ def _check_nfs(service: ServiceDescription, nfs: Nfs, report: Report) -> None:
 
 def _check_cell_file(service: ServiceDescription, path: Path, report: Report) -> None:
     try:
-        section = tomllib.loads(decode_text(path.read_bytes()))["service"]
+        section = load_toml(decode_text(read_limited(path)))["service"]
         image = section["image"]
     except (OSError, ValueError, KeyError, TypeError):
         return  # The cell file is optional, and `spare cell check` reports its errors.
@@ -287,11 +288,16 @@ def _check_exclusions(service: ServiceDescription, report: Report) -> None:
 
 
 def _overlap(directory: str, others: Iterable[str]) -> str | None:
-    path = PurePosixPath(directory)
+    path = _with_slash(directory)
     for other in others:
-        if path.is_relative_to(other) or PurePosixPath(other).is_relative_to(path):
+        if path.startswith(_with_slash(other)) or _with_slash(other).startswith(path):
             return other
     return None
+
+
+@cache
+def _with_slash(directory: str) -> str:
+    return str(PurePosixPath(directory)).rstrip("/") + "/"
 
 
 def _check_patterns(service: ServiceDescription, report: Report) -> None:
@@ -429,7 +435,7 @@ def _check_files(service: ServiceDescription, directory: Path, report: Report) -
         report.error(("requirements",), f"there is no file {directory / service.requirements}")
     if service.node is not None and service.node.lock is not None:
         try:
-            read_lock((directory / service.node.lock).read_bytes())
+            read_lock(read_limited(directory / service.node.lock, GENERATED_BYTES_MAX))
         except OSError as error:
             report.error(("node", "lock"), f"{error.filename} cannot be read: {error.strerror}")
         except BuildFailed as error:
