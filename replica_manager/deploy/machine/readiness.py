@@ -24,14 +24,14 @@ ASK_TIMEOUT_S = 5.0
 STARTING = Status.of(state="starting")
 """Stands for a server that does not answer yet."""
 _GENERATION = re.compile(r"\.g\d+")
-_BOOT_HINT = "a domain is still booting: see state_dir/log/DOMAIN.console, or raise [timeouts] boot_ms"
+_BOOT_HINT = "a domain is still booting: see `spare logs -d DOMAIN`, or raise [timeouts] boot_ms"
 _HINTS = {
     "returning": (
         "every server of the last configuration must start; use `spare deploy --without N` to continue without "
         "one that is permanently lost, after checking that the cell does not serve elsewhere"
     ),
     "restarting": (
-        "a domain has not restarted from its disk: see state_dir/log/DOMAIN.console, `spare events`, and "
+        "a domain has not restarted from its disk: see `spare logs -d DOMAIN`, `spare events`, and "
         '"The disks are empty" in the runbook'
     ),
     "learning": (
