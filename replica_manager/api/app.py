@@ -215,9 +215,9 @@ async def start_drill(watcher: Watched, running: Running, client: Client, reques
 
 
 @router.get("/operations")
-async def list_operations(running: Running) -> list[Operation]:
+async def list_operations(watcher: Watched, running: Running) -> list[Operation]:
     """Return the recent recoveries and drills that were started through this dashboard, newest first."""
-    return running.recent()
+    return [operation for operation in running.recent() if operation.started_at_us >= watcher.history_since_us]
 
 
 @router.get("/operations/{id}", responses=_errors(404, 422))

@@ -15,6 +15,7 @@ from replica_manager.protocol.status import Status
 
 WINDOW_READINGS = 4
 """Rates span this many readings of a member. Servers measure their domains once a second, so two would be noisy."""
+_OVERDUE_REMEMBERED = 10_000
 SAVING_SAMPLES = 60
 SAVING_SAMPLES_MIN = 10
 METHOD = (
@@ -47,12 +48,17 @@ class _Usage(NamedTuple):
 class Meter:
     """Holds the last few readings of each member that responds."""
 
-    def __init__(self, server_count: int, confirmations: int = 0) -> None:
+    def __init__(self, server_count: int, confirmations: int = 0, deadline_s: float = 30.0) -> None:
         """Without `confirmations`, each server counts its own clients' requests, and the rates are added.
 
         With it, every server counts all requests. The rate is then the highest that this many servers reach.
+        A request that a server reports as overdue counts once as an error, with the latency `deadline_s`.
         """
         self._server_count, self._confirmations = server_count, confirmations
+        self._deadline_ms = 1000 * deadline_s
+        self._overdue: dict[str, None] = {}
+        """The names of the overdue requests that have been counted, oldest first."""
+        self._newly_overdue: deque[int] = deque(maxlen=WINDOW_READINGS - 1)
         self._windows: dict[MemberId, deque[Reading]] = {}
         self._usage: deque[_Usage | None] = deque(maxlen=SAVING_SAMPLES)
 
@@ -67,6 +73,9 @@ class Meter:
             errors = self._confirmed_per_s(spans, _failed_operations)
         self._usage.append(self._measure_usage(rate or 0.0) if len(spans) == self._server_count else None)
         buckets = _latency_buckets(spans)
+        if errors is not None and (overdue := self._count_overdue(spans)):
+            errors += overdue / (WINDOW_READINGS - 1)  # There is one sample a second.
+            buckets[self._deadline_ms, self._deadline_ms] = overdue
         return Sample(
             at_us=at_us,
             requests_per_s=None if rate is None else round(rate, 2),
@@ -74,6 +83,16 @@ class Meter:
             latency_p99_ms=_quantile_ms(buckets, 0.99),
             errors_per_s=None if errors is None else round(errors, 2),
         )
+
+    def _count_overdue(self, spans: Sequence[tuple[Reading, Reading]]) -> int:
+        """Return how many requests have become overdue within a window."""
+        new: dict[str, int] = {}
+        for first, last in spans:
+            names = last.status.overdue.keys() - first.status.overdue.keys()
+            new |= {name: last.status.overdue[name] for name in names if name not in self._overdue}
+        self._overdue = dict.fromkeys([*self._overdue, *new][-_OVERDUE_REMEMBERED:])
+        self._newly_overdue.append(sum(new.values()))
+        return sum(self._newly_overdue)
 
     def _confirmed_per_s(self, spans: Sequence[tuple[Reading, Reading]], count: _Count) -> float | None:
         return next(

@@ -255,6 +255,8 @@ class Cell(Model):
     """Null if no server responds."""
     standby: Standby | None = None
     """Null unless the cell has a standby, or is one."""
+    history_since_us: int = 0
+    """When the dashboard found a new cell in place of the one that it had observed, and forgot that one's history."""
 
 
 class Sample(Model):
@@ -266,7 +268,7 @@ class Sample(Model):
     """From arrival at a server to the reply, interpolated within a histogram bucket."""
     latency_p99_ms: float | None
     errors_per_s: float | None = None
-    """The requests that the cell refused or failed. An error page of the service itself counts as a reply."""
+    """Requests that were refused, failed, or outlasted the proxy's deadline. A service's error page is a reply."""
 
 
 class Event(Model):

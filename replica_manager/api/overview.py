@@ -40,6 +40,7 @@ from replica_manager.system.manual import locate_pages
 _ABOUT_OTHERS = (Kind.SERVER_MISSING, Kind.WITNESS_MISSING, Kind.MAINTENANCE, Kind.REQUEST_UNDECIDED)
 _ABOUT_THE_NAMED = (Kind.LINK_MISSING, Kind.REPLICA_MISSING)
 """Conditions that every server reports. They say nothing about the reporting server, unless they name it."""
+_SOCKET = re.compile(r"(?<!\S)/\S*/control\.sock\b")
 
 
 def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: CpuSaving | None) -> Cell:
@@ -56,7 +57,7 @@ def describe(view: CellView, at_us: int, cores: Mapping[str, float], saving: Cpu
         faults_tolerated_now=view.faults_tolerated_now,
         votes_needed=view.newest.threshold,
         guarantee=guarantee(view),
-        conditions=[Condition(effect=effect, text=masked_text(text)) for effect, text in dict.fromkeys(_issues(view))],
+        conditions=[Condition(effect=effect, text=_message(text)) for effect, text in dict.fromkeys(_issues(view))],
         servers=[_server(view, server.id, server.host, cores) for server in config.server],
         witnesses=[_witness(view, witness.id, witness.host) for witness in config.witness],
         progress=list(_tasks(view)),
@@ -158,6 +159,11 @@ def _issues(view: CellView) -> Iterator[tuple[str, str]]:
             yield Effect.WARNING, f"server {server}: {warning}"
 
 
+def _message(text: str) -> str:
+    """The path of a socket on the dashboard's machine is of no use in a browser."""
+    return masked_text(_SOCKET.sub("its control socket", text))
+
+
 def _server(view: CellView, server: int, host: str, cores: Mapping[str, float]) -> Server:
     answer = view.answers.get(server, NO_STATUS)
     rows = sorted(
@@ -165,12 +171,13 @@ def _server(view: CellView, server: int, host: str, cores: Mapping[str, float]) 
     )
     current = sorted((row for row in rows if row.role != "retired"), key=lambda row: row.role != "active")
     retired = [row for row in rows if row.role == "retired"]
+    retired.sort(key=lambda row: (row.since, _is_proven_faulty(row)))
     faulty = [row for row in retired[-1:] if _is_proven_faulty(row)]
     return Server(
         id=server,
         host=host,
         state=view.state_of(server),
-        problem=masked_text(str(view.silent.get(server, ""))),
+        problem=_message(str(view.silent.get(server, ""))),
         own_state=_own_state(view, MemberId.server(server), view.state_of(server), answer),
         disks=_disks(answer),
         is_leader=answer.is_leader,
@@ -186,7 +193,7 @@ def _witness(view: CellView, witness: int, host: str) -> Witness:
         id=witness,
         host=host,
         state=state,
-        problem=masked_text(str(view.witness_errors.get(witness, ""))),
+        problem=_message(str(view.witness_errors.get(witness, ""))),
         own_state=_own_state(view, MemberId.witness(witness), state, NO_STATUS),
         disks=_disks(view.witness_answers.get(witness, NO_STATUS)),
     )

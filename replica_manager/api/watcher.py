@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Self
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.cell_view import ask_status, view_of
+from replica_manager.admin.cell_view import CellView, ask_status, view_of
 from replica_manager.admin.connections import connect, members_of, own_role
 from replica_manager.admin.disputes.collection import list_disputes, read_dispute
 from replica_manager.admin.events.reader import EventQuery, in_order_of_time, newest_of, read_events, valid_events
@@ -26,11 +26,13 @@ from replica_manager.api.diffs import with_diffs
 from replica_manager.api.measurements import Meter, Reading
 from replica_manager.api.models import Cell, DisputedVote, Event, Sample
 from replica_manager.api.overview import describe
+from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.findings import ConfigError
-from replica_manager.config.loader import load
+from replica_manager.config.loader import load, read_text
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlTimeout
 from replica_manager.protocol.control_methods import Control
+from replica_manager.protocol.health import SERVES
 from replica_manager.records.events.catalog import EVENT_KINDS
 from replica_manager.records.events.severity import STEP_KINDS
 
@@ -64,11 +66,14 @@ class Watcher:
         self.events: tuple[Event, ...] = ()
         self.disputes: Mapping[int, DisputedVote] = {}
         """By sequence number, newest first."""
-        self._config_text = b""
+        self.history_since_us = 0
+        self._origins: dict[int, float] = {}
+        """By server: a time that it has stored at its first start."""
+        self._config_text: object = None
         self._members = members_of(config)
         self._stopped = threading.Event()
         model = fault_model(config.cell)
-        self._meter = Meter(len(config.server), model.confirmations if model.has_proxy else 0)
+        self._meter = Meter(len(config.server), model.confirmations if model.has_proxy else 0, proxy_deadline_s(config))
         self._latest: dict[MemberId, Reading | ControlError] = {}
         self._observed: tuple[float, Cell]
         self._reports: dict[tuple[int, str, int], Mapping[str, Any]] = {}
@@ -92,7 +97,9 @@ class Watcher:
     def cell(self) -> Cell:
         """Return the latest observation, with its age."""
         at_s, cell = self._observed
-        return cell.model_copy(update={"age_s": round(time.monotonic() - at_s, 1)})
+        return cell.model_copy(
+            update={"age_s": round(time.monotonic() - at_s, 1), "history_since_us": self.history_since_us}
+        )
 
     def _repeat(self, job: Callable[[], None]) -> None:
         """Run `job` until the watcher stops. Each distinct bug is logged once; `age_s` shows a lasting failure."""
@@ -108,7 +115,7 @@ class Watcher:
     def reload_config(self) -> None:
         """Follow changes of the cell file, such as a replaced host. A file that cannot be used is ignored."""
         with suppress(OSError, ConfigError):
-            text = self.config.path.read_bytes()
+            text = read_text(self.config.path)
             if text != self._config_text:
                 self._config_text = text
                 changed = load(self.config.path)
@@ -164,6 +171,8 @@ class Watcher:
             for member, reading in latest.items()
             if isinstance(reading, Reading) and member in checked
         }
+        if self._is_new_cell(view):
+            self._forget_history(now_us)
         earlier = [sample for sample in self.samples if sample.at_us < now_us]  # the clock may have been set back
         self.samples = (*earlier[1 - SAMPLES_MAX :], self._meter.record(now_us, readings))
         self._observed = now_s, describe(view, now_us, self._meter.cores(), self._meter.saving(self.config.cell.f))
@@ -175,6 +184,21 @@ class Watcher:
             self.own_role = own_role(self.config)
         except KeysError:  # the members' errors show the reason
             self.own_role = "viewer"
+
+    def _is_new_cell(self, view: CellView) -> bool:
+        """Return whether the cell serves, and none of its servers has the files that it had when it last served."""
+        origins = {server: one.scheduled_since_s for server, one in view.answers.items() if one.scheduled_since_s}
+        known = origins.keys() & self._origins.keys()
+        if view.state not in (*SERVES, "standby"):
+            return False
+        is_new = len(known) > view.liars_max and all(origins[server] != self._origins[server] for server in known)
+        self._origins = origins if is_new else self._origins | origins
+        return is_new
+
+    def _forget_history(self, now_us: int) -> None:
+        with self._reports_lock:
+            self._reports, self.events, self._files_read_with = {}, (), None
+        self.history_since_us, self.samples, self.disputes, self._dispute_counts = now_us, (), {}, []
 
     # -- events ------------------------------------------------------------------------------------------------
 

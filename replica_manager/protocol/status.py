@@ -189,6 +189,8 @@ class Domain(Record, frozen=True):
     suspended_seconds: float | None = None
     memory: str = ""
     """Whether a passive replica has given memory back."""
+    since: int = 0
+    """The log position at which it was retired, if it is."""
 
 
 class Server(Struct, frozen=True):
@@ -476,6 +478,8 @@ class Status(Record, frozen=True, kw_only=True):
     site_certificate: SiteCertificate | None = None
     latency: Histogram | None = None
     requests: Mapping[str, int] = {}
+    overdue: Mapping[str, int] = {}
+    """The requests that have waited past the proxy's deadline: by a name that all servers share, their number."""
     incidents: Mapping[str, int] = {}
     alarms: Mapping[str, int] = {}
     rolling: Mapping[str, int] = {}

@@ -3,6 +3,8 @@
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -27,6 +29,7 @@ _INCIDENTS = {
 _DISPUTES = ("vote_diverged", "vote_contradicts", "vote_exceeded", "request_disputed")
 _DISPUTES_REMEMBERED = 256
 """One dispute can cause several events. This many recent sequence numbers are kept, so that each counts once."""
+_OVERDUE_MAX = 1000
 
 
 class Tally:
@@ -114,6 +117,17 @@ class Tally:
             self._last_recovery["last_duration_s"] = round(time.monotonic() - began_s, 3)
         if outcome == "complete":
             self._last_recovery["last_complete_s"] = round(time.time(), 3)
+
+    def overdue(self, deadline_s: float) -> Status:
+        """Return the newest requests that have waited for `deadline_s`, as a field of the status.
+
+        A proxy has given them up, although they have no outcome here. It may have sent each to several servers.
+        """
+        before_s = time.perf_counter() - deadline_s
+        keys = [key for key, _ in takewhile(lambda arrival: arrival[1] <= before_s, self.arrivals.items())]
+        # Whoever knows a client id can use it, so the name is a digest.
+        names = {sha256(b"%b%d" % key).hexdigest()[:12]: self._groups.get(key, 1) for key in keys[-_OVERDUE_MAX:]}
+        return Status.of(overdue=names) if names else Status.of()
 
     def report(self) -> Status:
         """Return the counts, as fields of the server's status."""

@@ -1,7 +1,7 @@
 // The panels that show the cell as it is now: guarantee, members, CPU, storage and activity.
 
 import { h } from "./dom.js";
-import { ago, bytes, count, empty, icon, number, percent, status, time } from "./parts.js";
+import { ago, bytes, count, empty, icon, number, percent, prose, status, time } from "./parts.js";
 
 const CONDITION_LEVELS = { not_serving: "critical", degraded: "warning", warning: "info" };
 const STATE_LEVELS = {
@@ -14,7 +14,7 @@ const FREE_SHARE_MIN = 0.1; // as in the alert SpareDiskLow
 const OPERATION_LEVELS = { running: "busy", succeeded: "ok", failed: "critical", refused: "warning", interrupted: "warning" };
 
 export function guarantee({ level, headline, detail }, conditions) {
-  const item = ({ effect, text }) => h("li", { key: text }, status(CONDITION_LEVELS[effect] ?? "info", ""), text);
+  const item = ({ effect, text }) => h("li", { key: text }, status(CONDITION_LEVELS[effect] ?? "info", ""), h("span", {}, prose(text)));
   return [
     icon(`shield-${level}`),
     h("div", {}, h("h1", {}, headline), h("p", {}, detail), h("ul.conditions", {}, conditions.map(item))),
@@ -35,7 +35,7 @@ function server(one) {
   const facts = [one.host, one.cpu_cores != null && `manager CPU ${percent(one.cpu_cores)}`, one.release && `v${one.release}`];
   return h("article.server", { key: one.id, "aria-label": `Server ${one.id}` },
     h("header", {}, h("h3", {}, `Server ${one.id}`), one.is_leader && h("span.tag", {}, "leader"), state(one.own_state)),
-    h("p.note", {}, one.problem || facts.filter(Boolean).join(" · ")),
+    h("p.note", {}, one.problem ? prose(one.problem) : facts.filter(Boolean).join(" · ")),
     h("ul.domains", {}, one.domains.map((row) => domain(row, Boolean(one.problem)))));
 }
 
@@ -118,7 +118,12 @@ export function standby(one) {
     h("p.note", {}, details.filter(Boolean).join(" · ")));
 }
 
-export const storage = (cell) => [
+export function storage(cell) {
+  const parts = storageParts(cell).flat().filter(Boolean);
+  return parts.length ? parts : empty("Unknown", "No member responds. Backups and disks appear here once one does.");
+}
+
+const storageParts = (cell) => [
   cell.backup && backups(cell.backup),
   cell.upkeep && routine("scrub", cell.upkeep.scrub, cell.upkeep.not_covered),
   cell.upkeep && routine("recovery", cell.upkeep.recovery, []),
@@ -145,7 +150,7 @@ function routine(name, one, gaps) {
   const age = one.age_s == null ? `No ${name} yet` : `Last ${name} ${ago(one.age_s)}`;
   return h("div.backup", { key: name },
     status(level, `${age}${one.is_overdue ? ", overdue" : one.interval_s ? "" : ", and none scheduled"}`),
-    h("p.note", {}, gaps.join(" · ")));
+    h("p.note", {}, prose(gaps.join(" · "))));
 }
 
 function vulnerability(one) {
@@ -153,7 +158,7 @@ function vulnerability(one) {
   const length = one.age_s == null ? "unknown" : `began ${ago(one.age_s)}`;
   return h("div.backup", { key: "window" },
     status(level, `Window of vulnerability ${length}${one.is_overdue ? ", overdue" : ""}`),
-    h("p.note", {}, one.reason));
+    h("p.note", {}, prose(one.reason)));
 }
 
 /** Show the fullest of a member's file systems. */
@@ -164,7 +169,7 @@ function disk(name, disks) {
   const isLow = share(fullest) < FREE_SHARE_MIN;
   const free = `${bytes(fullest.free_bytes)} free of ${bytes(fullest.size_bytes)}`;
   return h(`div.meter.${isLow ? "low" : "own"}`, { key: name },
-    h("span", {}, disks.length > 1 ? `${name}, ${fullest.use}` : name), isLow ? status("critical", free) : h("span", {}, free),
+    h("span", {}, disks.length > 1 ? `${name}, ${fullest.use.replace("state_dir", "state").replace("_", " ")}` : name), isLow ? status("critical", free) : h("span", {}, free),
     h("progress", { value: 1 - share(fullest), max: 1, "aria-label": `Disk space used on ${name}` }));
 }
 
@@ -184,5 +189,5 @@ function operation(one) {
   return h("article.operation", { key: one.id },
     h("h3", {}, status(OPERATION_LEVELS[one.state], `${one.title}: ${one.state}`), time(one.started_at_us)),
     one.state === "running" && h("ul", {}, h("li", {}, one.progress.at(-1))),
-    h("dl", {}, one.result.map(({ label, text }) => [h("dt", {}, label), h("dd", {}, text)])));
+    h("dl", {}, one.result.map(({ label, text }) => [h("dt", {}, label), h("dd", {}, prose(text))])));
 }

@@ -33,6 +33,10 @@ export class Chart {
     this.#draw();
   }
 
+  forget() {
+    this.#data = null;
+  }
+
   get #plotWidth() {
     return this.#element.clientWidth - LEFT - RIGHT;
   }

@@ -5,6 +5,7 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 const described = new WeakMap();
+const roots = new Set();
 
 /** Describe an element. `selector` is `tag.class.class`; the attribute `key` identifies an item of a list. */
 export function h(selector, attributes = {}, ...children) {
@@ -15,6 +16,16 @@ export function h(selector, attributes = {}, ...children) {
 
 /** Make the children of `parent` match the descriptions. `null` and `false` are skipped. */
 export function render(parent, ...children) {
+  roots.add(parent);
+  reconcile(parent, children);
+}
+
+/** Remove everything that has been rendered. */
+export function clear() {
+  for (const root of roots) root.replaceChildren();
+}
+
+function reconcile(parent, children) {
   const wanted = children.flat(Infinity).filter((child) => child != null && child !== false && child !== "");
   const keys = keysOf(wanted);
   const kept = new Map();
@@ -61,7 +72,7 @@ function update(node, key, child) {
     else if (value == null) node.removeAttribute(name);
     else node.setAttribute(name, value);
   }
-  render(node, child.children);
+  reconcile(node, child.children);
 }
 
 export const byId = (id) => document.getElementById(id);

@@ -1,7 +1,7 @@
 // The timeline, and the evidence of a disputed vote. Every text here may come from an attacker.
 
 import { h } from "./dom.js";
-import { count, empty, icon, list, status, time } from "./parts.js";
+import { count, empty, icon, list, prose, status, time } from "./parts.js";
 
 const LEVELS = { warning: "warning", error: "critical", critical: "critical" };
 const VERDICTS = { agreed: ["ok", "Agreed"], outvoted: ["critical", "Outvoted"], undecided: ["warning", "Undecided"] };
@@ -28,7 +28,7 @@ export function timeline(events, disputes, reveal) {
     return h(`li.${level}`, { key },
       icon(level),
       h("div", {},
-        h("p", {}, sentence(text)),
+        h("p", {}, prose(sentence(text))),
         h("div.when", {},
           time(at_us),
           h("small", {}, about.filter(Boolean).join(" · ")),

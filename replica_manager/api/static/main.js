@@ -1,11 +1,11 @@
 // Logs in, polls the API once a second, and draws the page from the latest answers.
 
-import { Refusal, call, forgetToken, hasToken, keepToken, takeTokenFromUrl } from "./api.js";
+import { Refusal, call, currentToken, forgetToken, hasToken, keepToken, takeTokenFromUrl, tokenIn } from "./api.js";
 import { activity, cpu, guarantee, isByzantine, members, outbox, standby, storage } from "./cell.js";
 import { Chart, linearScale, logarithmicScale } from "./chart.js";
-import { byId, h, render } from "./dom.js";
+import { byId, clear, h, render } from "./dom.js";
 import { dispute, isIncident, timeline } from "./incidents.js";
-import { choice, clock, count, status } from "./parts.js";
+import { choice, clock, count, prose, status } from "./parts.js";
 
 const POLL_MS = 1000;
 const LOGIN_POLL_MS = 200;
@@ -36,11 +36,13 @@ async function poll() {
     setTimeout(poll, LOGIN_POLL_MS);
     return;
   }
+  const token = currentToken();
   try {
     await fetchAll();
     view.isConnected = true;
   } catch (error) {
-    if (error.status === 401) logOut("This token is not valid. It may have been replaced.");
+    if (token !== currentToken()) view.isConnected = true; // the failure was that of a former login
+    else if (error.status === 401) logOut("This token is not valid. It may have been replaced.");
     else view.isConnected = error instanceof Refusal && error.status === 404; // a dispute has just been dropped
   }
   setTimeout(poll, POLL_MS);
@@ -53,8 +55,10 @@ async function fetchAll() {
   const [cell, fresh, events, disputes, operations] = await Promise.all(paths.map((path) => call(path)));
   if (!hasToken()) return;
   // A sample from the future means that the clock was set back. It would keep newer ones from being fetched.
-  const isKept = (one) => one.at_us > cell.observed_at_us - HISTORY_US && one.at_us < cell.observed_at_us + 10e6;
+  const fromUs = Math.max(cell.observed_at_us - HISTORY_US, cell.history_since_us);
+  const isKept = (one) => one.at_us >= fromUs && one.at_us < cell.observed_at_us + 10e6;
   const samples = [...data.samples.filter(isKept), ...fresh];
+  if (disputes[0]?.sequence !== data.disputes[0]?.sequence) view.sequence = null; // a new dispute ends the choice
   data = { ...data, session, cell, samples, events, disputes, operations };
   await fetchDispute();
 }
@@ -66,7 +70,7 @@ async function fetchDispute() {
   const wanted = () => view.sequence ?? (isReading ? data.dispute?.sequence : null) ?? data.disputes[0]?.sequence;
   const sequence = wanted();
   const found = data.disputes.some((one) => one.sequence === sequence) ? await call(`disputes/${sequence}`) : null;
-  if (sequence !== wanted()) return;
+  if (sequence !== wanted() || !hasToken()) return;
   data.dispute = found;
   if (!found) view.sequence = null;
 }
@@ -145,6 +149,7 @@ function drawIncidents() {
   const index = Math.max(0, data.disputes.findIndex((one) => one.sequence === shown));
   const first = Math.max(0, Math.min(index - 2, data.disputes.length - DISPUTES_SHOWN));
   const near = data.disputes.slice(first, first + DISPUTES_SHOWN);
+  if (first > 0) near[0] = data.disputes[0]; // the newest one is always offered
   render(byId("dispute-list"), near.map(({ sequence }) => choice(`#${sequence}`, sequence === shown, () => choose(sequence))));
   render(byId("dispute"), dispute(data.dispute, data.events));
   render(byId("filters"),
@@ -176,20 +181,26 @@ function ask(name) {
   const options = active.map((one) => h("option", { key: one.name }, one.name));
   render(byId("drill-domain"), h("option", { value: "" }, "Any active replica"), options);
   render(dialog.querySelector(".refusal"));
+  dialog.querySelector("form").reset();
   dialog.showModal();
 }
 
 function connectDialog(dialog, path) {
   dialog.querySelector(".cancel").onclick = () => dialog.close();
+  const button = dialog.querySelector(".primary");
   dialog.querySelector("form").onsubmit = async (event) => {
     event.preventDefault();
+    if (button.ariaDisabled) return;
+    button.ariaDisabled = "true";
     const body = Object.fromEntries([...new FormData(event.target)].filter(([, value]) => value));
     try {
       data.operations = [await call(path, body)];
     } catch (error) {
       const text = error instanceof Refusal ? `Not started: ${error.message}.` : "The dashboard did not answer. Check Activity before you retry.";
-      render(dialog.querySelector(".refusal"), text);
+      render(dialog.querySelector(".refusal"), prose(text));
       return;
+    } finally {
+      button.ariaDisabled = null;
     }
     dialog.close();
     draw();
@@ -199,10 +210,26 @@ function connectDialog(dialog, path) {
 
 // -- login and theme -------------------------------------------------------------------------------------------
 
+/** Log in with the token of a link. It replaces a present login only if it is valid. */
+async function followLink() {
+  const token = takeTokenFromUrl();
+  if (token === null) return;
+  render(byId("notice"));
+  try {
+    if (hasToken()) await call("session", undefined, token);
+    keepToken(token);
+  } catch (error) {
+    const cause = error.status === 401 ? "is not valid" : "could not be checked";
+    render(byId("notice"), `The token in this link ${cause}. You are still logged in as before.`);
+  }
+}
+
 function logOut(reason) {
   forgetToken();
   data = nothing();
-  view.isConnected = true;
+  Object.assign(view, { sequence: null, isConnected: true });
+  for (const chart of charts) chart.forget();
+  clear();
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   render(byId("login-error"), reason);
   draw();
@@ -219,17 +246,18 @@ const isDark = () => (document.documentElement.dataset.theme ?? (darkSystem.matc
 
 byId("login").onsubmit = (event) => {
   event.preventDefault();
-  keepToken(byId("token").value);
+  keepToken(tokenIn(byId("token").value));
+  render(byId("login-error"));
   byId("token").value = "";
   draw();
 };
 byId("logout").onclick = () => logOut("");
 byId("theme").onclick = () => setTheme(isDark() ? "light" : "dark");
 darkSystem.onchange = () => setTheme(null);
-addEventListener("hashchange", takeTokenFromUrl);
+addEventListener("hashchange", followLink);
 connectDialog(byId("drill-dialog"), "drills");
 connectDialog(byId("recovery-dialog"), "recoveries");
 setTheme(localStorage.getItem("spare-theme"));
-takeTokenFromUrl();
+await followLink();
 draw();
 poll();

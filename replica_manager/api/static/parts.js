@@ -29,6 +29,9 @@ export const icon = (name) =>
 
 export const status = (level, text) => h(`span.status.tone.${level}`, {}, icon(level), text);
 
+/** Show the commands and settings that a message has in backticks as code. */
+export const prose = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 export const empty = (title, text) => h("p.empty", { key: "empty" }, h("b", {}, title), text);
 
 export const choice = (label, isChosen, onclick) =>

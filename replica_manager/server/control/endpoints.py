@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agreement.identifiers import MemberId
+from replica_manager.config.defaults import proxy_deadline_s
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.core.health.clocks import LOOK_S
@@ -220,6 +221,7 @@ class ServerHandlers:
         facts = health_report(server.health) | server.maintenance.report() | cell_report(core) | facts
         facts |= member_report(self._config, self._own, self._transport.is_up, server.driver.counters.write_ms)
         facts |= server.tally.report() | self.backups.report() | self.scrubs.report()
+        facts |= server.tally.overdue(proxy_deadline_s(self._config))
         return member_status(self._config, self._own, server.started_s, facts)
 
     def _version(self) -> Versions:

@@ -195,6 +195,8 @@ def domain_reports(core: ManagerCore, local: LocalDomains) -> list[Domain]:
         feed, seen = core.feeds.get(domain), local.observed.get(domain)
         role = "starting" if feed is not None and feed.power is Power.STARTING else record.role.value
         row = Domain.of(domain, record.server, role, record.reason, record.image)
+        if role == "retired":
+            row |= Domain.of(domain, record.server, role, since=record.since)
         if feed is not None:
             row |= Domain.of(
                 domain,

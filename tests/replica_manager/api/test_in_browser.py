@@ -11,6 +11,7 @@ from typing import Literal
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
 
+from replica_manager.api.models import Confirmed, Outbox, Standby
 from replica_manager.api.tokens import Role
 from tests.replica_manager.api.live_dashboard import TIMEOUT_S, Dashboard
 from tests.replica_manager.api.lying_site import REPLY_COOKIE
@@ -186,9 +187,74 @@ def test_a_viewer_gets_no_controls_and_a_lost_connection_withdraws_the_guarantee
     page.context.set_offline(False)
     expect(page.locator("#connection")).to_have_text("Live")
     page.evaluate("location.hash = 'token=wrong'")
-    expect(page.get_by_role("alert")).to_contain_text("not valid")
+    expect(page.locator("#notice")).to_contain_text("not valid")
+    page.reload()
+    expect(page.locator("#identity")).to_contain_text("viewer")
+    page.get_by_role("button", name="Log out").click()
+    page.evaluate("location.hash = 'token=wrong'")
+    expect(page.locator("#login-error")).to_contain_text("not valid")
     expect(page.locator("#dashboard")).to_be_hidden()
     errors[:] = [one for one in errors if "ERR_INTERNET_DISCONNECTED" not in one and "401" not in one]
+
+
+@pytest.mark.long
+def test_a_new_dispute_replaces_the_chosen_one_and_logging_out_leaves_nothing(page, dashboard):
+    page.goto(dashboard.url)
+    page.get_by_label("Login token").fill(dashboard.login_url("admin"))
+    page.keyboard.press("Enter")
+    for _ in range(2):
+        dashboard.wait_until_idle()
+        liar = cause_lie(dashboard)
+        expect(page.locator("#dispute")).to_contain_text(f"{liar} was outvoted")
+        expect(page.locator(".domain.faulty", has_text=liar)).to_be_visible()
+        page.get_by_role("button", name="Show the diff").first.click()
+    assert_usable(page, 320, "light")
+    assert page.evaluate("[...document.querySelectorAll('.figure')].every((one) => one.scrollWidth <= one.clientWidth)")
+
+    page.get_by_role("button", name="Log out").click()
+    page.set_viewport_size({"width": 1280, "height": 900})
+    former = ("Balance", liar, dashboard.cell.config.cell.name, "requests/s")
+    assert [one for one in former if one in page.content()] == []
+
+
+@pytest.mark.long
+def test_the_drill_dialog_sends_one_request_and_opens_with_its_defaults(page, dashboard, errors):
+    held = []
+    page.route("**/drills", lambda route: held.append(route))
+    log_in(page, dashboard)
+    page.get_by_role("button", name="Run a drill…").click()
+    page.get_by_label("Crash").check()
+    start = page.get_by_role("button", name="Start drill")
+    with page.expect_request("**/drills"):
+        start.dblclick(force=True)
+    expect(start).to_be_disabled()
+    (route,) = held
+    route.fulfill(status=409, json={"message": "busy", "hint": "see `spare status`"})
+    expect(page.locator("#drill-dialog .refusal code")).to_have_text("spare status")
+    expect(start).to_be_enabled()
+    page.keyboard.press("Escape")
+    page.get_by_role("button", name="Run a drill…").click()
+    expect(page.locator("#drill-dialog [value=lie]")).to_be_checked()
+    errors[:] = [one for one in errors if "409" not in one]
+
+
+def test_the_panels_of_other_kinds_of_cell_are_drawn(page, dashboard):
+    cell = dashboard.get("cell")
+    facts = {"epoch": 2, "view": None, "leader": "s1", "active": [0, 1, 2], "passive": [3], "delivered": 9, "stable": 8}
+    facts = Confirmed(**facts, checkpoint_slot=0, faults_tolerated={"safety": 1, "liveness": 0})
+    unknown = dict.fromkeys(("behind", "lag_s", "report_age_s"))
+    standby = Standby(role="primary", text="standby b lags", copied=7, name="b", state="lagging", waits=True, **unknown)
+    parts = {"confirmed": facts, "standby": standby, "outbox": Outbox(waiting=3, failed=1, used_bytes=1, bytes_max=2)}
+    cell |= {name: part.model_dump() for name, part in parts.items()}
+    cell |= {"mode": "rebft", "backup": None, "upkeep": None, "servers": [], "witnesses": []}
+    page.route("**/api/v1/cell", lambda route: route.fulfill(json=cell))
+    log_in(page, dashboard)
+    expect(page.locator("#cpu")).to_contain_text("ViewunconfirmedLeaders1Actives0, s1, s2Passives3")
+    expect(page.locator("#standby")).to_contain_text("Standby b lagsCopied up to request 7 · Replies wait")
+    expect(page.locator("#outbox")).to_contain_text("3 waiting1 failed")
+    expect(page.locator("#storage")).to_contain_text("No member responds")
+    expect(page.locator("#actions")).to_have_text("Start a recovery…")
+    expect(page.locator("#disputes")).to_be_hidden()
 
 
 @pytest.fixture

@@ -80,3 +80,15 @@ def test_errors_add_up_unless_servers_may_lie() -> None:
 
     assert errors_per_s(Meter(2), 1, 2) == 6
     assert errors_per_s(Meter(4, confirmations=2), 1000, 3, 3, 0) == 3
+
+
+def test_an_overdue_request_is_one_error_however_many_servers_hold_it():
+    meter, samples = Meter(2, deadline_s=45), []
+    for second in range(20):
+        readings = {}
+        for server in SERVERS:
+            overdue = {"old": 1} | ({"one": 1, "group": 4} if second >= 5 + 6 * server.number else {})
+            readings[server] = Reading(second, reading(server.number, second, 0).status | Status.of(overdue=overdue))
+        samples.append(meter.record(second, readings))
+    assert sum(sample.errors_per_s or 0 for sample in samples) == pytest.approx(5, abs=0.05)
+    assert [sample.latency_p50_ms for sample in samples[4:9]] == [None, 45_000, 45_000, 45_000, None]

@@ -7,9 +7,12 @@ import pytest
 
 from replica_manager.admin.cell_view import CellView
 from replica_manager.api.overview import describe, guarantee
+from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.cell import loopback_members, write_config
 from replica_manager.protocol.control_errors import ControlTimeout, ControlUnavailable
+from replica_manager.protocol.reasons import PROVEN_FAULTY_PREFIX
+from replica_manager.protocol.status import Status
 from tests.replica_manager.api.live_dashboard import STOPPED_CELL
 from tests.replica_manager.statuses import drills, statuses
 
@@ -117,3 +120,18 @@ def test_disks_and_the_age_of_the_backup(config: Config) -> None:
     cell = describe(CellView(config, statuses([answer]), {}), 1000 * 10**6, {}, None).model_dump()
     assert ([one["disks"] for one in cell["servers"]], cell["backup"]["age_s"]) == ([[disk], []], 600)
     assert describe(CellView(config, {}, {}), 0, {}, None).backup is None
+
+
+@pytest.mark.parametrize(("since", "shown"), [(9, ["s0.g1"]), (3, [])])
+def test_a_proven_fault_is_shown_if_it_is_the_last_retirement(config, since, shown):
+    liar = {"domain": "s0.g1", "server": 0, "role": "retired", "reason": f"{PROVEN_FAULTY_PREFIX} lie", "since": since}
+    other = {"domain": "s0.g2", "server": 0, "role": "retired", "since": 5}
+    view = CellView(config, {0: Status.parse({**WHOLE, "domains": [liar, other]})}, {})
+    assert [one.name for one in describe(view, 0, {}, None).servers[0].domains] == shown
+
+
+def test_a_stopped_server_is_described_without_the_path_of_its_socket(config):
+    error = ControlUnavailable(f"no process is listening on {CellPaths.of(config).control_socket(0)}")
+    cell = describe(CellView(config, {}, {0: error}), 0, {}, None)
+    assert cell.servers[0].problem == "no process is listening on its control socket"
+    assert config.cell.runtime_dir not in cell.model_dump_json()

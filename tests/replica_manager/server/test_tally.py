@@ -65,3 +65,13 @@ def test_the_messages_of_a_gateway_are_not_counted() -> None:
     tally.uncounted = {(CLIENT, 1)}
     tally.on_replies([ClientReply(cast(Any, None), CLIENT, number, Outcome.ANSWERED, b"") for number in (1, 2)])
     assert (tally.report().requests["answered"], tally.uncounted) == (1, set())
+
+
+def test_only_requests_past_the_deadline_are_overdue_and_their_client_is_not_named():
+    tally = Tally(lambda: True)
+    tally.arrivals = {(CLIENT, number): time.perf_counter() - age_s for number, age_s in enumerate((900, 800, 0))}
+    tally.note_group(CLIENT, 1, 4)
+    overdue = tally.overdue(600).overdue
+    assert list(overdue.values()) == [1, 4]
+    assert CLIENT.hex()[:8] not in str(overdue)
+    assert tally.overdue(9000).document == {}
