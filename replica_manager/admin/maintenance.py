@@ -2,7 +2,7 @@
 
 import time
 
-from replica_manager.admin.cell_view import NOT_LIVE, CellView, look_at_servers
+from replica_manager.admin.cell_view import CellView, look_at_servers
 from replica_manager.admin.commands import send_command
 from replica_manager.config.schema import Config
 from replica_manager.protocol.applying import STANDBY
@@ -95,4 +95,4 @@ def _require_role(view: CellView, server: int) -> None:
 def _has_left(view: CellView, server: int) -> bool:
     """Only a server in a quorum can confirm it. If the leader leaves, that is after the next election."""
     is_out = any(row.server == server and not row.live for row in view.newest.servers)
-    return is_out and view.state_of(server) == NOT_LIVE
+    return is_out and server not in view.answers
