@@ -4,12 +4,15 @@ The guest's root is the host's file system, which it can also change. It has a n
 a relay passes its connections to one port on the host's loopback. Creating that namespace needs root.
 """
 
+import asyncio
 import ctypes
 import os
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -19,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from replica_manager.client.nfs_client import connect
+from replica_manager.proxy.nfs.no_locks import refuse_locks
 
 NEEDS: Final = ("networks", "linux.uml", "busybox", "insmod", "/dev/net/tun")
 """What the machine must have, in the terms of `tests/needs.py`."""
@@ -49,14 +53,13 @@ busybox ip address add 192.0.2.2/24 dev vec0
 busybox ip link set vec0 up
 exec bash <>/dev/tcp/{_HOST}/{_SHELL_PORT} >&0
 """
-START_PORTMAPPER: Final = """
-[ -e /run/is-guest ] && exit
+_START_PORTMAPPER: Final = """
 busybox mount -t tmpfs none /run
 busybox mount -t tmpfs none /var/lib
-mkdir /run/rpcbind /run/is-guest
+mkdir -p /run/rpcbind /var/lib/nfs/sm /var/lib/nfs/sm.bak
 rpcbind
 """
-"""A script that starts the guest's own rpcbind, unless it is running. The host's files stay as they are."""
+"""The mounts keep the host's own files as they are."""
 
 
 class GuestError(Exception):
@@ -69,6 +72,7 @@ class KernelClient:
     def __init__(self, shell: socket.socket, directory: Path) -> None:
         self._shell = shell
         self._directory = directory
+        self._has_lock_services = False
 
     def run(self, command: str, timeout_s: float = 600) -> str:
         """Run a bash script as root in `/`, and return its output and error output. It stops at its first failure.
@@ -93,9 +97,19 @@ class KernelClient:
     def mount(self, export: str = "/files", options: str = "") -> None:
         """Mount the server at `MOUNT_POINT`, with further options of nfs(5). Locks are local, except with `lock`."""
         if "lock" in options.split(","):
-            self.run(START_PORTMAPPER)
+            self.start_lock_services()
         options = f"{_MOUNT_OPTIONS},{options}".rstrip(",")
         self.run(shlex.join(["busybox", "mount", "-t", "nfs", "-o", options, f"{_HOST}:{export}", MOUNT_POINT]))
+
+    def start_lock_services(self) -> None:
+        """Start `rpcbind` and `rpc.statd`, once. Without the latter, a lock waits for minutes before it fails."""
+        if self._has_lock_services:
+            return
+        self._has_lock_services = True
+        self.run(_START_PORTMAPPER)
+        unpacked = f"{sys.prefix}/clients/sbin:{sys.prefix}/clients/usr/sbin"
+        if monitor := shutil.which("rpc.statd") or shutil.which("rpc.statd", path=unpacked):
+            self.run(shlex.join([monitor, "--no-notify"]))
 
     def unmount(self) -> None:
         """Write all changes, and forget everything that the client has cached."""
@@ -108,6 +122,7 @@ def kernel_client(
 ) -> Iterator[KernelClient]:
     """Boot a guest that can mount the server at this port of 127.0.0.1. By default, MOUNT uses the same port.
 
+    The guest asks `portmapper_port` for locks. A proxy on loopback has none, so by default its code runs here.
     The server may restart meanwhile. At the end, the guest is killed without unmounting.
     """
     with ExitStack() as stack:
@@ -115,15 +130,13 @@ def kernel_client(
         # Only this thread enters the namespace. It must outlive the guest, which is killed when its parent ends.
         inside = stack.enter_context(ThreadPoolExecutor(1))
         inside.submit(_enter_new_network).result()
-        calls, mounts, shells = (
+        calls, mounts, shells, lookups = (
             stack.enter_context(inside.submit(socket.create_server, (_HOST, number)).result())
-            for number in (_NFS_PORT, _MOUNT_PORT, _SHELL_PORT)
+            for number in (_NFS_PORT, _MOUNT_PORT, _SHELL_PORT, _PORTMAPPER_PORT)
         )
         stack.enter_context(_relay(calls, port))
         stack.enter_context(_relay(mounts, mount_port or port))
-        if portmapper_port:
-            lookups = stack.enter_context(inside.submit(socket.create_server, (_HOST, _PORTMAPPER_PORT)).result())
-            stack.enter_context(_relay(lookups, portmapper_port))
+        stack.enter_context(_relay(lookups, portmapper_port) if portmapper_port else _refusing_locks(lookups))
         guest = stack.enter_context(inside.submit(_boot, directory, memory_mib).result())
         stack.callback(_kill, guest)
         yield KernelClient(stack.enter_context(_accept_shell(shells, guest, directory)), directory)
@@ -165,6 +178,23 @@ def _accept_shell(listener: socket.socket, guest: subprocess.Popen[bytes], direc
 
 def _tail(log: Path) -> str:
     return log.read_text(errors="replace")[-8000:] if log.exists() else ""
+
+
+@contextmanager
+def _refusing_locks(listener: socket.socket) -> Iterator[None]:
+    is_over = threading.Event()
+
+    async def serve() -> None:
+        refusing = asyncio.create_task(refuse_locks(listener, lambda: None))
+        await asyncio.to_thread(is_over.wait)
+        refusing.cancel()
+
+    (thread := threading.Thread(target=asyncio.run, args=(serve(),), daemon=True)).start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
 
 
 @contextmanager

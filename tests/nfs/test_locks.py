@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.nfs.kernel_client import MOUNT_POINT, NEEDS, START_PORTMAPPER, GuestError, kernel_client
+from benchmarks.nfs.kernel_client import MOUNT_POINT, NEEDS, GuestError, kernel_client
 from benchmarks.nfs.servers import Server, replicated
 from replica_manager.deploy.machine.cell import spare_command
 from replica_manager.deploy.machine.loopback_ports import free_port
@@ -56,7 +56,7 @@ for call, *arguments in (
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     directory, portmapper_port = tmp_path_factory.mktemp("locks"), free_port()
-    monitor = unpacked("**/sbin/rpc.statd")
+    unpacked("**/sbin/rpc.statd")
     with replicated(directory, "spare", stall_start_ms=20_000) as first:
         first.kill_front()
         options = [f"--state-dir={directory}/proxy", f"--nfs-portmapper={LOCAL}:{portmapper_port}"]
@@ -64,8 +64,7 @@ def client(tmp_path_factory):
             Server(spare_command("proxy", "-c", str(first.cell.file), *options), directory) as server,
             kernel_client(server.port, memory_mib=256, portmapper_port=portmapper_port) as client,
         ):
-            client.run(START_PORTMAPPER)
-            client.run(f"mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak; {monitor} --no-notify")
+            client.start_lock_services()
             (directory / "haproxy.cfg").write_text(LOCAL_PROXY)
             client.run(f"haproxy -D -n 20 -f {directory}/haproxy.cfg")
             client.run(f"cd {Path(__file__).parents[2]}; {sys.executable} -c {shlex.quote(AS_LOCAL_PROXY)} &")
