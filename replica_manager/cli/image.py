@@ -326,7 +326,7 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
 
     config = settings.load()
     require_settled(config)
-    unused = _unused_programs(config, keep) if runs_command(config) else unused_images(config, keep)
+    unused = [*(_unused_programs(config, keep) if runs_command(config) else unused_images(config, keep))]
     for other in other_users(config) if unused else ():
         if runs_command(other) == runs_command(config):
             require_settled(other)

@@ -42,7 +42,7 @@ def test_members_stop_while_their_state_is_elsewhere(make_cell: MakeCell, mode: 
     moved = state.rename(state.with_name("moved"))
     cell.wait("the exits", lambda: not any(one.is_alive for one in cell.records() if one.kind != "proxy"))
     assert "was moved, replaced or deleted" in (moved / "log/events-0.jsonl").read_text()
-    assert not state.exists()
+    assert (state.exists(), list(state.rglob("*"))) == (False, [])
     moved.rename(state)
     cell.wait_whole()
     assert digest_of(cell) == digest

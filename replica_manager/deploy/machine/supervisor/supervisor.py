@@ -296,7 +296,7 @@ async def keep_renewed(config: Config, report: Report) -> None:
 
 
 def _renew(config: Config) -> Sequence[str]:
-    from replica_manager.deploy.machine.up import issue_keys
+    from replica_manager.admin.pki.cell_keys import ensure_keys  # slow, so it precedes the check
 
     require_present(CellPaths.of(config))
-    return issue_keys(config, CellPaths.of(config).keys)
+    return ensure_keys(config, CellPaths.of(config).keys)

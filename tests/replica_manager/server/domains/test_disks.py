@@ -236,8 +236,10 @@ def test_only_the_last_consoles_of_ended_domains_are_kept(storage: DomainStorage
     }
 
 
-def test_the_log_that_libvirt_keeps_of_a_domain_goes_with_its_console(storage: DomainStorage) -> None:
-    logs = CellPaths.of(storage._config).hypervisor_root(0) / "log" / "qemu"
+def test_the_log_that_libvirt_keeps_of_a_domain_goes_with_its_console(tmp_path: Path) -> None:
+    (file := tmp_path / "spare.toml").write_text(FILE.replace("[service]", 'runtime_dir = "run"\n[service]'))
+    storage = DomainStorage(config := load(file), 0)
+    logs = CellPaths.of(config).hypervisor_root(0) / "log" / "qemu"
     for directory, suffix in ((logs, "log"), (storage.console_directory, "console")):
         directory.mkdir(parents=True)
         for generation in range(1, 10):
