@@ -22,5 +22,5 @@ def is_written_in_go(project: Project, service: Service) -> bool:
     """Return whether the files alone show that a service is a Go program."""
     if _WRITTEN_IN_GO.search(image_of(project, service).repository):
         return True
-    has_compiler = any(_image(base).product == "golang" for base, _ in _stages(project, service))
+    has_compiler = any(_image(base).product == "golang" for base in _stages(project, service))
     return has_compiler and project.files.is_file(f"{service['build']['context']}/go.mod")

@@ -79,7 +79,7 @@ class _Builder:
         count, characters, deepest, self._deepest = self._count, self._characters, self._deepest, depth
         self._add(event, 1, len(getattr(event, "value", "")), depth)
         if isinstance(event, yaml.MappingStartEvent):
-            value = self._mapping(depth + 1)
+            value: Any = self._mapping(depth + 1)
         elif isinstance(event, yaml.SequenceStartEvent):
             value = [self.value(child, depth + 1) for child in self._children()]
         elif "\0" in event.value:
