@@ -170,6 +170,9 @@ class Run:
         world.loss = self.options.loss
         await asyncio.gather(*(self._client() for _ in range(3)), self._peer(), self._administrator(), self._faults())
         world.loss = 0
+        self.may_appear.add(last := ORG1.client.envelope(CHANNEL, b"last"))
+        self.streams.append([last] * ((await world.proxies[0].broadcast(last))[0].status == 200))
+        world.clock_offset_s += self.random.choice([-3600, 0])  # while a block is open
         await world.settle()
         found = world.ledger.envelopes
         assert len(set(found)) == len(found), "an envelope that was sent once appears twice"

@@ -175,9 +175,13 @@ def simulate(scenario, config=None, limits: Limits | None = None, seed: int = 0)
             assert world.backup() == world.backup(world.passive)
             return result
         finally:
-            tasks = [task for proxy in world.proxies for task in proxy.tasks]
+            tasks = {task for proxy in world.proxies for task in proxy.tasks}
             for proxy in world.proxies:
                 proxy.kill()
+            while others := asyncio.all_tasks() - {asyncio.current_task()}:  # After a failure, clients still run.
+                for task in others:
+                    task.cancel()
+                await asyncio.wait(others)
             ends = await asyncio.gather(*tasks, return_exceptions=True)
             world.active.close()
             world.passive.close()
