@@ -12,6 +12,16 @@ O5  A cell that has had a state never starts empty without being told to.
 O6  A stopped cell starts and a standby catches up, unless a cell has crashed or has lost members or files.
 O7  A command ends, unless it says what it waits for and the record agrees.
 
+`episodes` draws the life of a single cell instead. Its directory is copied or moved, its cell file is edited, its keys
+are deleted, its audit logs are rotated, and a server is lost during a command. `custody` has the rules that need files:
+
+O8  A state that is replaced stays on the disks, or is saved elsewhere, up to its last acknowledged write.
+O9  Success means that the work is complete: each server is renewed or runs the new image, and a dump has each write.
+O10 A cell keeps its files in one place, and a copy of it changes none of them. Once a move or an edit is undone, the
+    cell starts and has every write.
+O11 A cell does not start without a file on which its trust rests, and the loss of one such file replaces no other.
+O12 An order that has been carried out is in an audit log.
+
 Some real seeds begin with the steps in `repository`, which need restic:
 
 R1  A restore gives exactly the recorded state at its target, or refuses with a message.

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from tests.restores.episodes import drawn_episodes
 from tests.restores.real import RealWorld
 from tests.restores.repository import STEPS, RepositoryRun
 from tests.restores.rules import Checker
@@ -15,7 +16,7 @@ from tests.restores.steps import Step, drawn_steps
 from tests.restores.vault import Vault
 
 MODES = ("spare", "pbft", "rebft")
-STEP_COUNT = 12
+STEP_COUNT, EPISODE_COUNT = 12, 5
 
 
 def check(seed: int, mode: str = "", steps: Sequence[str] = ()) -> Counter[str]:
@@ -23,6 +24,7 @@ def check(seed: int, mode: str = "", steps: Sequence[str] = ()) -> Counter[str]:
     draw = random.Random(seed)
     drawn = draw.choice(("spare", *MODES)), draw.choices(STEPS, k=draw.choice((0, 0, 0, STEP_COUNT)))
     mode, determinism = mode or drawn[0], draw.choice(("strict", "best-effort"))
+    is_single = not drawn[1] and draw.random() < 0.6
     print(f"seed {seed}: {mode}, {determinism}", flush=True)
     with (
         tempfile.TemporaryDirectory(prefix="spare-") as directory,
@@ -35,6 +37,7 @@ def check(seed: int, mode: str = "", steps: Sequence[str] = ()) -> Counter[str]:
             RepositoryRun(site, vault, draw, (mode, determinism)).take(first)
             checker.begin_with(site.history.state())
         given = [Step.parse(one) for one in steps if one not in STEPS]
-        for step in given if steps else drawn_steps(draw, checker.cells, STEP_COUNT, can_wait=mode != "spare"):
+        plan = drawn_steps(draw, checker.cells, STEP_COUNT, can_wait=mode != "spare")
+        for step in given if steps else drawn_episodes(draw, checker.cells, EPISODE_COUNT) if is_single else plan:
             checker.take(step)
     return checker.counts

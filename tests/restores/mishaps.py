@@ -87,3 +87,40 @@ MISHAPS = {
     ),
     "cell_emptied": ("spare", "a: cell up; a: write; a: lose_disks; a: cell up; a: write; a: hint 0"),
 }
+
+_BEGIN = "a: deploy; a: write; a: state export FILE --overwrite --no-load; a: write"
+_RESTART = "a: deploy --stop; a: deploy; a: write"
+_UNDO = f"a: write; a: deploy --stop; a: undo; {_RESTART}"
+_RECOVER = "a: recover --timeout 30"
+_ADD, _ROLL, _PRUNE = "a: image add list PROGRAM", "a: image roll --timeout 30", "a: image prune --keep 1"
+_SKIP = f"{_BEGIN}; a: crash; a: poison; a: deploy +given_up; a: resolve LAST --skip; a: cure; {_RESTART}"
+LONE_MISHAPS = {
+    "replaced_under_load": (
+        "spare",
+        f"{_BEGIN}; a: backup --no-load; a: write; a: restore --fresh; a: write; a: restore FILE --fresh; a: write",
+    ),
+    "copied": (
+        "spare",
+        (
+            f"a: use_outside_storage; {_BEGIN}; a: deploy --stop; a: copy_directory; c: deploy; c: write; "
+            "c: undeploy --purge; a: deploy; a: write"
+        ),
+    ),
+    "copied_while_running": (
+        "spare",
+        f"a: use_outside_runtime; {_BEGIN}; a: copy_directory; c: server leave 1; c: recover --timeout 30; {_RESTART}",
+    ),
+    "moved_while_running": ("spare", f"a: use_outside_runtime; {_BEGIN}; a: move; {_RECOVER}; {_UNDO}"),
+    "moved_while_stopped": ("pbft", f"{_BEGIN}; a: deploy --stop; a: move; a: deploy; {_UNDO}"),
+    "edited": ("spare", f"a: use_supervisor; {_BEGIN}; a: edit storage; a: deploy; a: crash_server; {_UNDO}"),
+    "certificate_deleted": ("spare", f"{_BEGIN}; a: deploy --stop; a: delete authority.crt; a: deploy; {_UNDO}"),
+    "handovers_deleted": ("pbft", f"{_BEGIN}; a: deploy --stop; a: delete handovers; a: deploy; {_UNDO}"),
+    "rotated": ("spare", f"{_BEGIN}; a: rotate create; {_RECOVER}; a: rotate copytruncate; {_RECOVER}; {_RESTART}"),
+    "recovered_without_a_server": ("spare", f"{_BEGIN}; {_RECOVER} +freeze_server; {_RECOVER} +kill_server; a: write"),
+    "dumped": ("spare", f"{_BEGIN}; a: service dump DUMP; a: crash; a: service dump DUMP; {_RESTART}"),
+    "rolled": ("spare", f"a: use_images; {_BEGIN}; {_ADD}; {_ADD}; {_PRUNE}; {_ROLL}; {_PRUNE}; {_RESTART}"),
+    "skipped": ("spare", _SKIP),
+    "skipped_by_force": ("pbft", _SKIP),
+}
+"""For a single cell, real or staged."""
+NEED_DOMAINS = {"rolled", "skipped", "skipped_by_force"}

@@ -25,8 +25,9 @@ def die_before(point: int) -> None:
 
 if __name__ == "__main__":
     if sys.argv[2] == "service":
-        from tests.restores.mover import install
+        from tests.restores.mover import REPLACEMENTS
 
-        install()
+        for replacement in REPLACEMENTS:
+            setattr(*replacement)
     die_before(int(sys.argv.pop(1)))
     main()

@@ -75,6 +75,16 @@ class CellRecord:
     """Whether the operator has allowed an empty start since it last answered."""
     backups: list[set[Names]] = field(default_factory=list)
     """`states` at each backup in the repository."""
+    settings: frozenset[str] = frozenset()
+    disturbance: str = ""
+    """What has been done to its files, until that is undone."""
+    keys: dict[str, bytes] = field(default_factory=dict)
+    """The files on which its trust rested before that."""
+    may_refuse_start: bool = False
+    """Only a cell that was moved while it was stopped, and with all its disks, must start while it is disturbed."""
+    is_poisoned: bool = False
+    newest_programs: set[str] = field(default_factory=lambda: {"0"})
+    """The versions that may be the newest in its catalog. The Nth `image add` of a run adds version N."""
 
     @property
     def owed(self) -> Names:

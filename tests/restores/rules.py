@@ -1,13 +1,24 @@
-"""Takes steps in either back end, keeps the record, and checks rules O1 to O7."""
+"""Takes steps in either back end, keeps the record, and checks rules O1 to O7. `custody` has the others."""
 
 import dataclasses
 import itertools
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
+from tests.restores import custody
 from tests.restores.record import NOTHING, CellRecord, Names
-from tests.restores.steps import EVENTS, OTHER, Step, advised_steps
+from tests.restores.steps import (
+    COPY,
+    DISTURBANCES,
+    EVENTS,
+    INCIDENTS,
+    OTHER,
+    SERVER_FAULTS,
+    SETTINGS,
+    Step,
+    advised_steps,
+)
 from tests.restores.world import KILLED, STUCK, Reply, Result, World
 
 LOSS_FLAGS = ("--fresh", "--purge", "--accept-loss", "--force", "--without")
@@ -26,8 +37,17 @@ HARMLESS = (
     "service upgrade",
     "server replace",
     "witness replace",
+    "service dump",
+    "resolve",
+    "image add",
+    "image roll",
+    "image prune",
 )
 """A cell that serves goes on serving after these commands."""
+UNDER_LOAD = ("promote", "upgrade", "roll", "recover", "apply")
+"""A client keeps writing during the commands with one of these words."""
+ENDS_A_LIFE = ("--fresh", "--stop")
+"""It also does with these, but only to the members that were running when the command began."""
 
 
 class Checker:
@@ -41,6 +61,9 @@ class Checker:
         self._exported = CellRecord(set())
         self._advice: list[Step] = []
         self._does_advice_warn = False
+        self._version_count = 0
+        self._original: tuple[object, Mapping[str, str]] | None = None
+        """The members and the files of cell `a` when its directory was copied, for as long as that copy exists."""
 
     def begin_with(self, names: Iterable[str]) -> None:
         """Cell `a` has acknowledged these writes already."""
@@ -49,10 +72,18 @@ class Checker:
 
     def take(self, step: Step) -> None:
         self.taken.append(step)
+        if step.cell == COPY:
+            self._take_in_copy(step)
+            return
+        self._remove_copy()
         if step.text == "write":
             self._write(step.cell)
         elif step.text == "status":
             self._check_status(step.cell)
+        elif step.text == "vouch":
+            self._vouch(step.cell)
+        elif step.text in INCIDENTS:
+            self._suffer_incident(step)
         elif step.text in EVENTS:
             self._suffer(step)
         elif not step.has("hint"):
@@ -63,9 +94,12 @@ class Checker:
 
     # -- clients -----------------------------------------------------------------------------------------------
 
-    def _write(self, cell: str, *, is_expected: bool = False) -> Reply | None:
+    def _write(self, cell: str, *, is_expected: bool = False, only_to: object = None) -> Reply | None:
+        """With `only_to`, the client ignores a reply unless the cell still has that `World.incarnation`."""
         name = f"x{next(self._numbers)}"
         reply = self._world.write(cell, name, is_expected=is_expected)
+        if only_to is not None and only_to != self._world.incarnation(cell):
+            reply = None
         self._log(f"{cell}: write {name}: " + (f"sequence {reply.sequence} of {reply.cell}" if reply else "no reply"))
         if reply:
             self._check_state(reply.cell, reply.state & self._acknowledged)
@@ -133,6 +167,63 @@ class Checker:
         if own.is_discarded and not self._world.on_disks(step.cell):
             own.states = own.states | {NOTHING}
 
+    def _suffer_incident(self, step: Step) -> None:
+        world, own, text = self._world, self.cells[step.cell], step.text
+        if own.disturbance and text in (*DISTURBANCES, "copy_directory"):
+            return
+        if text == "remove_copy" or (text in SETTINGS and (self._acknowledged or world.members(step.cell))):
+            return
+        self._log(str(step))
+        self.counts[f"{text}: suffered"] += 1
+        custody.check_disturbed(world, step.cell, own)
+        if text in DISTURBANCES:
+            own.disturbance, own.keys = text, world.keys(step.cell)
+            own.may_refuse_start = text != "move" or "use_outside_storage" in own.settings
+            own.may_refuse_start |= bool(world.members(step.cell))
+        world.suffer(step)
+        if text in SETTINGS:
+            own.settings |= {text}
+        elif text == "undo":
+            own.disturbance, own.may_refuse_start = "", False
+        elif text in ("poison", "cure"):
+            own.is_poisoned, own.is_harmed = text == "poison", True
+        elif text == "copy_directory":
+            self._original = world.incarnation("a"), world.fingerprint("a")
+        elif text == "crash_server" and world.members(step.cell):
+            own.is_harmed |= not world.is_whole(step.cell) or world.status(step.cell).get("state") != "serving"
+        self._forget_who_serves()
+        custody.check_disturbed(world, step.cell, own)
+
+    def _vouch(self, cell: str) -> None:
+        """A cell that reports its full redundancy has no excuse from an earlier harm."""
+        own = self.cells[cell]
+        if own.serves and self._world.is_whole(cell) and self._world.status(cell).get("state") == "serving":
+            own.is_harmed = False
+
+    def _take_in_copy(self, step: Step) -> None:
+        """The copy may refuse anything. Its writes are no part of the record."""
+        if self._original is None:
+            return
+        world, members = self._world, self._original[0]
+        if step.text == "write":
+            if not members:  # A running original has the same addresses.
+                world.write(COPY, f"copied{next(self._numbers)}", is_expected=False)
+        else:
+            self._log(str(step))
+            result = self._shown(world.run(step, lambda: None))
+            self.counts[f"in a copy: {'done' if result.is_done else 'refused'}"] += 1
+            assert result.code != STUCK, "O7: the command hangs"
+        assert not members or members == world.incarnation("a"), "O10: a copy has stopped or started a member of cell a"
+
+    def _remove_copy(self) -> None:
+        if self._original is not None:
+            (members, before), self._original = self._original, None
+            self._world.suffer(Step("a", "remove_copy"))
+            after = self._world.fingerprint("a")
+            changed = sorted({name for name, _ in before.items() ^ after.items()})
+            is_healing = members and self.cells["a"].is_harmed
+            assert is_healing or not changed, f"O10: a copy has changed the files of cell a: {changed[:5]}"
+
     def _forget_who_serves(self) -> None:
         for one in self.cells.values():
             one.serves = False
@@ -150,11 +241,10 @@ class Checker:
         if is_promotion:
             other.may_be_promoted = True
             other.is_loss_accepted |= is_told
-        result = world.run(
-            step, lambda: step.has("promote", "upgrade") and step.cell in serving and self._write(step.cell)
-        )
-        self._log("".join(f"    {line}\n" for line in result.output.splitlines()) + f"    exit code {result.code}")
-        assert not re.search("Traceback|internal error", result.output), "O3: the command has crashed"
+        own, evidence, owed = self.cells[step.cell], custody.Evidence.of(world, step), self.cells[step.cell].owed
+        result = self._shown(world.run(step, self._client(step) if step.cell in serving else lambda: None))
+        if step.has(*ENDS_A_LIFE) and not step.has("standby"):
+            copies[step.cell] |= own.owed - owed
         assert result.code != STUCK or self._may_wait(step.cell, result.output), "O7: the command hangs"
         is_refused = result.code > 0 and not result.is_done and not HAS_BEGUN.search(result.output)
         self.counts[f"{step.command}: {'done' if result.is_done else 'refused' if is_refused else 'interrupted'}"] += 1
@@ -163,9 +253,23 @@ class Checker:
         self._note_warning(step, result, is_refused=is_refused)
         self._forget_who_serves()
         self._check_copies(step, result, copies, is_told=is_told and not is_refused)
+        if step.has("PROGRAM"):
+            self._version_count += 1
+            own.newest_programs = {str(self._version_count), *(() if result.is_done else own.newest_programs)}
+        if result.code == 0 and world.has_files:
+            custody.check_success(world, step, own, evidence, self._acknowledged)
+        custody.check_files(world, step, result, own, evidence)
+        if step.fault:
+            if step.fault in SERVER_FAULTS:
+                world.suffer(Step(step.cell, "thaw"))
+            own.is_harmed = True
+            return
         if is_refused:
             other.may_be_promoted, other.is_loss_accepted = permissions
-            assert outside == self._outside(), f"O3: a refusal has changed {outside} to {self._outside()}"
+            is_restless = own.is_harmed and "use_supervisor" in own.settings
+            assert is_restless or outside == self._outside(), (
+                f"O3: a refusal has changed {outside} to {self._outside()}"
+            )
         else:
             self._note(step, result, is_told=is_told)
         if is_refused or (result.is_done and step.command in HARMLESS):
@@ -177,10 +281,23 @@ class Checker:
         elif is_promotion and result.code != KILLED and step.cell in serving:
             assert world.eventually(lambda: any(map(self._write, OTHER))), "O4: the switch leaves no cell serving"
         self._check_sentences(result.output)
-        own = self.cells[step.cell]
         is_alone = not (own.role or own.may_wait or own.may_be_promoted or other.role or other.may_be_promoted)
         if step.text == "deploy" and result.code == 0 and "runs with" in result.output and is_alone:
             self._must_serve(step.cell, f"O2: cell {step.cell} is said to be deployed, but does not serve")
+
+    def _client(self, step: Step) -> Callable[[], object]:
+        """Return what a client of the serving cell does now and then during a command."""
+        if step.has(*UNDER_LOAD):
+            return lambda: self._write(step.cell)
+        if not step.has(*ENDS_A_LIFE) or step.has("standby"):
+            return lambda: None
+        life = self._world.incarnation(step.cell)
+        return lambda: life == self._world.incarnation(step.cell) and self._write(step.cell, only_to=life)
+
+    def _shown(self, result: Result) -> Result:
+        self._log("".join(f"    {line}\n" for line in result.output.splitlines()) + f"    exit code {result.code}")
+        assert not re.search("Traceback|internal error", result.output), "O3: the command has crashed"
+        return result
 
     def _may_wait(self, cell: str, output: str) -> bool:
         """Return whether a command's last words about a server name an obstacle that the record confirms."""
@@ -198,6 +315,7 @@ class Checker:
             return is_sound and own.role == "standby" and not own.may_be_promoted
         is_plain = step.text in ("cell up", "deploy") and not (step.kill_point or self._world.members(step.cell))
         is_plain &= not (own.is_outdated and other.is_unrecorded)  # The only record left may forbid the start.
+        is_plain &= not own.may_refuse_start
         return is_plain and bool(own.owed) and not (own.is_harmed or own.may_have_more or other.may_be_promoted)
 
     def _note_advice(self, step: Step, result: Result, *, is_told: bool) -> None:
@@ -238,6 +356,8 @@ class Checker:
         for cell, names in before.items():
             lost = sorted(names - left)
             assert not lost or (is_told and cell == named), f"O1: the last copy of {lost}, in {cell}, was given up"
+        if step.has("--fresh") and world.has_files:
+            custody.check_kept(world, step._replace(cell=named), before[named])
 
     def _note(self, step: Step, result: Result, *, is_told: bool) -> None:
         """Record what a command has done, or may have done."""
@@ -260,7 +380,8 @@ class Checker:
             _replace(own, {NOTHING}, is_done=is_done, may_have_more=False)
         elif is_told and step.command in ("cell up", "deploy") and own.is_harmed and self._world.on_disks(step.cell):
             _replace(own, {NOTHING}, is_done=False, may_have_more=True)
-        is_stopped_hard = not is_done and not step.has("standby", "backup", "export")
+        is_stopped_hard = not is_done and not step.has("standby", "backup", "export", "dump")
+        is_stopped_hard &= not own.disturbance or result.code == KILLED  # A start that fails must do no harm.
         own.is_harmed |= is_stopped_hard or step.has("leave", "--without", "--accept-loss", "--purge")
 
     def _note_creation(self, step: Step, *, is_done: bool, is_new: bool) -> None:
@@ -307,7 +428,7 @@ class Checker:
 
     def _check_sentences(self, output: str) -> None:
         for cell in re.findall(r"cell ([ab]) (?:serves;|serves, but is degraded|is serving with)", output):
-            if not self.cells[cell].may_wait:
+            if not (self.cells[cell].may_wait or self.cells[cell].is_poisoned):
                 self._must_serve(cell, f"O2: cell {cell} is said to serve, but does not")
         for cell in re.findall(r"cell ([ab]) is (?:down$|a standby, and serves no|the standby of .$)", output)[-1:]:
             reply = self._write(cell)

@@ -1,25 +1,29 @@
 """A cell with its operator's machine."""
 
 import json
+import signal
 import sys
 from pathlib import Path
 
 from click.testing import CliRunner, Result
 
 from replica_manager.cli.root import spare
-from replica_manager.deploy.machine.cell import LocalCell, write_config
+from replica_manager.deploy.machine.cell import LocalCell, kill_and_wait, write_config
 from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.system.processes import send
 from tests.operations.live_cell import COMMAND, REPOSITORY, UNSUPERVISED, LiveCell
+from tests.restores.premises import Premises
 from tests.restores.record import History, Write
 from tests.restores.service import name_in, request_for
 from tests.restores.vault import Vault
 
 
 class Site(LiveCell):
-    def __init__(self, directory: Path, vault: Vault, mode: str, determinism: str, prefix: str = "ops") -> None:
+    def __init__(self, directory: Path, vault: Vault | None, mode: str, determinism: str, prefix: str = "ops") -> None:
         command = COMMAND.format(python=sys.executable, service="tests.restores.service")
-        lines = command.replace("[", f'["env", "PYTHONPATH={REPOSITORY}", ', 1) + f'determinism = "{determinism}"\n'
-        backup = f'[backup]\nrepository = "{vault.url}"\narchive_interval_s = 1\nkeep_last = 4\n'
+        variables = f'"PYTHONPATH={REPOSITORY}", "LIST_POISON={directory.parent}/poison"'
+        lines = command.replace("[", f'["env", {variables}, ', 1) + f'determinism = "{determinism}"\n'
+        backup = f'[backup]\nrepository = "{vault.url}"\narchive_interval_s = 1\nkeep_last = 4\n' if vault else ""
         super().__init__(
             directory,
             UNSUPERVISED,
@@ -30,9 +34,18 @@ class Site(LiveCell):
         )
         text = "fault_injection = true\n" * (mode == "spare") + self.file.read_text().replace('"ops-', f'"{prefix}-')
         LocalCell.__init__(self, write_config(self.file, text))
-        vault.write_keys(directory)
-        self.history, self.environment = History(), {"XDG_CACHE_HOME": str(directory / "cache")}
+        if vault:
+            vault.write_keys(directory)
+        self.history, self.environment = History(), {"XDG_CACHE_HOME": f"{directory}-cache"}
         self.environment["XDG_STATE_HOME"] = str(directory.parent / "home")
+        self.premises = Premises(self)
+
+    def cut_power(self) -> None:
+        """A supervisor must not see the members end."""
+        for process in self.processes():
+            send(process, signal.SIGSTOP)
+        kill_and_wait(self.processes())
+        self.premises.lose_unsynced()
 
     def run(self, *words: str) -> Result:
         """Run a command in this process, which saves its start."""

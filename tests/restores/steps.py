@@ -8,6 +8,8 @@ from typing import NamedTuple, Self
 from tests.restores.record import CellRecord
 
 OTHER = {"a": "b", "b": "a"}
+COPY = "c"
+"""Stands for a copy of the directory of cell `a`."""
 COMMANDS = {
     "cell up": (6, "", "", "", "--fresh", "--accept-loss", "--without 1", "--without 1 --accept-loss", "--import FILE"),
     "cell down": (4, "", "", "--purge"),
@@ -17,6 +19,11 @@ COMMANDS = {
     "state export": (1, "FILE --overwrite --no-load"),
     "service import": (1, "--files FILE", "--files FILE --fresh"),
     "service upgrade": (2, "", "", "", "--cancel"),
+    "service dump": (1, "DUMP"),
+    "resolve": (0.3, "LAST --skip", "LAST --retry"),
+    "image add": (0, "list PROGRAM"),
+    "image roll": (0, "--timeout 30", "--timeout 30", "--timeout 30", "--halt --timeout 30"),
+    "image prune": (0, "--keep 1"),
     "backup": (2, "--no-load", "--no-load", "--updates"),
     "standby create": (5, "OTHER", "OTHER --fresh", "OTHER --fresh", "OTHER --wait", "OTHER --fresh --wait"),
     "standby follow": (3, "OTHER"),
@@ -31,10 +38,13 @@ COMMANDS = {
     "deploy": (10, "", "", "", "", "--fresh", "--stop", "--stop", "--accept-loss", "--without 1 --accept-loss"),
     "undeploy": (2, "", "--purge"),
 }
-"""The weight of each command, and its forms. OTHER is the other cell's directory, and FILE the last exported state."""
+"""The weight of each command, and its forms. OTHER is the other cell's directory, and FILE the last exported state.
+DUMP is a new directory, PROGRAM a new version of the service, and LAST the sequence number of the last write."""
 ONLY_ON_HOSTS = ("server replace", "witness replace")
 ONLY_ON_ONE_MACHINE = ("cell up", "cell down", "cell apply", "state import", "service import", "service upgrade")
 """The model of hosts lacks the state files that an import or an upgrade keeps; tests/hosts runs those commands."""
+ONLY_WITH_FILES = ("service dump", "resolve", "image add", "image roll", "image prune")
+"""The model of a pair has no domains. Only `episodes` draws the commands for images, because a pair would need two."""
 EVENTS = {
     "crash": 1.5,
     "lose_disks": 3,
@@ -51,26 +61,51 @@ EVENTS = {
 """`copy_files` and `put_back` stop the cell first. `roll_back` undoes the last `spare backup` in the repository.
 `outdate_records` undoes the last change that a command has made to the pair's records, in one of the two directories.
 `lose_records` deletes both records in one directory."""
+SETTINGS = ("use_outside_storage", "use_outside_runtime", "use_supervisor", "use_images", "use_no_repository")
+"""Changes of the cell file before the first start. The default `runtime_dir` is outside, so a copy shares it."""
+DISTURBANCES = {
+    "move": 4,
+    "edit storage": 2,
+    "edit state_dir": 1,
+    "delete authority.crt": 1,
+    "delete authority.key": 1,
+    "delete handovers": 1,
+    "delete membership.json": 0.5,
+}
+"""What happens to a single cell's directory, cell file and keys, until `undo`. The cell may be running."""
+ROTATIONS = ("rotate create", "rotate nocreate", "rotate copytruncate")
+INCIDENTS = (*SETTINGS, *DISTURBANCES, *ROTATIONS, "undo", "copy_directory", "remove_copy", "crash_server")
+INCIDENTS += ("poison", "cure")
+"""The events that only `episodes` draws. From `poison` to `cure`, the last write crashes each domain that executes it.
+`crash_server` kills server 1, and gives a supervisor the time to bring it back."""
+SERVER_FAULTS = ("kill_server", "freeze_server")
+"""Server 1 is killed as soon as a command has given its order, or is frozen for as long as the command runs."""
+GIVEN_UP = "given_up"
+"""Like these faults, but the operator kills a start that says it waits for a held request. Its members go on."""
 KILL_POINTS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 15, 20, 30, 45)
 
 
 class Step(NamedTuple):
-    """A command in a cell's directory, an event, or one of `write`, `status` and `hint`.
+    """A command in a cell's directory, an event, or one of `write`, `status`, `vouch` and `hint`.
 
-    As text: `a: cell up --fresh`. With ` @3` at the end, the command is killed before its third effect.
+    As text: `a: cell up --fresh`. With ` @3` at the end, the command is killed before its third effect. With
+    ` +kill_server`, it meets one of `SERVER_FAULTS`, or `GIVEN_UP`.
     """
 
     cell: str
     text: str
     kill_point: int = 0
+    fault: str = ""
 
     @classmethod
     def parse(cls, line: str) -> Self:
-        text, _, point = line[3:].partition(" @")
-        return cls(line[0], text, int(point or 0))
+        rest, _, fault = line[3:].partition(" +")
+        text, _, point = rest.partition(" @")
+        return cls(line[0], text, int(point or 0), fault)
 
     def __str__(self) -> str:
-        return f"{self.cell}: {self.text}" + f" @{self.kill_point}" * bool(self.kill_point)
+        ending = f" @{self.kill_point}" * bool(self.kill_point) + f" +{self.fault}" * bool(self.fault)
+        return f"{self.cell}: {self.text}{ending}"
 
     @property
     def command(self) -> str:
@@ -82,10 +117,17 @@ class Step(NamedTuple):
 
 
 def drawn_steps(
-    draw: random.Random, cells: Mapping[str, CellRecord], count: int, *, can_wait: bool, on_hosts: bool = False
+    draw: random.Random,
+    cells: Mapping[str, CellRecord],
+    count: int,
+    *,
+    can_wait: bool,
+    on_hosts: bool = False,
+    has_files: bool = True,
 ) -> Iterator[Step]:
     """Any order is possible. Plausible ones are more likely, because most others are refused at once."""
     start, left_out = ("deploy", ONLY_ON_ONE_MACHINE) if on_hosts else ("cell up", ONLY_ON_HOSTS)
+    left_out += () if has_files else ONLY_WITH_FILES
     weights = {name: forms[0] for name, forms in COMMANDS.items() if name not in left_out} | EVENTS
     weights["recover"] *= 20 if on_hosts and can_wait else 1  # Only these cells have host recovery.
     weights = {name: weight * draw.choice((0.2, 1, 1, 3)) for name, weight in weights.items()}
@@ -107,10 +149,7 @@ def drawn_steps(
                 yield from (Step(cell, "copy_files"), Step(cell, start), Step(primary, "write"), Step(cell, "status"))
             yield Step(cell, name)
         else:
-            text = f"{name} {draw.choice(COMMANDS[name][1:])}".strip().replace(" --wait", " --wait" * can_wait)
-            is_killed = name != "standby follow" and draw.random() < 0.25
-            yield Step(cell, text, draw.choice(KILL_POINTS) * is_killed)
-            yield from [Step(cell, text)] * (is_killed and draw.random() < 0.4)
+            yield from drawn_command(draw, cell, name, can_wait=can_wait, has_files=has_files)
         if name in ("crash", "lose_disks", "copy_files", "put_back", "cell down", "undeploy") and draw.random() < 0.7:
             yield Step(cell, start)
         if name == "standby create" and draw.random() < 0.7:
@@ -121,6 +160,19 @@ def drawn_steps(
             yield from (Step(one, text) for one in OTHER if draw.random() < chance)
     for text in (start, "write", "status"):
         yield from (Step(one, text) for one in OTHER)
+
+
+def drawn_command(
+    draw: random.Random, cell: str, name: str, *, can_wait: bool = False, has_files: bool = True
+) -> Iterator[Step]:
+    """Yield a command in one of its forms, and perhaps its repetition after it was killed."""
+    text = f"{name} {draw.choice(COMMANDS[name][1:])}".strip().replace(" --wait", " --wait" * can_wait)
+    if has_files and name in ("recover", "image roll") and "--hosts" not in text and draw.random() < 0.4:
+        yield Step(cell, text, fault=draw.choice(SERVER_FAULTS))
+        return
+    is_killed = name != "standby follow" and draw.random() < 0.25
+    yield Step(cell, text, draw.choice(KILL_POINTS) * is_killed)
+    yield from [Step(cell, text)] * (is_killed and draw.random() < 0.4)
 
 
 def advised_steps(refused: Step, output: str) -> list[Step]:

@@ -11,22 +11,23 @@ NOT_DRAWN = {
     "the rules run it": "status",
     "it only reads": (
         "events, explain, doctor, logs, topology, replicas, history, version, completion, cell check, service check, "
-        "service dump, image history, image list, image outdated, image show, image verify, outbox list, keys show, "
+        "image history, image list, image outdated, image show, image verify, outbox list, keys show, "
         "certificate status, state show, disks list"
     ),
     "it writes new files, or uses a cell or an instance of its own": (
         "init, chaos, demo, bench, service get, service migrate, service new, service rehearse, service shell"
     ),
     "it changes images, keys or settings, and no state": (
-        "image add, image approve, image build, image keygen, image prune, image revoke, keys front, keys init, "
+        "image approve, image keygen, image revoke, keys front, keys init, keys migrate, "
         "keys issue, keys operator, keys proxy, keys refresh, keys renew, certificate renew, server reload, "
         "witness reload, certificate keep"
     ),
+    "it needs a driver with machines or containers; for processes, `image add` takes its place": "image build",
     "it sends requests to a running cell": (
         "proxy, dashboard, service run, service quota, service acknowledge, outbox delete, outbox retry, clock accept"
     ),
     "the running cell decides and keeps its state, which tests/simulation checks": (
-        "checkpoint, retire, activate, resolve, drill, image reject, image roll, cell reconfigure"
+        "checkpoint, retire, activate, drill, image reject, cell reconfigure"
     ),
     "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise, cell keep",
 }

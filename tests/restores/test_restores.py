@@ -7,11 +7,13 @@ import pytest
 
 from replica_manager.state.backups import restic
 from tests.restores.checker import MODES, check
-from tests.restores.mishaps import MISHAPS
+from tests.restores.mishaps import LONE_MISHAPS, MISHAPS
 from tests.restores.repository import STEPS
 from tests.tiers import release, sample
 
 pytestmark = pytest.mark.slow
+STRICT_SEED = 2
+"""It draws strict determinism, with which a restart executes requests again."""
 EACH_STEP_ONCE = [("pbft", 0), ("rebft", 1), ("spare", 2), ("spare", 3)]
 """Part 2 has the step `wrong_clock`, which changes the clocks only in the mode `spare`."""
 
@@ -22,6 +24,13 @@ def test_a_mishap_breaks_no_rule(name: str) -> None:
     counts = check(0, mode, steps.split("; "))
     assert counts["writes acknowledged"]
     assert counts["standby create: done"] >= len(re.findall("standby create[^@;]*;", steps))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", LONE_MISHAPS)
+def test_a_mishap_of_a_single_cell_breaks_no_rule(name: str) -> None:
+    mode, steps = LONE_MISHAPS[name]
+    assert check(STRICT_SEED, mode, steps.split("; "))["writes acknowledged"]
 
 
 @pytest.mark.long

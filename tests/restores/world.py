@@ -1,6 +1,6 @@
 """What the rules need from a back end, which has the two cells `a` and `b`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from tests.restores.record import Names
@@ -27,11 +27,14 @@ class Reply(NamedTuple):
 
 
 class World(Protocol):
+    has_files: bool
+    """Whether it is a `WorldOfFiles`."""
+
     def run(self, step: Step, meanwhile: Callable[[], object]) -> Result:
         """Run a command, and call `meanwhile` now and then. `standby follow` stays in the background."""
 
     def suffer(self, step: Step) -> None:
-        """Let one of `steps.EVENTS` happen."""
+        """Let one of `steps.EVENTS` or `steps.INCIDENTS` happen, or `thaw` a server that a command's fault froze."""
 
     def write(self, cell: str, name: str, *, is_expected: bool) -> Reply | None:
         """Return None without an acknowledgement. The write may still be executed."""
@@ -41,6 +44,9 @@ class World(Protocol):
 
     def on_disks(self, cell: str) -> Names:
         """Return the writes of which the cell's files have any trace."""
+
+    def incarnation(self, cell: str) -> object:
+        """Return a value that changes whenever a member ends or starts."""
 
     def members(self, cell: str) -> frozenset[str]:
         """Return the members that run."""
@@ -56,3 +62,34 @@ class World(Protocol):
 
     def eventually(self, condition: Callable[[], object]) -> bool:
         """Give the cells time until the condition holds. Return False if it does not."""
+
+
+class WorldOfFiles(World, Protocol):
+    """A back end whose cells have real directories."""
+
+    def saved(self, cell: str) -> Names:
+        """Return the writes in the exported file, and those that a restore of any of the cell's timelines gives."""
+
+    def dumped(self) -> Names:
+        """Return the writes in the last dump."""
+
+    def servers(self, cell: str) -> Sequence[int]:
+        """Return the numbers of all servers, also of those that do not run."""
+
+    def loaded_disks(self, cell: str) -> frozenset[str]:
+        """Return the domains, such as `s0.g3`, whose disks have a state."""
+
+    def programs(self, cell: str) -> Mapping[int, set[str]]:
+        """Return the versions that each server's domains run. A program that has been deleted has the version ""."""
+
+    def order_count(self, cell: str) -> int:
+        """Return how many orders the audit logs have, with those that were rotated."""
+
+    def keys(self, cell: str) -> dict[str, bytes]:
+        """Return the files on which the cell's trust rests, by their names."""
+
+    def strays(self, cell: str) -> list[str]:
+        """Return what has appeared where the cell was before a move, or where an edited cell file points."""
+
+    def fingerprint(self, cell: str) -> Mapping[str, str]:
+        """Return what no other cell may change: all files of a stopped cell, and the disks of a running one."""

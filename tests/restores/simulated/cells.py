@@ -50,9 +50,11 @@ class Cell:
         """The files when a command last changed the membership."""
         self.follower: Pair | None = None
         """The pair for which a follower of this cell runs."""
+        self.stop_count = 0
         self.stop()
 
     def stop(self) -> None:
+        self.stop_count += 1
         self.runs = self.is_checked = False
         self.absent_count = 0
         """With two members absent, the rest cannot agree."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import nullcontext
+from itertools import filterfalse
 
 import pytest
 from msgspec.structs import replace
@@ -13,10 +14,10 @@ from replica_manager.state.standby import decisions, roles
 from replica_manager.state.standby.sites import SeenStandby
 from tests.restores.mishaps import MISHAPS
 from tests.restores.simulated.cells import Cell
-from tests.restores.simulated.run import simulate
+from tests.restores.simulated.run import is_staged, simulate
 from tests.restores.simulated.sites import SimulatedSites
 from tests.restores.simulated.world import SimulatedWorld
-from tests.restores.steps import COMMANDS
+from tests.restores.steps import COMMANDS, ONLY_WITH_FILES
 from tests.restores.world import STUCK, Result
 from tests.tiers import long, sample
 
@@ -100,8 +101,8 @@ def test_an_unfinished_standby_gets_no_other_state(mode: str, step: str) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(300), long(range(300, 10_000))], ids=["few", "many"])
 def test_no_sequence_breaks_a_rule(seeds: range) -> None:
-    counts = sum(map(simulate, seeds), Counter())
-    assert all(counts[f"{name}: done"] for name in COMMANDS)
+    counts = sum(map(simulate, filterfalse(is_staged, seeds)), Counter())
+    assert all(counts[f"{name}: done"] for name in COMMANDS if name not in ONLY_WITH_FILES)
     assert all(counts[f"standby {name}: interrupted"] for name in ("create", "promote", "detach"))
     assert counts["hints followed"] > len(seeds)
 
@@ -112,7 +113,7 @@ def test_a_planted_fault_is_found(name: str, monkeypatch) -> None:
     *fault, rule = CANARIES[name]
     monkeypatch.setattr(*fault)
     with pytest.raises(AssertionError, match=f"^({rule})"):
-        list(map(simulate, range(FIRST_SEEDS.get(name, 0), 2000)))
+        list(map(simulate, filterfalse(is_staged, range(FIRST_SEEDS.get(name, 0), 2000))))
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,8 @@ class _Killed(BaseException):
 class SimulatedWorld:
     """A `World`."""
 
+    has_files = False
+
     def __init__(self, draw: random.Random, *, is_byzantine: bool, on_hosts: bool) -> None:
         self._draw, self.on_hosts, self.numbers = draw, on_hosts, itertools.count(1)
         self.cells = {name: Cell(name, is_byzantine=is_byzantine) for name in OTHER}
@@ -254,6 +256,9 @@ class SimulatedWorld:
     def members(self, cell: str) -> frozenset[str]:
         own = self.cells[cell]
         return frozenset(("server 1", "witness 0", "server 0")[own.absent_count :] * own.runs)
+
+    def incarnation(self, cell: str) -> object:
+        return self.cells[cell].stop_count, self.members(cell)
 
     def is_whole(self, cell: str) -> bool:
         return self.cells[cell].runs and not self.cells[cell].absent_count

@@ -1,0 +1,79 @@
+"""Rules O8 to O12: what a command must prove before it destroys something, and before it reports success."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from tests.restores.record import CellRecord, Names
+from tests.restores.steps import OTHER, Step
+from tests.restores.world import Result, WorldOfFiles
+
+AUDITED = ("recover", "image roll")
+"""These commands give an order to a server in every mode."""
+
+
+class Evidence(NamedTuple):
+    """What the checker has seen of a cell before a command."""
+
+    disks: frozenset[str]
+    programs: Mapping[int, set[str]]
+    order_count: int
+    was_running: bool
+
+    @classmethod
+    def of(cls, world: WorldOfFiles, step: Step) -> "Evidence":
+        cell, was_running = step.cell, bool(world.members(step.cell))
+        if step.command not in AUDITED or not world.has_files:
+            return cls(frozenset(), {}, 0, was_running)
+        return cls(world.loaded_disks(cell), world.programs(cell), world.order_count(cell), was_running)
+
+
+def check_kept(world: WorldOfFiles, step: Step, replaced: Names) -> None:
+    """`replaced` has the acknowledged writes of a state that a command may have replaced, up to the last moment."""
+    lost = replaced - world.on_disks(step.cell) - world.on_disks(OTHER[step.cell])
+    lost = lost and lost - world.saved(step.cell)
+    assert not lost, f"O8: the replaced writes {sorted(lost)} are neither kept nor saved elsewhere"
+
+
+def check_success(world: WorldOfFiles, step: Step, own: CellRecord, before: Evidence, acknowledged: Names) -> None:
+    """Check a command that has ended with the exit code 0."""
+    cell = step.cell
+    if step.command in AUDITED and not step.has("--hosts"):
+        new_disks = world.loaded_disks(cell) - before.disks
+        left_out = [one for one in world.servers(cell) if not any(disk.startswith(f"s{one}.") for disk in new_disks)]
+        if step.command == "recover":
+            assert not left_out, f"O9: the recovery is said to be complete, but has not renewed the servers {left_out}"
+        else:
+            _check_roll_out(world, cell, own, {one: before.programs.get(one, set()) for one in left_out})
+        assert world.order_count(cell) > before.order_count, "O12: the command is in no audit log"
+    elif step.has("DUMP") and not (own.role or own.may_be_promoted):
+        dumped = world.dumped() & acknowledged
+        assert any(one <= dumped for one in own.states), f"O9: the dump lacks {sorted(own.owed - dumped)}"
+        assert own.may_have_more or dumped in own.states, f"O9: the dump has {sorted(dumped - own.owed)} too"
+
+
+def _check_roll_out(world: WorldOfFiles, cell: str, own: CellRecord, unchanged: Mapping[int, set[str]]) -> None:
+    def outdated() -> list[int]:
+        programs = {**unchanged, **world.programs(cell)}
+        return [server for server, used in programs.items() if not used <= own.newest_programs]
+
+    is_complete = world.eventually(lambda: not outdated())
+    assert is_complete, f"O9: the roll-out is said to be complete, but the servers {outdated()} have another program"
+
+
+def check_files(world: WorldOfFiles, step: Step, result: Result, own: CellRecord, before: Evidence) -> None:
+    """Check any command in a cell's own directory."""
+    if step.command == "image prune":
+        assert not any("" in used for used in world.programs(step.cell).values()), "O1: a program in use was deleted"
+    if own.disturbance.startswith("delete") and result.is_done and not before.was_running and world.members(step.cell):
+        missing = sorted(own.keys.keys() - world.keys(step.cell).keys())
+        assert not missing, f"O11: the cell has started without {missing}"
+    check_disturbed(world, step.cell, own)
+
+
+def check_disturbed(world: WorldOfFiles, cell: str, own: CellRecord) -> None:
+    """Check a cell whose files have been moved, edited or deleted. Its members may act at any time."""
+    if own.disturbance:
+        strays = world.strays(cell)
+        assert not strays, f"O10: after `{own.disturbance}`, the cell has files in another place: {strays[:3]}"
+        changed = [name for name, content in world.keys(cell).items() if own.keys.get(name, content) != content]
+        assert not changed, f"O11: after `{own.disturbance}`, {changed} have been replaced"

@@ -1,0 +1,112 @@
+"""How a seed draws the life of a single cell, whose files are copied, moved, edited and deleted behind its back."""
+
+import random
+from collections.abc import Iterator, Mapping
+
+from tests.restores.record import CellRecord
+from tests.restores.steps import COMMANDS, COPY, DISTURBANCES, GIVEN_UP, ROTATIONS, SETTINGS, Step, drawn_command
+
+WHILE_DISTURBED = {
+    "deploy": 4,
+    "deploy --stop": 2,
+    "recover --timeout 30": 3,
+    "crash_server": 3,
+    "cell apply --restart": 0.5,
+    "disks prune": 0.5,
+    "service dump DUMP": 0.5,
+}
+"""None of these gives up a state or harms the cell, so the cell must be as good as before when the files are back."""
+IN_A_COPY = {
+    "deploy": 5,
+    "deploy --fresh": 2,
+    "deploy --stop": 1,
+    "undeploy --purge": 3,
+    "cell down --purge": 1,
+    "cell apply --restart": 0.5,
+    "restore FILE --fresh": 2,
+    "service upgrade": 0.5,
+    "recover --timeout 30": 1,
+    "server leave 1": 1,
+    "disks prune": 1,
+}
+PLAIN = {
+    "restore": 4,
+    "state import": 1,
+    "service import": 1,
+    "service upgrade": 1,
+    "deploy": 3,
+    "backup": 1,
+    "recover": 4,
+    "service dump": 2,
+    "disks prune": 1,
+    "resolve": 0.5,
+}
+"""The commands that are drawn between the episodes, in all their forms."""
+
+
+def drawn_episodes(
+    draw: random.Random, cells: Mapping[str, CellRecord], count: int, *, has_domains: bool = True
+) -> Iterator[Step]:
+    """An episode ends with the files back in their place, and with a start and a write."""
+    settings = [one for one in SETTINGS if draw.random() < 0.5 and (has_domains or one != "use_images")]
+    opening = [*settings, "deploy", "write", "state export FILE --overwrite --no-load", "backup --no-load", "write"]
+    yield from _steps(*opening)
+    assert cells["a"].owed, "O6: a new cell does not serve"
+    weights = {_disturb: 6, _copy: 3, _rotate: 1, _cut_power: 1, _command: 6}
+    weights |= {_poison: 0.7 * has_domains, _roll: 3 * ("use_images" in settings)}
+    for episode in draw.choices(list(weights), list(weights.values()), k=count):
+        yield from episode(draw)
+        yield from _steps("deploy", "write")
+    yield from _steps("deploy --stop", "deploy", "write")
+
+
+def _steps(*texts: str) -> Iterator[Step]:
+    return (Step("a", text) for text in texts)
+
+
+def _some(draw: random.Random, cell: str, weights: Mapping[str, float]) -> Iterator[Step]:
+    for text in draw.choices(list(weights), list(weights.values()), k=draw.randint(1, 3)):
+        yield from (Step(cell, text), Step(cell, "write"))
+
+
+def _maybe_stop(draw: random.Random) -> Iterator[Step]:
+    return _steps("vouch", *["deploy --stop"] * (draw.random() < 0.5))
+
+
+def _disturb(draw: random.Random) -> Iterator[Step]:
+    yield from _maybe_stop(draw)
+    yield Step("a", *draw.choices(list(DISTURBANCES), list(DISTURBANCES.values())))
+    yield from _some(draw, "a", WHILE_DISTURBED)
+    yield from _steps("deploy --stop", "undo", "deploy --stop")
+
+
+def _copy(draw: random.Random) -> Iterator[Step]:
+    yield from _maybe_stop(draw)
+    yield Step("a", "copy_directory")
+    yield from _some(draw, COPY, IN_A_COPY)
+    yield from _steps("remove_copy", "deploy --stop")
+
+
+def _rotate(draw: random.Random) -> Iterator[Step]:
+    return _steps(draw.choice(ROTATIONS), "recover --timeout 30")
+
+
+def _cut_power(draw: random.Random) -> Iterator[Step]:
+    return _steps("crash", *["deploy --stop"] * (draw.random() < 0.5), "service dump DUMP")
+
+
+def _poison(_: random.Random) -> Iterator[Step]:
+    yield from _steps("crash", "poison")
+    yield Step("a", "deploy", fault=GIVEN_UP)
+    yield from _steps("resolve LAST --skip", "cure", "resolve LAST --retry", "deploy --stop")
+
+
+def _command(draw: random.Random) -> Iterator[Step]:
+    (name,) = draw.choices(list(PLAIN), list(PLAIN.values()))
+    yield from drawn_command(draw, "a", name)
+
+
+def _roll(draw: random.Random) -> Iterator[Step]:
+    for name in ("image add", *draw.choices([one for one in COMMANDS if one.startswith("image")], k=2), "image roll"):
+        yield from drawn_command(draw, "a", name)
+    yield from _steps(*["deploy --stop"] * (draw.random() < 0.5))
