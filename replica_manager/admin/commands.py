@@ -10,6 +10,7 @@ from replica_manager.admin.connections import connect
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control, Resolution
+from replica_manager.protocol.control_results import Document
 from replica_manager.protocol.reasons import NOT_OPEN, display_reason
 
 TIMEOUT_S = 30.0
@@ -78,7 +79,22 @@ def order(
     raise refusal or ControlUnavailable(f"no server of cell {config.cell.name} responds")
 
 
-def resolve_all(config: Config, first: int, last: int, action: Resolution, tell: Callable[[str], None]) -> list[int]:
+def resolution(sequence: int, action: Resolution, *, accepts_loss: bool) -> Call[Document]:
+    """Return the call that resolves a request. It has `accepts_loss` only if that is set, for servers of 0.5.0."""
+    if accepts_loss:
+        return Control.resolve(sequence=sequence, action=action, accepts_loss=True)
+    return Control.resolve(sequence=sequence, action=action)
+
+
+def resolve_all(
+    config: Config,
+    first: int,
+    last: int,
+    action: Resolution,
+    tell: Callable[[str], None],
+    *,
+    accepts_loss: bool = False,
+) -> list[int]:
     """Apply `action` to every open request from `first` to `last`, and return the resolved sequence numbers.
 
     Requests are resolved in descending order. As long as the first one blocks execution, no domain can reach a later
@@ -98,7 +114,7 @@ def resolve_all(config: Config, first: int, last: int, action: Resolution, tell:
         if last - sequence and (last - sequence) % TOLD_EVERY == 0:
             tell(f"{len(resolved)} resolved, {sequence - first + 1} to go")
         try:
-            order(config, Control.resolve(sequence=sequence, action=action), hung=hung)
+            order(config, resolution(sequence, action, accepts_loss=accepts_loss), hung=hung)
         except RequestRefused as error:
             if error.code != "no_effect":
                 raise

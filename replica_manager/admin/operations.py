@@ -44,8 +44,11 @@ class Operations(Protocol):
     def resolve_plan(self, action: str, what: str, /) -> list[str]:
         """Return the steps and risks of `resolve` for the requests that `what` names."""
 
-    def resolve(self, config: Config, sequence: int, action: Resolution, /) -> Result:
-        """Skip or retry a request. The result has the key `servers` if each of these was told by itself."""
+    def resolve(self, config: Config, sequence: int, action: Resolution, /, *, accepts_loss: bool = False) -> Result:
+        """Skip or retry a request. The result has the key `servers` if each of these was told by itself.
+
+        A skip that could undo an acknowledged write is refused, unless `accepts_loss` is set.
+        """
 
     def retire(self, config: Config, domain: str, reason: str, confirm: Confirm, report: Reporter, /) -> Result | None:
         """Replace a domain with a fresh one. Return None if the plan is not confirmed."""

@@ -19,6 +19,7 @@ from replica_manager.admin.commands import (
     Confirm,
     Interrupted,
     order,
+    resolution,
     send_command,
 )
 from replica_manager.admin.connections import connect
@@ -99,7 +100,7 @@ def resolve_plan(action: str, what: str) -> list[str]:
         "skip": [
             f"answer {what} with an error",
             "replace every domain that received a skipped request, unless too few would be left",
-            "risk losing an acknowledged write if the cell lost power, or a server left, after it was ordered",
+            "with --accept-loss, risk losing an acknowledged write if the cell has restarted, or a server left, since",
         ],
         "retry": [
             f"send {what} to domains again",
@@ -111,9 +112,9 @@ def resolve_plan(action: str, what: str) -> list[str]:
     }[action]
 
 
-def resolve(config: Config, sequence: int, action: Resolution) -> Mapping[str, Any]:
+def resolve(config: Config, sequence: int, action: Resolution, *, accepts_loss: bool = False) -> Mapping[str, Any]:
     """Order a skip or a retry."""
-    return order(config, Control.resolve(sequence=sequence, action=action))
+    return order(config, resolution(sequence, action, accepts_loss=accepts_loss))
 
 
 def retire(config: Config, domain: str, reason: str, confirm: Confirm, _report: Reporter) -> Mapping[str, Any] | None:

@@ -43,6 +43,7 @@ MARGIN_S = 300.0
     type=click.IntRange(min=1),
     help="Apply the same action to all open requests up to this sequence number.",
 )
+@click.option("--accept-loss", is_flag=True, help="With --skip: go on even if that may undo an acknowledged write.")
 @config_option
 @output_option
 @plan_options
@@ -55,6 +56,7 @@ def resolve(
     output: str,
     yes: bool,
     dry_run: bool,
+    accept_loss: bool = False,
 ) -> int:
     """Skip or retry a request that cannot become stable.
 
@@ -64,6 +66,8 @@ def resolve(
     """
     if action is None:
         raise click.UsageError("specify --skip or --retry")
+    if accept_loss and action != "skip":
+        raise click.UsageError("--accept-loss needs --skip")
     if through is not None and not 0 <= through - sequence < RESOLVED_MAX:
         raise click.UsageError(f"--through must be from {sequence} to {sequence + RESOLVED_MAX - 1}, not {through}")
     config = settings.load()
@@ -76,13 +80,13 @@ def resolve(
     ):
         return ExitCode.OK
     if through is None:
-        result = operations.resolve(config, sequence, action)
+        result = operations.resolve(config, sequence, action, accepts_loss=accept_loss)
         where = f" on servers {', '.join(map(str, result['servers']))}" if "servers" in result else ""
         _print_result(output, f"{what}: {action}{where}", result)
         return ExitCode.OK
     from replica_manager.admin.commands import resolve_all
 
-    resolved = resolve_all(config, sequence, through, action, progress())
+    resolved = resolve_all(config, sequence, through, action, progress(), accepts_loss=accept_loss)
     document = {"sequence": sequence, "through": through, "action": action, "resolved": resolved}
     _print_result(output, f"{len(resolved)} of requests {sequence} to {through}: {action}", document)
     return ExitCode.OK

@@ -1,5 +1,8 @@
 """Errors of operator commands and of the control socket."""
 
+SKIP_ANYWAY = "remove the cause and use --retry; or add --accept-loss, which may lose an acknowledged write"
+"""The hint for a refused skip of a request that may have been answered."""
+
 
 class ControlError(Exception):
     """Base class. The message is one sentence with the offending value; `hint` gives the next step."""

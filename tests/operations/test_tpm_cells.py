@@ -210,11 +210,11 @@ def test_a_skip_is_refused_until_all_servers_are_back(make_cell: MakeCell, mode:
     with ThreadPoolExecutor() as pool:
         skipped = pool.submit(cell.ask_for, POISON, Outcome.SKIPPED)
         await_holding(0, 2)
-        code, out, said = cell.spare("resolve", "1", "--skip", "--yes")
+        code, out, said = cell.spare("resolve", "1", "--skip", "--accept-loss", "--yes")
         assert (code, out, "servers that do not answer: s1" in said) == (1, "", True)
         cell.start_member("server", 1)
         await_holding(0, 1, 2)
-        cell.ok("resolve", "1", "--skip", "--yes")
+        cell.ok("resolve", "1", "--skip", "--accept-loss", "--yes")
         assert cell.json("explain", "1")["outcome"] == "skipped"
         skipped.result()
 

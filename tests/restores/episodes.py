@@ -95,10 +95,11 @@ def _cut_power(draw: random.Random) -> Iterator[Step]:
     return _steps("crash", *["deploy --stop"] * (draw.random() < 0.5), "service dump DUMP")
 
 
-def _poison(_: random.Random) -> Iterator[Step]:
+def _poison(draw: random.Random) -> Iterator[Step]:
     yield from _steps("crash", "poison")
     yield Step("a", "deploy", fault=GIVEN_UP)
-    yield from _steps("resolve LAST --skip", "cure", "resolve LAST --retry", "deploy --stop")
+    yield from _steps("resolve LAST --skip", *["resolve LAST --skip --accept-loss"] * (draw.random() < 0.5))
+    yield from _steps("cure", "resolve LAST --retry", "deploy --stop")
 
 
 def _command(draw: random.Random) -> Iterator[Step]:

@@ -253,6 +253,8 @@ class Checker:
         self._note_warning(step, result, is_refused=is_refused)
         self._forget_who_serves()
         self._check_copies(step, result, copies, is_told=is_told and not is_refused)
+        if step.command == "resolve" and is_told:  # The servers may carry it out after the command has failed.
+            own.states = own.states | {one - set(list(own.sequences)[-1:]) for one in own.states}
         if step.has("PROGRAM"):
             self._version_count += 1
             own.newest_programs = {str(self._version_count), *(() if result.is_done else own.newest_programs)}

@@ -20,7 +20,7 @@ COMMANDS = {
     "service import": (1, "--files FILE", "--files FILE --fresh"),
     "service upgrade": (2, "", "", "", "--cancel"),
     "service dump": (1, "DUMP"),
-    "resolve": (0.3, "LAST --skip", "LAST --retry"),
+    "resolve": (0.3, "LAST --skip", "LAST --skip --accept-loss", "LAST --retry"),
     "image add": (0, "list PROGRAM"),
     "image roll": (0, "--timeout 30", "--timeout 30", "--timeout 30", "--halt --timeout 30"),
     "image prune": (0, "--keep 1"),

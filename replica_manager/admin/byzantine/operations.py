@@ -18,7 +18,7 @@ from replica_manager.admin.commands import REQUEST_LIMIT_S, Checkpoint, Confirm,
 from replica_manager.admin.events.reader import Event, valid_events
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
-from replica_manager.protocol.control_errors import ControlError, ControlUnavailable, RequestRefused
+from replica_manager.protocol.control_errors import SKIP_ANYWAY, ControlError, ControlUnavailable, RequestRefused
 from replica_manager.protocol.control_methods import Call, Control, Resolution
 from replica_manager.protocol.control_results import Acknowledged
 from replica_manager.protocol.health import SERVES, Kind
@@ -145,12 +145,15 @@ def resolve_plan(action: str, what: str) -> list[str]:
     return [f"tell every server to {action} {what}, if its domain fails on it", *[risk] * (action == "skip")]
 
 
-def resolve(config: Config, sequence: int, action: Resolution) -> Mapping[str, Any]:
+def resolve(config: Config, sequence: int, action: Resolution, *, accepts_loss: bool = False) -> Mapping[str, Any]:
     """Tell every server to skip or retry an operation that stops its domain, and wait until a skip is confirmed.
 
     Raises:
-        ControlError: too few servers answer, all refuse, or the operation has not been skipped.
+        ControlError: the loss is not accepted, too few servers answer, all refuse, or the skip is not confirmed.
     """
+    if action == "skip" and not accepts_loss:
+        message = f"request {sequence} is not skipped, because its client may have a reply that the servers cannot see"
+        raise RequestRefused("refused", message, SKIP_ANYWAY)
     if action == "skip":
         _require_quorum(config, sequence)
         earlier = _skips(config, sequence)

@@ -92,6 +92,12 @@ class Resolver:
             return "the reply to a later request may reflect it, so it can be retried but not skipped"
         return ""
 
+    def is_in_doubt(self, sequence: int) -> bool:
+        """Whether a process that has ended since may have answered the request, so that a skip could undo a write."""
+        if is_reviving(self._cell):
+            return sequence <= self._cell.revival.doubtful_through
+        return sequence <= max(self._left_at, self._cell.restarted_at)
+
     def may_be_answered(self, record: RequestRecord) -> bool:
         """Whether a client may have seen the effect of a request, as far as this server knows."""
         return record.is_settled or record.sequence <= self._cell.revival.doubtful_through or self._is_revealed(record)

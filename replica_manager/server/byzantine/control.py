@@ -253,8 +253,11 @@ class Methods:
         self._require(self._core.recover(image))
         return before
 
-    def resolve(self, sequence: int, action: str) -> Document:
-        """Skip or retry the operation `sequence`, on which the domain keeps failing."""
+    def resolve(self, sequence: int, action: str, accepts_loss: bool = False) -> Document:
+        """Skip or retry the operation `sequence`, on which the domain keeps failing.
+
+        `accepts_loss` has no effect. Every such skip is forced, so the command has asked for that already.
+        """
         self._require(self._core.resolve(sequence, skip=action == "skip"))
         return {"action": action}
 

@@ -11,7 +11,7 @@ from replica_manager.core.cell.recoveries import LIGHTWEIGHT
 from replica_manager.core.cell.transitions.images import domains_to_reject, rejection_objection
 from replica_manager.core.cell.transitions.rollout import image_set_objection
 from replica_manager.protocol import control_results
-from replica_manager.protocol.control_errors import RequestRefused
+from replica_manager.protocol.control_errors import SKIP_ANYWAY, RequestRefused
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import Document, Rejection, Started
 from replica_manager.protocol.identifiers import DomainId
@@ -26,6 +26,7 @@ from replica_manager.server.replica import ReplicaServer
 LOOK_S = 0.05
 EFFECT_S = 10.0
 """A command with no visible effect after this time has had none: a round or a membership change came first."""
+IN_DOUBT = "its client may have a reply, because a server has left or the cell has restarted since it was ordered"
 
 
 class OperatorCommands:
@@ -51,9 +52,13 @@ class OperatorCommands:
             | Control.leave.served_by(self.leave)
         )
 
-    async def resolve(self, sequence: int, action: str) -> Document:
+    async def resolve(self, sequence: int, action: str, accepts_loss: bool = False) -> Document:
         """Decide about the open request `sequence`. `action` is `skip` or `retry`."""
         self._require_serving()
+        resolver = self._server.core.parts.resolver
+        may_lose = action == "skip" and resolver.is_in_doubt(sequence) and not resolver.objection_to(sequence, action)
+        if may_lose and not accepts_loss:
+            raise RequestRefused("no_effect", f"sequence {sequence} is unchanged: {IN_DOUBT}", SKIP_ANYWAY)
         objection = await self._server.resolve(sequence, action)
         if objection:
             raise RequestRefused(

@@ -209,6 +209,11 @@ def test_the_plan_of_a_skip_names_the_risk_to_an_acknowledged_write(cell: FakeBy
     assert ("losing an acknowledged write" in result.output) == (action == "--skip")
 
 
+def test_a_skip_needs_the_operator_to_accept_the_loss(cell: FakeByzantineCell) -> None:
+    result = cell.run("resolve", "7", "--skip", "--yes")
+    assert (result.exit_code, "add --accept-loss" in result.output) == (1, True)
+
+
 @pytest.mark.parametrize(
     ("sequence", "outcome", "error"),
     [(70, "skipped", ""), (70, "answered", "a retry has executed it"), (71, "", "request 71 is not skipped after")],
@@ -221,7 +226,7 @@ def test_a_skip_succeeds_only_if_the_servers_confirm_it(
         server.answers["explain"] |= {"outcome": outcome}
     cell.servers[0].answers["status"]["stable"] = 99
     with pytest.raises(ControlError, match=error) if error else contextlib.nullcontext():
-        assert operations.resolve(cell.config, sequence, "skip")["servers"] == [0, 1, 2, 3]
+        assert operations.resolve(cell.config, sequence, "skip", accepts_loss=True)["servers"] == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(
@@ -243,7 +248,7 @@ def test_a_skip_whose_result_is_dropped_is_judged_by_the_events(
         log_skips()
     monkeypatch.setattr(operations, "explain", dropped)
     with pytest.raises(ControlError, match=error) if error else contextlib.nullcontext():
-        assert operations.resolve(cell.config, 70, "skip")["action"] == "skip"
+        assert operations.resolve(cell.config, 70, "skip", accepts_loss=True)["action"] == "skip"
 
 
 def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) -> None:

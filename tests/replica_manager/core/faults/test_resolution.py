@@ -3,6 +3,10 @@
 Source: docs/internals/rules.md, L13.
 """
 
+import asyncio
+from contextlib import nullcontext
+from types import SimpleNamespace
+
 import pytest
 
 from replica_manager.core.cell.effects import RequestHeld, RequestKilled, RequestResolved
@@ -16,10 +20,12 @@ from replica_manager.core.faults.resolution import Resolver, held_data
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
+from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.identifiers import ClientId, DomainId
 from replica_manager.protocol.modes import mode_of
 from replica_manager.protocol.reasons import NOT_OPEN
 from replica_manager.protocol.roles import Role
+from replica_manager.server.control.commands import OperatorCommands
 
 ACTIVE, PASSIVE, PEER = DomainId("s0.g1"), DomainId("s0.g2"), DomainId("s1.g1")
 FEED = FeedSettings(10, 10_000, 1000, 5_000, False)
@@ -300,6 +306,36 @@ def test_a_request_that_a_former_process_may_have_answered_is_skipped_only_by_an
     assert (consents(bench, 1, is_automatic=True), consents(bench, 2, is_automatic=True)) == (False, True)
     bench.resolver.on_consent_wanted(1, 5, bench.output)
     assert bench.record().is_frozen
+
+
+@pytest.mark.parametrize("version", [1, 3])
+def test_only_a_request_from_before_a_departure_is_in_doubt(version: int) -> None:
+    bench = Bench()
+    bench.cell.version = version
+    assert not bench.resolver.is_in_doubt(7)
+    bench.resolver.on_server_left()
+    bench.cell.revival.doubtful_through = 7 * (version == 3)
+    assert [bench.resolver.is_in_doubt(sequence) for sequence in (7, 8)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("sequence", "action", "accepts_loss", "is_ordered"),
+    [(1, "skip", False, False), (1, "skip", True, True), (1, "retry", False, True), (2, "skip", False, True)],
+)
+def test_the_command_skips_a_request_in_doubt_only_if_the_loss_is_accepted(
+    sequence: int, action: str, accepts_loss: bool, is_ordered: bool
+) -> None:
+    bench, ordered = Bench(), []
+    bench.cell.restarted_at = 1
+
+    async def order(*words: object) -> None:
+        ordered.append(words)
+
+    commands = OperatorCommands(SimpleNamespace(core=SimpleNamespace(parts=bench), resolve=order), print)
+    commands._require_serving = lambda: None
+    with nullcontext() if is_ordered else pytest.raises(RequestRefused, match="its client may have a reply"):
+        asyncio.run(commands.resolve(sequence, action, accepts_loss))
+    assert ordered == [(sequence, action)] * is_ordered
 
 
 def test_a_request_that_a_restart_has_settled_is_not_skipped_automatically() -> None:
