@@ -42,7 +42,7 @@ def check_success(world: WorldOfFiles, step: Step, own: CellRecord, before: Evid
         left_out = [one for one in world.servers(cell) if not any(disk.startswith(f"s{one}.") for disk in new_disks)]
         if step.command == "recover":
             assert not left_out, f"O9: the recovery is said to be complete, but has not renewed the servers {left_out}"
-        else:
+        elif not step.has("--halt"):
             _check_roll_out(world, cell, own, {one: before.programs.get(one, set()) for one in left_out})
         assert world.order_count(cell) > before.order_count, "O12: the command is in no audit log"
     elif step.has("DUMP") and not (own.role or own.may_be_promoted):

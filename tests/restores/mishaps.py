@@ -113,6 +113,7 @@ LONE_MISHAPS = {
     "moved_while_running": ("spare", f"a: use_outside_runtime; {_BEGIN}; a: move; {_RECOVER}; {_UNDO}"),
     "moved_while_stopped": ("pbft", f"{_BEGIN}; a: deploy --stop; a: move; a: deploy; {_UNDO}"),
     "edited": ("spare", f"a: use_supervisor; {_BEGIN}; a: edit storage; a: deploy; a: crash_server; {_UNDO}"),
+    "edited_while_stopped": ("spare", f"{_BEGIN}; a: deploy --stop; a: edit storage; a: deploy; {_UNDO}"),
     "certificate_deleted": ("spare", f"{_BEGIN}; a: deploy --stop; a: delete authority.crt; a: deploy; {_UNDO}"),
     "handovers_deleted": ("pbft", f"{_BEGIN}; a: deploy --stop; a: delete handovers; a: deploy; {_UNDO}"),
     "rotated": ("spare", f"{_BEGIN}; a: rotate create; {_RECOVER}; a: rotate copytruncate; {_RECOVER}; {_RESTART}"),

@@ -144,9 +144,9 @@ class Premises:
         return sorted(map(str, (*former, *disks)))
 
     def fingerprint(self) -> dict[str, str]:
-        """Return a digest of each of the cell's files, or only the names of its disks while it runs."""
+        """Return a digest of each of the cell's files, or what stays the same while it runs and renews itself."""
         if any(one.is_alive for one in self._cell.records()):
-            return dict.fromkeys(self.loaded_disks(), "")
+            return {"orders": str(self.order_count())} | {disk.partition(".")[0]: "" for disk in self.loaded_disks()}
         return {str(one): hashlib.sha256(_read(one)).hexdigest() for one in self._files(self.directory, self._outside)}
 
 

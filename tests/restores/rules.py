@@ -217,12 +217,11 @@ class Checker:
 
     def _remove_copy(self) -> None:
         if self._original is not None:
-            (members, before), self._original = self._original, None
+            before, self._original = self._original[1], None
             self._world.suffer(Step("a", "remove_copy"))
             after = self._world.fingerprint("a")
             changed = sorted({name for name, _ in before.items() ^ after.items()})
-            is_healing = members and self.cells["a"].is_harmed
-            assert is_healing or not changed, f"O10: a copy has changed the files of cell a: {changed[:5]}"
+            assert not changed, f"O10: a copy has changed cell a: {changed[:5]}"
 
     def _forget_who_serves(self) -> None:
         for one in self.cells.values():
@@ -253,7 +252,7 @@ class Checker:
         self._note_warning(step, result, is_refused=is_refused)
         self._forget_who_serves()
         self._check_copies(step, result, copies, is_told=is_told and not is_refused)
-        if step.command == "resolve" and is_told:  # The servers may carry it out after the command has failed.
+        if step.command == "resolve" and is_told and own.is_poisoned:  # It may take effect after the command fails.
             own.states = own.states | {one - set(list(own.sequences)[-1:]) for one in own.states}
         if step.has("PROGRAM"):
             self._version_count += 1

@@ -92,4 +92,4 @@ class WorldOfFiles(World, Protocol):
         """Return what has appeared where the cell was before a move, or where an edited cell file points."""
 
     def fingerprint(self, cell: str) -> Mapping[str, str]:
-        """Return what no other cell may change: all files of a stopped cell, and the disks of a running one."""
+        """Return what no other cell may change: all files of a stopped cell, or the orders to a running one."""
