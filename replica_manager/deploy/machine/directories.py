@@ -16,6 +16,7 @@ from replica_manager.config.applied import store_applied
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.cleanup import find_marked
+from replica_manager.deploy.machine.storage_record import record_storage
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.records.catalog_users import note_user
 from replica_manager.records.home import record_home, require_no_copy
@@ -113,6 +114,7 @@ def claim(config: Config) -> None:
                 replace_file(mark, msgspec.json.encode(own))
         note_user(config)
         record_home(config)
+        record_storage(config)
         store_applied(config)
     except OSError as error:
         raise ProcessError(

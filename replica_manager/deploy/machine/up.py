@@ -54,6 +54,7 @@ from replica_manager.deploy.machine.restart_plan import (
 )
 from replica_manager.deploy.machine.software_tpms import install_tpms, start_tpms
 from replica_manager.deploy.machine.state_disks import attach_state_disks
+from replica_manager.deploy.machine.storage_record import require_no_abandoned_disks
 from replica_manager.deploy.machine.supervisor.process import ensure_supervisor
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.home import require_no_copy
@@ -118,6 +119,8 @@ def check_start(config: Config, *, fresh: bool, imports: bool, report: Reporter 
     if fresh:
         require_no_copy(config, changes_state=True, deletes=True)
         require_no_linked_member(config)
+    elif has_served(CellPaths.of(config)):
+        require_no_abandoned_disks(config)
     configured_gateway(config)  # a missing secret should be reported before the domains boot
     return checked_start(config, find_disks(config), fresh=fresh, imports=imports, report=report)
 

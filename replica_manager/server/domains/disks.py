@@ -125,12 +125,7 @@ class DomainStorage:
 
     def disks(self) -> list[tuple[Path, DomainId]]:
         """Return every disk of this server that is still named after its domain, together with that domain."""
-        disks: list[Path] = []
-        for directory in self.directories:
-            # Skip a failed disk: nothing on it can be deleted anyway.
-            with contextlib.suppress(OSError), os.scandir(directory) as entries:
-                disks += (Path(entry.path) for entry in entries if entry.name.startswith(f"s{self._server_id}.g"))
-        return _of_domains(disks)
+        return disks_in(self.directories, self._server_id)
 
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
         """Delete the consoles and libvirt's logs of former domains, except those of the last `RETIRED_KEPT`."""
@@ -142,6 +137,16 @@ class DomainStorage:
         for log in CellPaths.of(self._config).hypervisor_root(self._server_id).glob("log/*/s*.g*.log"):
             if log.stem not in present and log.stem not in ended[-RETIRED_KEPT:]:
                 log.unlink(missing_ok=True)
+
+
+def disks_in(directories: Iterable[Path], server: int) -> list[tuple[Path, DomainId]]:
+    """Like `DomainStorage.disks`, for any directories."""
+    disks: list[Path] = []
+    for directory in directories:
+        # Skip a failed disk: nothing on it can be deleted anyway.
+        with contextlib.suppress(OSError), os.scandir(directory) as entries:
+            disks += (Path(entry.path) for entry in entries if entry.name.startswith(f"s{server}.g"))
+    return _of_domains(disks)
 
 
 def _of_domains(paths: Iterable[Path]) -> list[tuple[Path, DomainId]]:
