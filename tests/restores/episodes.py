@@ -4,7 +4,17 @@ import random
 from collections.abc import Iterator, Mapping
 
 from tests.restores.record import CellRecord
-from tests.restores.steps import COMMANDS, COPY, DISTURBANCES, GIVEN_UP, ROTATIONS, SETTINGS, Step, drawn_command
+from tests.restores.steps import (
+    COMMANDS,
+    COPY,
+    DISTURBANCES,
+    GIVEN_UP,
+    ROTATIONS,
+    SERVER_FAULTS,
+    SETTINGS,
+    Step,
+    drawn_command,
+)
 
 WHILE_DISTURBED = {
     "deploy": 4,
@@ -29,6 +39,8 @@ IN_A_COPY = {
     "server leave 1": 1,
     "disks prune": 1,
 }
+EPISODES = {"disturb": 6, "copy": 3, "rotate": 1, "cut_power": 1, "recover": 2, "command": 4, "poison": 0.7, "roll": 3}
+"""The weight of each episode, by the name of the function below that draws it."""
 PLAIN = {
     "restore": 4,
     "state import": 1,
@@ -36,7 +48,6 @@ PLAIN = {
     "service upgrade": 1,
     "deploy": 3,
     "backup": 1,
-    "recover": 4,
     "service dump": 2,
     "disks prune": 1,
     "resolve": 0.5,
@@ -52,10 +63,10 @@ def drawn_episodes(
     opening = [*settings, "deploy", "write", "state export FILE --overwrite --no-load", "backup --no-load", "write"]
     yield from _steps(*opening)
     assert cells["a"].owed, "O6: a new cell does not serve"
-    weights = {_disturb: 6, _copy: 3, _rotate: 1, _cut_power: 1, _command: 6}
-    weights |= {_poison: 0.7 * has_domains, _roll: 3 * ("use_images" in settings)}
-    for episode in draw.choices(list(weights), list(weights.values()), k=count):
-        yield from episode(draw)
+    left_out = ["poison"] * (not has_domains) + ["roll"] * ("use_images" not in settings)
+    weights = {name: weight for name, weight in EPISODES.items() if name not in left_out}
+    for name in draw.choices(list(weights), list(weights.values()), k=count):
+        yield from globals()[f"_{name}"](draw)
         yield from _steps("deploy", "write")
     yield from _steps("deploy --stop", "deploy", "write")
 
@@ -100,6 +111,10 @@ def _poison(draw: random.Random) -> Iterator[Step]:
     yield Step("a", "deploy", fault=GIVEN_UP)
     yield from _steps("resolve LAST --skip", *["resolve LAST --skip --accept-loss"] * (draw.random() < 0.5))
     yield from _steps("cure", "resolve LAST --retry", "deploy --stop")
+
+
+def _recover(draw: random.Random) -> Iterator[Step]:
+    yield Step("a", f"recover{draw.choice(('', ' --resilient'))} --timeout 30", fault=draw.choice(("", *SERVER_FAULTS)))
 
 
 def _command(draw: random.Random) -> Iterator[Step]:

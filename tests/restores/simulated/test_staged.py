@@ -15,6 +15,7 @@ from replica_manager.records import home
 from replica_manager.records.audit.file import AuditFile
 from replica_manager.server.storage import stable_log
 from replica_manager.state.rescue import completeness
+from tests.restores import episodes
 from tests.restores.mishaps import LONE_MISHAPS, NEED_DOMAINS
 from tests.restores.simulated.run import is_staged, simulate
 from tests.restores.steps import DISTURBANCES, ROTATIONS
@@ -44,8 +45,11 @@ CANARIES = {
     "a dump has no doubts": ("O9: the dump", (completeness, "reason_for_doubt", lambda *_, **__: "")),
     "a copy may share anything": ("O10: a copy", (home, "may_share", lambda *_, **__: True)),
     "a crash applies an edit": ("O10: after `edit", (supervisor, "start_member", restart_with_the_file)),
-    "a supervisor ignores a move": ("O10: after `move", (supervisor, "require_present", lambda _: None)),
-    "a server ignores a move": ("O9: the recovery|O10: after `move", (stable_log, "is_at", lambda *_: True)),
+    "a move goes unnoticed": (
+        "O9: the recovery|O10: after `move",
+        (stable_log, "is_at", lambda *_: True),
+        (home, "require_own_members", lambda _: None),
+    ),
     "a lost certificate makes a new authority": (
         "O11: after `delete authority.crt",
         (cell_keys, "_require_keys_in_use", lambda *_, **__: None),
@@ -54,6 +58,13 @@ CANARIES = {
     "handovers may be missing": ("O11: .* without", (signing_files, "_stored_trust", trust_without_handovers)),
     "the audit log keeps its descriptor": ("O12", (AuditFile, "is_disturbed", lambda _: False)),
 }
+
+ONLY_DISTURBANCE = {
+    "a move goes unnoticed": "move",
+    "a lost certificate makes a new authority": "delete authority.crt",
+    "handovers may be missing": "delete handovers",
+}
+"""These faults need a rare combination of settings and steps, so their seeds draw no other episode."""
 
 
 @pytest.mark.parametrize("name", sample(sorted(LONE_MISHAPS.keys() - NEED_DOMAINS), keep=["copied"]))
@@ -75,5 +86,8 @@ def test_a_planted_fault_is_found(name: str, monkeypatch) -> None:
     rule, *faults = CANARIES[name]
     for fault in faults:
         monkeypatch.setattr(*fault)
+    if name in ONLY_DISTURBANCE:
+        monkeypatch.setattr(episodes, "EPISODES", {"disturb": 1})
+        monkeypatch.setattr(episodes, "DISTURBANCES", {ONLY_DISTURBANCE[name]: 1})
     with pytest.raises(AssertionError, match=f"^({rule})"):
         list(map(partial(simulate, shortens=False), SEEDS))
