@@ -15,7 +15,8 @@ FILES = {
     "/usr/lib/spare/cells/NAME": "On a host with several cells: a link to the release of that cell.",
     "/etc/default/spare-proxy, spare-dashboard, spare-renew, spare-backup": "ARGUMENTS=... sets the unit's options.",
     "/etc/spare/cells/NAME/gateway, haproxy, keepalived": "The files of a gateway or front. spare deploy writes them.",
-    "/etc/spare/proxy-keys": "With pbft and rebft: membership.json, authority.crt and the files in signing/CLIENT.",
+    "/etc/spare/proxy-keys": "link.pem, or with pbft and rebft: membership.json, handovers, authority.crt and the "
+    "files in signing/CLIENT.",
     "/run/spare/server-N.once, witness-N.once": "ARGUMENTS=... adds options to the member's next start only.",
     "/var/lib/spare": "State, keys, images and backups. Removing or purging the package keeps them.",
     "/usr/share/spare/monitoring": "Alert rules, a Grafana dashboard and an example for HAProxy.",

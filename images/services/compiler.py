@@ -378,7 +378,8 @@ def _refuse_private_sources(
     sources = [directory / name for name in (*names, service.requirements) if name]
     sources += filter(os.path.islink, (secrets_directory / name for name in sorted(secrets)))
     trees = {source: list(source_files(source)) if source.is_dir() else [source] for source in sources}
-    for parent in {file.parent for files in trees.values() for file in files}:
+    copied = [file for files in trees.values() for file in files]
+    for parent in {path.parent for path in (*copied, *map(Path, map(os.path.realpath, copied)))}:
         private.examine(parent)
     for source, files in trees.items():
         if found := next((file for file in files if private.has(file, is_named=file == source)), None):

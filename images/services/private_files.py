@@ -66,9 +66,14 @@ class PrivateFiles:
         self.examine(self._site)
 
     def examine(self, directory: Path) -> None:
-        """Add what the entries of a directory show to be private. Do so for all of a tree before you judge any."""
-        if (directory := _real(directory)) in self._examined:
-            return
+        """Add what a directory, and those above it, show to be private. Examine a whole tree before you judge it."""
+        real = _real(directory)
+        for place in (real, *real.parents):
+            # In a directory such as /tmp, another user could write a cell file that takes files out of the build.
+            if place not in self._examined and (place == real or not _is_shared(place)):
+                self._examine_entries(place)
+
+    def _examine_entries(self, directory: Path) -> None:
         self._examined.add(directory)
         for name in _KEY_NAMES if directory == self._site else (_BACKUP_KEYS,):
             self._add_keys(directory / name)
@@ -116,6 +121,8 @@ class PrivateFiles:
         self.examine(directory)
 
     def _add_secrets(self, directory: Path) -> None:
+        if self._site.is_relative_to(_real(directory)):
+            return
         self._secrets.update(map(_real, (directory, *directory.glob("*"))))
         for path in (*(directory / name for name in ("gateway", FRONT_KEY, SALT)), *directory.glob(".outside-*")):
             self._add_keys(path)
@@ -146,6 +153,12 @@ def _is_key_directory(directory: Path) -> bool:
         return True
     has_keys = any(os.path.exists(directory / name) for name in ("authority.key", "signing", "witness-0.key"))
     return has_keys and _has_cell_certificate(_read_small(directory / "authority.crt"))
+
+
+def _is_shared(directory: Path) -> bool:
+    with suppress(OSError):
+        return bool(directory.stat().st_mode & stat.S_IWOTH)
+    return True
 
 
 def _has_cell_certificate(content: bytes) -> bool:

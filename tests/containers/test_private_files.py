@@ -110,3 +110,12 @@ def test_a_lost_secret_is_not_generated_again(tmp_path):
         ensure_secrets(tmp_path, ["cookie"])
     (tmp_path / ".cookie.made").unlink()
     assert ensure_secrets(tmp_path, ["cookie"])["cookie"] != first["cookie"]
+
+
+@pytest.mark.parametrize("name", ["backup-keys/password", "app/tls/site.pem", "data/cell/log", "app/saved/1"])
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_the_files_of_a_cell_beside_the_site_are_refused(site, tmp_path, name, is_linked):
+    (other := tmp_path / "other").mkdir()
+    (other / "link").symlink_to(site / name)
+    with pytest.raises(RecipeInvalid, match="must not enter the image"):
+        define(other, "link" if is_linked else f"../site/{name}")
