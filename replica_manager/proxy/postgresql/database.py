@@ -159,7 +159,7 @@ class _Connection:
 
     def _has_client_left(self) -> bool:
         """`at_eof` would be False while a Terminate is unread."""
-        return self._writer.is_closing() or self._reader._eof  # type: ignore[attr-defined,no-any-return]
+        return self._writer.is_closing() or self._reader._eof  # type: ignore[attr-defined]
 
     async def serve(self, greeting: bytes, stopping: asyncio.Event) -> None:
         try:
