@@ -163,6 +163,8 @@ def assign_roles(project: Project, wanted: str, without: Sequence[str], notes: N
         elif role in ("schedule", "program") and shares_image and not service.get("ports"):
             roles[name] = "daemon"
             continue
+        elif not (service.get("image") or "build" in service):
+            notes.add("refused", name, "image", f"is missing; add `image` or `build`, or add --without {name}")
         elif application or role == "store":
             key, problem = _obstacle(role, image_of(project, service).product, application, shares_image)
             if role == "program" and not (wanted or shares_image):

@@ -63,3 +63,7 @@ def test_the_longest_variable_is_kept(piece):
 )
 def test_a_password_is_found_after_text_that_has_none(text, passwords):
     assert [text[start:end] for start, end in _embedded(text)] == passwords
+
+
+def test_a_service_without_an_image_is_not_called_a_second_application():
+    assert "cache: image: is missing" in refusal(web() | {"cache": {"restart": "always"}})
