@@ -668,6 +668,7 @@ class ByzantineCore:
             entry.delivery.head.passive,
             None if request is None else request.operations[sequence - first],
             *(("", b"") if result is None else (result.outcome.name.lower(), result.digest)),
+            self._skipping.may_have_forgotten(entry.slot),
         )
 
 

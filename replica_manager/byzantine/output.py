@@ -197,3 +197,5 @@ class Explanation(msgspec.Struct, frozen=True):
     outcome: str
     """The name of its `Outcome` in lower case; empty if this server has no result yet."""
     reply_digest: bytes
+    may_be_answered: bool = False
+    """Whether an earlier process of this server may have had a result."""

@@ -82,6 +82,10 @@ class Skipping:
             feed.is_held, self.held_ms = False, None
         return ""
 
+    def may_have_forgotten(self, slot: int) -> bool:
+        """Return whether an earlier process of this server may have answered an operation in `slot`."""
+        return slot <= self._restart_floor
+
     def on_heartbeat(self, feed: Feed, executed: int) -> None:
         """Report, skip or retry the held operation. `executed` is the last sequence number with a result."""
         context, journal, sequence = self._context, self._context.journal, feed.deadly

@@ -154,6 +154,8 @@ class Explanation(Struct, frozen=True):
     """Empty while the operation has no result."""
     digest: Hex
     """Of the reply."""
+    may_be_answered: bool = True
+    """Whether an earlier process of the server may have had a result. Release 0.5.0 does not say."""
 
 
 class Offer(Struct, frozen=True):

@@ -166,7 +166,7 @@ def test_the_operator_skips_a_request_that_stops_every_domain(make_cell: Callabl
         skipped = pool.submit(cell.ask_for, POISON, Outcome.SKIPPED)
         cell.wait("the held request", lambda: all("request 1 " in str(cell.ask(one)) for one in cell.servers))
         assert "request_held" in [one["kind"] for one in cell.json("status", code=4)["conditions"]]
-        assert cell.json("resolve", "1", "--skip", "--accept-loss", "--yes")["servers"] == [0, 1, 2, 3]
+        assert cell.json("resolve", "1", "--skip", "--yes")["servers"] == [0, 1, 2, 3]
         skipped.result()
     cell.put_and_get()
     assert cell.json("explain", "1")["outcome"] == "skipped"

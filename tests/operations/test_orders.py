@@ -2,12 +2,14 @@
 
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from replica_manager.admin.byzantine.operations import doubt_of_skip
 from replica_manager.admin.operations import take_checkpoint
+from replica_manager.deploy.machine.cell import kill_and_wait
 from replica_manager.protocol.requests import Outcome
 from replica_manager.state.export import export_state
 from tests.operations.live_cell import LiveCell, live_cell
@@ -114,3 +116,24 @@ def test_a_poisonous_request_is_held_and_skipped_by_order(cell: LiveCell) -> Non
     assert not poisoned.is_alive()
     assert cell.put_and_get(b"after", b"7").endswith(b"7")
     cell.wait_whole()
+
+
+@pytest.mark.long
+def test_a_skip_after_a_crash_of_a_byzantine_cell_needs_a_flag(make_cell: Callable[..., LiveCell]) -> None:
+    lines = 'held_requests = "wait"\nrestart = "never"'
+    cell = make_cell(mode="pbft", service="tests.operations.poisonous_service", cell=lines)
+    cell.ok("cell", "up")
+    with pytest.raises(TimeoutError):
+        cell.send(POISON, patience_s=2.0)
+    cell.wait("the held request", lambda: bool(cell.events("request_held")))
+    assert not doubt_of_skip(cell.config, 1)
+    kill_and_wait([cell.manager_process(server) for server in cell.servers])
+    for server in cell.servers:
+        cell.start_member("server", server)
+
+    def is_refused() -> bool:
+        code, _, said = cell.spare("resolve", "1", "--skip", "--yes")
+        assert code != 0
+        return "has restarted since" in said
+
+    cell.wait("the refusal", is_refused)

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from exec_wrapper.protocol.operator_requests import ACKNOWLEDGE, LOSSES, OUTBOX, OperatorRequest, encode_quota_request
-from replica_manager.admin.byzantine.orders import ask_servers, call_server, give_request, polls
+from replica_manager.admin.byzantine.orders import ASK_LIMIT_S, ask_servers, call_server, give_request, polls
 from replica_manager.admin.byzantine.snapshots import Snapshot
 from replica_manager.admin.byzantine.verdict import checked_report, confirmed, shortened
-from replica_manager.admin.cell_view import look_at_servers
+from replica_manager.admin.cell_view import ASK_TIMEOUT_S, look_at_servers
 from replica_manager.admin.commands import REQUEST_LIMIT_S, Checkpoint, Confirm, UnknownDomain
 from replica_manager.admin.events.reader import Event, valid_events
+from replica_manager.admin.members import ask_all
 from replica_manager.byzantine.reports import Explanation, Report
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import SKIP_ANYWAY, ControlError, ControlUnavailable, RequestRefused
@@ -151,16 +152,32 @@ def resolve(config: Config, sequence: int, action: Resolution, *, accepts_loss: 
     Raises:
         ControlError: the loss is not accepted, too few servers answer, all refuse, or the skip is not confirmed.
     """
-    if action == "skip" and not accepts_loss:
-        message = f"request {sequence} is not skipped, because its client may have a reply that the servers cannot see"
-        raise RequestRefused("refused", message, SKIP_ANYWAY)
     if action == "skip":
         _require_quorum(config, sequence)
+        if not accepts_loss and (doubt := doubt_of_skip(config, sequence)):
+            message = f"request {sequence} is not skipped, because its client may have a reply: {doubt}"
+            raise RequestRefused("refused", message, SKIP_ANYWAY)
         earlier = _skips(config, sequence)
     told = ask_servers(config, Control.resolve(sequence=sequence, action=action))
     if action == "skip":
         _await_skip(config, sequence, earlier)
     return {"sequence": sequence, "action": action, "servers": sorted(told)}
+
+
+def doubt_of_skip(config: Config, sequence: int) -> str:
+    """Return why the open operation may have been answered; empty if no server can have had a result.
+
+    With `f` faulty servers, the result of a single correct one can be an answer.
+    """
+    call = Control.explain_operation(sequence=sequence)
+    found, errors = ask_all(config, call, timeout_s=ASK_TIMEOUT_S, limit_s=ASK_LIMIT_S)
+    causes = [f"s{server} does not answer" for server, error in errors.items() if not isinstance(error, RequestRefused)]
+    for server, report in found.items():
+        if report.outcome not in ("", "skipped"):
+            causes.append(f"s{server} has executed it")
+        elif report.may_be_answered and not report.outcome:
+            causes.append(f"s{server} has restarted since it was ordered")
+    return "; ".join(sorted(causes))
 
 
 def _require_quorum(config: Config, sequence: int) -> None:

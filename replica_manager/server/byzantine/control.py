@@ -256,7 +256,7 @@ class Methods:
     def resolve(self, sequence: int, action: str, accepts_loss: bool = False) -> Document:
         """Skip or retry the operation `sequence`, on which the domain keeps failing.
 
-        `accepts_loss` has no effect. Every such skip is forced, so the command has asked for that already.
+        `accepts_loss` has no effect. Only the command, which asks all servers, can tell whether it is needed.
         """
         self._require(self._core.resolve(sequence, skip=action == "skip"))
         return {"action": action}
@@ -265,7 +265,8 @@ class Methods:
         """Return this server's result of the operation `sequence`."""
         if (found := self._core.explain(sequence)) is None:
             raise RequestRefused("unknown_sequence", f"sequence {sequence} has not been ordered, or is no longer kept")
-        return reports.Explanation(found.slot, found.client, found.time_us, found.outcome, found.reply_digest.hex())
+        place = (found.slot, found.client, found.time_us)
+        return reports.Explanation(*place, found.outcome, found.reply_digest.hex(), found.may_be_answered)
 
     def _require(self, objection: str) -> None:
         """Raise the core's objection to an input, or else carry out its effects."""

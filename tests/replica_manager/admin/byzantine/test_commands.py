@@ -251,6 +251,20 @@ def test_a_skip_whose_result_is_dropped_is_judged_by_the_events(
         assert operations.resolve(cell.config, 70, "skip", accepts_loss=True)["action"] == "skip"
 
 
+@pytest.mark.parametrize(
+    ("answer", "cause"),
+    [({}, ""), ({"may_be_answered": True}, "s3 has restarted"), ({"outcome": "answered"}, "s3 has executed it")],
+)
+def test_a_skip_is_in_doubt_if_one_server_may_have_a_result(cell: FakeByzantineCell, answer: dict, cause: str) -> None:
+    for server in cell.servers:
+        server.answers["explain"] |= {"outcome": "", "may_be_answered": False}
+    cell.servers[3].answers["explain"] |= answer
+    doubt = operations.doubt_of_skip(cell.config, 70)
+    assert cause in doubt if cause else not doubt
+    cell.stop(2)
+    assert "s2 does not answer" in operations.doubt_of_skip(cell.config, 70)
+
+
 def test_a_handover_without_a_certificate_is_ignored(cell: FakeByzantineCell) -> None:
     first = current_membership(cell.config)
     state = AgreementState(first.successor(f=0))
