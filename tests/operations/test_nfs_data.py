@@ -128,7 +128,9 @@ def test_a_removed_file_is_restored_and_then_dumped_from_the_stopped_cell(
             client.getattr(later)
         assert stale.value.status == STALE
     kill_and_wait(cell.processes())
-    cell.ok("service", "dump", str(tmp_path / "killed"))
+    code, _, said = cell.spare("service", "dump", str(tmp_path / "killed"))
+    # Only the logs of the default mode can show that a crash has cost no write.
+    assert code == (ExitCode.OK if cell.config.cell.mode == "spare" else ExitCode.DEGRADED), said
     assert (tmp_path / "killed/files/new/another").read_bytes() == b"acknowledged"
 
 
