@@ -34,7 +34,7 @@ import msgspec
 from exec_wrapper.adapters.shim import SUPERVISOR, portable, whole_source
 from exec_wrapper.adapters.supervisor import path_beside
 from exec_wrapper.protocol.description import DESCRIPTION_PATH, Description
-from exec_wrapper.protocol.image_interface import COMMON_PROCESSOR, MARKS
+from exec_wrapper.protocol.image_interface import MARKS
 from images.bootstrap import Workshop, assemble_rootfs
 from images.catalog import Catalog, Image, image_directory_name, open_image
 from images.child_process import run
@@ -44,6 +44,7 @@ from images.initrd import Kernel, build_initrd, read_busybox, read_kernel
 from images.java_agent.installation import AGENT_PATH, SOURCES_PREFIX
 from images.layers import LayerStore, exclusive, shared_cache
 from images.manifest import (
+    COMMON_PROCESSOR,
     DISK_FILE,
     IMAGE_FILES,
     INITRD_FILE,

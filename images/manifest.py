@@ -24,6 +24,11 @@ BOOT_FILES: Final = (KERNEL_FILE, INITRD_FILE, DISK_FILE)
 """The files that a virtual machine boots from; containers use `ROOTFS_FILE`."""
 DIGEST_CHARACTERS: Final = 12
 """Digits of the digest in a directory name. These 48 bits prevent accidental collisions; `verify` checks all 256."""
+COMMON_PROCESSOR: Final = "spare.processor=common"
+"""The kernel parameter with which an image asks for one processor model on all servers.
+
+Up to release 0.5.0, a server chose the model. Those images keep it, so that upgraded servers agree with the others.
+"""
 MANIFEST_FORMAT: Final = 1
 MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 

@@ -77,7 +77,7 @@ def _of_manager(*names: str) -> tuple[str, ...]:
 
 _EVERY_MEMBER = (
     "agreement",
-    *(f"images.{name}" for name in ("errors", "image_names", "manifest", "typed_text")),
+    *(f"images.{name}" for name in ("errors", "image_names", "input_limits", "manifest", "typed_text")),
     *_of_manager("config", "protocol", "system", "records.events", "records.home"),
     *_of_manager("cli.exit_codes", "cli.options", "cli.root", "cli.run", "cli.streams"),
 )

@@ -32,9 +32,3 @@ RESOLVER_PATH = "/etc/spare/resolv.conf"
 
 PHP_SESSIONS = "/var/lib/php/sessions"
 """A state directory of each service in PHP. The official PHP images would keep their sessions in /tmp."""
-
-COMMON_PROCESSOR = "spare.processor=common"
-"""The kernel parameter with which an image asks for one processor model on all servers.
-
-Up to release 0.5.0, a server chose the model. Those images keep it, so that upgraded servers agree with the others.
-"""

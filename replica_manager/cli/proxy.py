@@ -23,8 +23,7 @@ from replica_manager.config.loader import load
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.config.value_rules import network_problem
-from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.proxy.nfs.part import PORTMAPPER_PORT
+from replica_manager.protocol.addresses import PORTMAPPER_PORT, Address, parse_address
 from replica_manager.proxy_startup.options import (
     Addresses,
     FabricOptions,

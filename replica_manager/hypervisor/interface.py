@@ -48,7 +48,7 @@ class DomainSpec:
     lanes: int = 1
     """How many reads the wrapper may execute at the same time. It finds the number in `$SPARE_LANES`."""
     has_common_processor: bool = True
-    """Whether a virtual machine gets the model of `processor`; see `image_interface.COMMON_PROCESSOR`."""
+    """Whether a virtual machine gets the model of `system.processor`; see `manifest.COMMON_PROCESSOR`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,9 @@ from typing import NamedTuple
 _HOST_NAME = re.compile(r"(?=.{1,253}$)\w(?:[\w-]{0,61}\w)?(?:\.[\w-]{1,63})*\.?", re.ASCII)
 """Allows underscores, which container platforms use in names, and the final dot of an absolute name."""
 
+PORTMAPPER_PORT = 111
+"""Where an NFS client asks for the lock manager."""
+
 
 class Address(NamedTuple):
     """A host and a TCP port."""

@@ -67,7 +67,7 @@ def record_home(config: Config) -> None:
 
 
 def recorded_home(config: Config) -> Home | None:
-    """Return where the cell was last started; None if that is unknown, or `state_dir` cannot be read."""
+    """Return where the cell was last started; None on hosts, if that is unknown, or if `state_dir` is unreadable."""
     with suppress(OSError, ValueError, msgspec.DecodeError):
         return msgspec.json.decode(_home_file(config).read_bytes(), type=Home)
     # Earlier releases recorded only `state_dir`. In a copy, the cell file has the same place relative to it.
@@ -97,7 +97,7 @@ def require_no_copy(config: Config, *, changes_state: bool = False, deletes: boo
     Raises:
         ForeignDirectory: it is such a copy, or may be one.
     """
-    home = recorded_home(config) if config.cell.kind == "one-machine" else None
+    home = recorded_home(config)
     if home is None or Path(home.file).resolve() == config.path:
         return
     original, places = original_of(config), _places(config)
@@ -123,7 +123,7 @@ def require_own_members(config: Config) -> None:
         ForeignDirectory: they do.
     """
     paths = CellPaths.of(config)
-    running = _marked_state(paths.runtime_dir) if config.cell.kind == "one-machine" else ""
+    running = _marked_state(paths.runtime_dir)
     if not running or Path(running).resolve() == paths.state_dir.resolve() or recorded_home(config) is None:
         return
     from replica_manager.records.processes import ProcessRecords  # a witness does not load it

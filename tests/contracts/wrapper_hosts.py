@@ -11,7 +11,6 @@ from pathlib import Path
 from images.build import build
 from images.catalog import Catalog
 from images.overlay import PROJECT_ROOT
-from replica_manager.hypervisor.processor import QEMU_CPU
 from replica_manager.server.domains.wrapper_link import (
     LinkSettings,
     OnEnd,
@@ -20,6 +19,7 @@ from replica_manager.server.domains.wrapper_link import (
     UnixWrapperLink,
     WrapperLink,
 )
+from replica_manager.system.processor import QEMU_CPU
 
 TIMEOUT_S = 300.0
 """A machine boots in three seconds, on a busy host in many times that."""

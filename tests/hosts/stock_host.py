@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 
 from replica_manager.deploy.hosts.layout import DRIVER_PACKAGES
-from replica_manager.hypervisor.processor import ADDED_FEATURES
+from replica_manager.system.processor import ADDED_FEATURES
 from tests.hosts.guest_root import INSTALLED, cached_root
 from tests.hosts.testbed import Bed, Guest, child_of
 from tests.waiting import until

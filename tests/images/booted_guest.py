@@ -24,7 +24,7 @@ from exec_wrapper.protocol.wire import (
     WrapperHello,
 )
 from images.catalog import Image
-from replica_manager.hypervisor.processor import QEMU_CPU
+from replica_manager.system.processor import QEMU_CPU
 
 SEED = bytes(32)
 START_US = 1_700_000_000_000_000

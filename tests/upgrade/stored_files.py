@@ -114,6 +114,9 @@ def restore_cell(cell: LiveCell, stored: Path) -> None:
     """Put a copy of the cell in the directory `stored` in the place of `cell`, which has not run."""
     shutil.copytree(stored, cell.directory, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
     configure(cell, cell.file.read_text())
+    if not cell.paths.keys.exists():  # The recording of version 2 has left them out.
+        cell.ok("keys", "init")
+        cell.ok("keys", "issue", "--always")
 
 
 def configure(cell: LiveCell, text: str) -> None:

@@ -63,7 +63,7 @@ def _require_keys_in_use(config: Config, directory: Path, *, always: bool) -> No
     if not (authority := directory / "authority.crt").exists():
         anew = "for new keys, move the directory away, and run 'spare keys init' and 'spare keys issue --always'"
         raise KeysError(f"{keys.lost(authority, 'the cell has served')}; {anew}")
-    for member in () if always or config.cell.kind == "hosts" else members_of(config):
+    for member in () if always else members_of(config):
         files = member_files(directory, member)
         if paths.member_event_file(member).exists() and not (files.key.exists() or files.certificate.exists()):
             raise keys.lost_member_key(files, f"{member_name(member)} has run")

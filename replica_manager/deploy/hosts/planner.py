@@ -32,9 +32,9 @@ from replica_manager.deploy.hosts.safety import (
     unreachable_error,
 )
 from replica_manager.deploy.hosts.settings import is_fencing
-from replica_manager.hypervisor.processor import differences, visible_features
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.image_sets import images_in
+from replica_manager.system.processor import differences, visible_features
 
 
 class Work(msgspec.Struct):

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from replica_manager.hypervisor.interface import DomainRefused
-from replica_manager.hypervisor.processor import CPU_INFO, MODEL_FLAGS, QEMU_CPU, flags_in
 from replica_manager.system.processes import boot_id
+from replica_manager.system.processor import CPU_INFO, MODEL_FLAGS, QEMU_CPU, flags_in
 
 Acceleration = Literal["kvm", "qemu"]
 """libvirt's names: `kvm` for hardware virtualisation, `qemu` for QEMU's emulation (TCG)."""

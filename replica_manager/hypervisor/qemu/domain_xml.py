@@ -15,7 +15,7 @@ from xml.etree import ElementTree
 
 from replica_manager.hypervisor.channel import check_channel_path
 from replica_manager.hypervisor.interface import DomainRefused, DomainSpec
-from replica_manager.hypervisor.processor import ADDED_FEATURES, BASE_MODEL, HIDDEN_FEATURES
+from replica_manager.system.processor import ADDED_FEATURES, BASE_MODEL, HIDDEN_FEATURES
 
 CHANNEL_NAME: Final = "org.spare.0"
 """The name under which the wrapper finds the virtio-serial port in the guest."""

@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from exec_wrapper.protocol.nfs.rpc import AcceptStatus, CallRefused, RpcCall, decode_call, encode_reply
 from exec_wrapper.protocol.nfs.xdr import XdrError, opaque, uint32
+from replica_manager.protocol.addresses import PORTMAPPER_PORT
 from replica_manager.proxy.nfs.listener import CONNECTIONS_MAX, STALL_S, RecordError, RecordReader, marked
-from replica_manager.proxy.nfs.part import PORTMAPPER_PORT
 
 PORTMAPPER_PROGRAM, LOCK_PROGRAM = 100000, 100021
 CALL_BYTES_MAX = 8192

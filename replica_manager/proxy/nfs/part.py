@@ -16,7 +16,6 @@ from replica_manager.proxy.part import Context, Endpoint, Part
 from replica_manager.system.tcp import family_of
 
 LOOPBACK_NETWORKS = (ip_network("127.0.0.0/8"), ip_network("::1"))
-PORTMAPPER_PORT = 111
 _IP_FREEBIND = 15
 _MAY_HANG = "so a program that locks a file on an NFS mount may hang instead of getting an error"
 _LOCK_REFUSED = "an NFS client has asked for a file lock, and got an error: the cell serves no locks"

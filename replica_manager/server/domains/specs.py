@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from exec_wrapper.protocol.image_interface import COMMON_PROCESSOR
+from images.manifest import COMMON_PROCESSOR
 from replica_manager.config.paths import CellPaths, slot_of
 from replica_manager.config.schema import Config, ServerSection
 from replica_manager.hypervisor.boot_image import boot_image, image_of_disk, open_catalog, program_image, runs_command

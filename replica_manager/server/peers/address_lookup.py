@@ -20,10 +20,10 @@ from agreement.identifiers import MemberId
 from replica_manager.config.loader import FileWatch
 from replica_manager.config.member_addresses import framed_address, private_addresses
 from replica_manager.config.schema import Config
-from replica_manager.hypervisor.processor import CPU_INFO, visible_features
 from replica_manager.protocol.addresses import Address
 from replica_manager.server.peers.hello import Announcement
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.processor import CPU_INFO, visible_features
 
 LEARNED_FILE = "peer-addresses.json"
 

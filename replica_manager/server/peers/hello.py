@@ -55,7 +55,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     framed: Address | None
     """None for a witness, and for a server without a port for framed clients."""
     processor: tuple[str, ...] = ()
-    """See `hypervisor.processor.visible_features`. Empty for a witness, and up to release 0.5.0."""
+    """See `system.processor.visible_features`. Empty for a witness, and up to release 0.5.0."""
 
 
 DEFAULT_HELLO = Hello(OLDEST_VERSION, NEWEST_VERSION, "")

@@ -20,7 +20,6 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from agreement.identifiers import MemberId
-from replica_manager.hypervisor.processor import differences
 from replica_manager.server.peers.address_lookup import AddressLookup
 from replica_manager.server.peers.connection import WRITE_BUFFER_BYTES, PeerConnection, address_text
 from replica_manager.server.peers.errors import LinkRefused, RefusalReason, TransportError
@@ -41,6 +40,7 @@ from replica_manager.server.peers.link import PeerLink
 from replica_manager.server.peers.send_queue import Backoff, SendQueue
 from replica_manager.server.peers.tls import PeerTls
 from replica_manager.system.event_loop import cancel_all, close_server, raise_failure
+from replica_manager.system.processor import differences
 from replica_manager.system.tcp import port_failure
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024

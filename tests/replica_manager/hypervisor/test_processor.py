@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from exec_wrapper.protocol.image_interface import COMMON_PROCESSOR
 from images.catalog import Catalog
+from images.manifest import COMMON_PROCESSOR
 from replica_manager.config.loader import load
-from replica_manager.hypervisor.processor import differences, visible_features
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.server.domains.specs import DomainSpecs
+from replica_manager.system.processor import differences, visible_features
 from tests.images.image_directories import put_image
 from tests.replica_manager.deploy.hosts.fake_hosts import deployed
 

@@ -22,8 +22,7 @@ from replica_manager.deploy.hosts.front.certificates import haproxy_lines, share
 from replica_manager.deploy.hosts.front.files import LOOPBACK, PEER_KEY, Place, Ports
 from replica_manager.deploy.hosts.front.link_keys import LinkKeys
 from replica_manager.deploy.hosts.playbook import Report
-from replica_manager.protocol.addresses import Address, parse_address
-from replica_manager.proxy.nfs.part import PORTMAPPER_PORT
+from replica_manager.protocol.addresses import PORTMAPPER_PORT, Address, parse_address
 from replica_manager.records.standby_pair import as_standby
 from replica_manager.services.description_check import load_description
 from replica_manager.system.durable_files import replace_file

@@ -6,9 +6,9 @@ import pytest
 
 from images.catalog import Catalog
 from replica_manager.admin.checks import machine
-from replica_manager.hypervisor.processor import MODEL_FLAGS
 from replica_manager.hypervisor.qemu import acceleration
 from replica_manager.system.directories import DATA_VARIABLE
+from replica_manager.system.processor import MODEL_FLAGS
 from tests.images.image_directories import put_image
 
 
