@@ -221,9 +221,9 @@ def test_a_client_is_served_and_compared_live(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_an_interrupted_rehearsal_reports_what_it_has_seen(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    with start_spare(log, "service", "rehearse", "node", "-d", str(CATALOG.directory)) as process:
+    with start_spare(log, "service", "rehearse", "python", "-d", str(CATALOG.directory)) as process:
         until(lambda: "state-filled" in log.read_text() or process.poll() is not None, "it compares", BOOT_TIMEOUT_S)
         press_ctrl_c(process)
         assert process.wait(BOOT_TIMEOUT_S) == 130, log.read_text()
     assert "The rehearsal stopped early. Run it again.\n" in log.read_text()
-    assert "\nnode: no divergences, no warnings; not shown to be ready\n" in log.read_text()
+    assert "\npython: no divergences, no warnings; not shown to be ready\n" in log.read_text()
