@@ -394,6 +394,9 @@ def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
             f"server {min(view.silent)} does not answer, so it is unknown which programs the cell needs",
             "run this command while all servers are running",
         )
+    unknown = [row.domain for row in view.domains() if not row.image]
+    if unknown and config.cell.is_byzantine and any(server.image for server in config.server):
+        raise ControlUnavailable(f"it is unknown which program {unknown[0]} needs", "run this command once it runs")
     needed = {image for answer in view.answers.values() for image in images_in(*answer.images.values())}
     needed.update(row.image for row in view.domains())
     for server in config.server:

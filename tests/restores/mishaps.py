@@ -120,8 +120,9 @@ LONE_MISHAPS = {
     "recovered_without_a_server": ("spare", f"{_BEGIN}; {_RECOVER} +freeze_server; {_RECOVER} +kill_server; a: write"),
     "dumped": ("spare", f"{_BEGIN}; a: service dump DUMP; a: crash; a: service dump DUMP; {_RESTART}"),
     "rolled": ("spare", f"a: use_images; {_BEGIN}; {_ADD}; {_ADD}; {_PRUNE}; {_ROLL}; {_PRUNE}; {_RESTART}"),
+    "pruned": ("pbft", f"a: use_images; {_BEGIN}; {_ADD}; {_ROLL}; {_ADD}; {_PRUNE}; {_RESTART}"),
     "skipped": ("spare", _SKIP),
     "skipped_by_force": ("pbft", _SKIP),
 }
 """For a single cell, real or staged."""
-NEED_DOMAINS = {"rolled", "skipped", "skipped_by_force"}
+NEED_DOMAINS = {"rolled", "pruned", "skipped", "skipped_by_force"}

@@ -269,7 +269,7 @@ class StatusSource:
             domain=name,
             server=self._server.id,
             role=own.role,
-            image=own.image,
+            image=domains.image_of(name) or own.image,
             power=own.power,
             cursor=own.cursor,
             synced_cursor=own.synced_cursor,

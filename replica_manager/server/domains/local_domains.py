@@ -441,6 +441,10 @@ class LocalDomains:
         """Return the disks of the current domains."""
         return {domain: record.spec.disk_path for domain, record in self._domains.items()}
 
+    def image_of(self, domain: DomainId) -> str:
+        """Return the image that a domain was booted from, whatever it says itself; empty if it has not been booted."""
+        return self._domains[domain].spec.image if domain in self._domains else ""
+
     def service(self) -> str:
         """Return the service name that the local domains report; empty if they disagree, since one may be faulty."""
         names = {record.service for record in self._domains.values() if record.link is not None}
