@@ -49,6 +49,7 @@ CANARIES = {
         "O9: the recovery|O10: after `move",
         (stable_log, "is_at", lambda *_: True),
         (home, "require_own_members", lambda _: None),
+        (AuditFile, "is_disturbed", lambda _: False),
     ),
     "a lost certificate makes a new authority": (
         "O11: after `delete authority.crt",
