@@ -8,7 +8,6 @@ import base64
 import os
 import re
 import stat
-import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,11 +15,12 @@ from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from images.input_limits import TEXT_BYTES_MAX, load_toml
 from images.services.schema import FRONT_KEY
 from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
 
 SMALL_BYTES_MAX: Final = 256 * 1024
-"""No larger file is taken for a key or a cell file."""
+"""No larger file is taken for a key."""
 _KEY_BYTES_MIN: Final = 16
 """A shorter content could be that of another file by chance."""
 _ISSUED_BYTES_MAX: Final = 4096
@@ -101,8 +101,8 @@ class PrivateFiles:
     def _add_cell(self, file: Path) -> None:
         """Add what a cell file names. Its other settings need not be valid, and any other TOML file adds nothing."""
         try:
-            document = tomllib.loads(_read_small(file).decode("utf-8-sig"))
-        except (ValueError, RecursionError):
+            document = load_toml(_read_start(file, TEXT_BYTES_MAX).decode("utf-8-sig"))
+        except ValueError:
             return
         if not (any(_values(document, "cell", "name")) and "service" in document):
             return

@@ -2,12 +2,14 @@
 
 import os
 import shutil
+import tomllib
 
 import pytest
 
 from images.approval_key import make_key
 from images.containers.dockerfile import Context
 from images.errors import RecipeInvalid
+from images.input_limits import TEXT_BYTES_MAX
 from images.services.compiler import define_service
 from images.services.schema import Container, File, Php, ServiceDescription
 from images.services.secrets import create_secret, ensure_secrets
@@ -101,6 +103,19 @@ def test_a_cell_file_in_another_directory_counts_if_it_is_named(site, tmp_path):
     assert given(Context(Container(build="."), site, cell_files=[other])) == OWN - {"app/keys/mine.key"}
     with pytest.raises(RecipeInvalid, match=r"mine\.key"):
         define(site, "app/keys", [other])
+
+
+def test_a_toml_file_past_the_limits_is_not_parsed(site, monkeypatch):
+    write(site / "app/deep.toml", deep := "a." * 40_000 + "a = 1\n")
+    loads = tomllib.loads
+    monkeypatch.setattr(tomllib, "loads", lambda text: pytest.fail("it is parsed") if text == deep else loads(text))
+    assert given(Context(Container(build="."), site)) == OWN | {"app/deep.toml"}
+
+
+def test_a_cell_file_of_the_largest_size_counts(site):
+    cell = site / "production.toml"
+    cell.write_text(cell.read_text().ljust(TEXT_BYTES_MAX, "#"))
+    assert given(Context(Container(build="."), site)) == OWN
 
 
 def test_a_lost_secret_is_not_generated_again(tmp_path):
