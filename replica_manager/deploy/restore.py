@@ -1,6 +1,5 @@
 """Creates a cell from a state file, a directory of backups or the backup repository."""
 
-import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from replica_manager.deploy.last_writes import replace_state
 from replica_manager.hypervisor.boot_image import runs_command
 from replica_manager.records.state_files.errors import StateUnfit
 from replica_manager.records.state_files.fitting import ImportedState, clock_warning
-from replica_manager.records.state_files.state_disk import OpenStateFile
+from replica_manager.records.state_files.state_disk import OpenStateFile, copy_state_file
 from replica_manager.records.state_files.state_file import StateHead, read_summary
 from replica_manager.state.backups.catalog import Target, moment_text
 from replica_manager.state.backups.directory import newest_backup
@@ -59,8 +58,7 @@ def restore_to_file(config: Config, operator: Operator, source: Source, file: Pa
     """Write the state to a new file, and leave the cell alone."""
     with _checked_state(config, operator, source) as state:
         if not operator.dry_run:
-            file.touch(0o600, exist_ok=False)
-            shutil.copyfile(state.path, file)
+            copy_state_file(state.path, file)
     operator.show(f"{'would write' if operator.dry_run else 'wrote'} {file}")
 
 

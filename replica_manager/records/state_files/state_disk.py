@@ -23,6 +23,7 @@ from replica_manager.system.durable_files import sync_directory
 
 SUFFIX = ".partial"
 """The suffix of a file that is still being written."""
+_COPY_BYTES = 1 << 20
 
 
 class StateFileWriter:
@@ -92,6 +93,16 @@ class StateFileWriter:
             OSError: the write failed.
         """
         self._write(encode_end(self.part_count, self.content_digest))
+        self._publish(check)
+
+    def finish_as_copy(self, source: Path) -> None:
+        """Write all of another state file, instead of `begin`, `add` and `finish`. Raises like `finish`."""
+        with source.open("rb") as file:
+            while piece := file.read(_COPY_BYTES):
+                self._write(piece)
+        self._publish(None)
+
+    def _publish(self, check: Callable[[Path], None] | None) -> None:
         os.fsync(self._descriptor)
         os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # so that `check` reads the disk
         if check is not None:
@@ -110,6 +121,16 @@ class StateFileWriter:
         os.close(self._descriptor)
         with contextlib.suppress(OSError):
             self._partial.unlink(missing_ok=True)
+
+
+def copy_state_file(source: Path, target: Path) -> None:
+    """Durably copy a state file. `target` appears only when it is complete. Raises `StateFileExists` and `OSError`."""
+    try:
+        with contextlib.closing(StateFileWriter(target, may_overwrite=False)) as writer:
+            writer.finish_as_copy(source)
+    except OSError as error:
+        # The error may name no file, or the temporary one.
+        raise OSError(error.errno, error.strerror, str(target)) from error
 
 
 def _remove_abandoned(path: Path) -> None:

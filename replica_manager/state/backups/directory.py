@@ -1,7 +1,8 @@
 """Names, lists and locks the backups in a directory, and decides which of them are kept.
 
 A backup is called `CELL-NUMBER-TIME.state`. The numbers give the order, so a clock that jumps cannot make an old backup
-look like the newest one. Several cells can share a directory.
+look like the newest one. They begin at 1 in each empty directory, so a restore also compares the times. Several cells
+can share a directory.
 
 The file `.CELL.loads` records which backups a fresh instance has loaded, and which it could not.
 """
@@ -10,7 +11,7 @@ import fcntl
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from itertools import pairwise
@@ -152,8 +153,8 @@ def newest_backup(directory: Path, cell: str) -> Backup:
     """Return the newest backup of `cell`, or of the only cell that has backups here, after checking its checksums.
 
     Raises:
-        BackupError: there is none, or it is damaged or has failed to load. An older one lacks writes, so the operator
-            must choose it.
+        BackupError: there is none, it is damaged or has failed to load, or another file may be newer. An older one
+            lacks writes, so the operator must choose it.
     """
     backups = list_backups(directory, cell) or list_backups(directory)
     cells = sorted({backup.cell for backup in backups})
@@ -168,7 +169,30 @@ def newest_backup(directory: Path, cell: str) -> Backup:
         if damage == newest.load_problem:
             hint = f"a corrected image may load it: name the file to try; {hint}"
         raise BackupError(f"the newest backup, {newest.path}, is unusable: {damage}", hint)
+    if later := _later_file(newest, older):
+        message = f"{newest.path} has the highest number, but {later.name} has a later time"
+        raise BackupError(message, "name the file to restore; `spare state show FILE` describes each")
     return newest
+
+
+def _later_file(newest: Backup, older: Sequence[Backup]) -> Path | None:
+    """Return a file beside `newest` that has another state of its cell, and a later time.
+
+    That is a backup from another directory or under a wrong clock, or an export under a name of the operator's choice.
+    """
+    later = [backup for backup in older if backup.taken > newest.taken and backup.digest != newest.digest]
+    if later:
+        return max(later, key=lambda backup: backup.taken).path
+    with OpenStateFile(newest.path) as file:
+        own, own_digest = read_summary(file, file.name)
+    times: dict[Path, int] = {}
+    for path in newest.path.parent.iterdir():
+        if path.is_file() and not path.name.startswith(".") and not _NAME.fullmatch(path.name):
+            with suppress(OSError, StateFileError), OpenStateFile(path) as file:
+                head, digest = read_summary(file, file.name)
+                if head.cell == own.cell and head.at_us > own.at_us and digest != own_digest:
+                    times[path] = head.at_us
+    return max(times, key=times.__getitem__, default=None)
 
 
 @contextmanager

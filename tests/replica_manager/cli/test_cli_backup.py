@@ -1,6 +1,7 @@
 """`spare backup` against servers with prepared answers."""
 
 import contextlib
+import errno
 import fcntl
 import json
 import shutil
@@ -17,7 +18,7 @@ from replica_manager.cli import backup
 from replica_manager.config.loader import load
 from replica_manager.config.schema import BackupSection
 from replica_manager.protocol.control_errors import RequestRefused
-from replica_manager.records.state_files.state_disk import StateFileWriter
+from replica_manager.records.state_files.state_disk import StateFileWriter, copy_state_file
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.state.backups.directory import BackupError, backup_name, list_backups, newest_backup
 from replica_manager.state.backups.writing import take_backup
@@ -233,3 +234,33 @@ def test_a_restore_never_falls_back_to_an_older_backup_by_itself(directory: Path
     with pytest.raises(BackupError, match="is unusable") as raised:
         newest_backup(directory, "shop")
     assert str(older) in raised.value.hint
+
+
+@pytest.mark.parametrize("name", ["shop-000001-20200109T000000Z.state", "before-upgrade"])
+@pytest.mark.parametrize(("data", "is_refused"), [(b"a later state", True), (DATA, False)])
+def test_a_restore_does_not_pass_over_a_later_state(directory: Path, name: str, data: bytes, is_refused: bool) -> None:
+    highest = old_backup(directory, 2)
+    (directory / "notes.txt").write_text("no state")
+    with contextlib.closing(StateFileWriter(directory / name, may_overwrite=False)) as writer:
+        writer.begin(StateHead("shop", "key-value", 1, 256 * 1024, 1, head().at_us + 1))
+        writer.add(data, is_last=True)
+        writer.finish()
+    if is_refused:
+        with pytest.raises(BackupError, match=f"but {name} has a later time"):
+            newest_backup(directory, "shop")
+    else:
+        assert newest_backup(directory, "shop").path == highest
+
+
+def test_a_copy_of_a_state_appears_whole_or_not_at_all(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fill_disk(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    source, copy = old_backup(directory, 1), directory / "copy"
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fsync", fill_disk)
+        with pytest.raises(OSError, match="No space left") as raised:
+            copy_state_file(source, copy)
+    assert (raised.value.filename, files(directory)) == (str(copy), {source})
+    copy_state_file(source, copy)
+    assert (copy.read_bytes(), copy.stat().st_mode & 0o777) == (source.read_bytes(), 0o600)
