@@ -54,15 +54,17 @@ class Settings:
         from replica_manager.config.applied import APPLIED_VARIABLE, read_applied
         from replica_manager.config.loader import load
         from replica_manager.config.paths import CellPaths
-        from replica_manager.records.home import require_no_copy, require_own_members, require_present
+        from replica_manager.records.home import recorded_home, require_no_copy, require_own_members, require_present
 
         applied = os.environ.pop(APPLIED_VARIABLE, "")  # Child processes must not inherit it.
         config = read_applied(Path(applied)) if applied else load(self.path)
         if applied:
             require_present(CellPaths.of(config))
         context = click.get_current_context(silent=True)
-        if context is None or _command_name(context) not in _READING:
-            require_own_members(config)
+        command = "" if context is None else _command_name(context)
+        if command not in _READING:
+            if command != "proxy" or recorded_home(config):  # A proxy may run with a copy of the cell file alone.
+                require_own_members(config)
             require_no_copy(config)
         if not suits_every_mode:
             require_applicable(config.cell.mode)

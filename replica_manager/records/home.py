@@ -117,14 +117,15 @@ def require_no_copy(config: Config, *, changes_state: bool = False, deletes: boo
 def require_own_members(config: Config) -> None:
     """Refuse to command the members in `runtime_dir` if they run on another `state_dir` than this cell has.
 
-    A copy has the same name as its original, and so by default the same `runtime_dir`.
+    A copy has the same name as its original, and so by default the same `runtime_dir`. So has a copy of the cell file
+    alone, as in a second checkout.
 
     Raises:
         ForeignDirectory: they do.
     """
     paths = CellPaths.of(config)
-    running = _marked_state(paths.runtime_dir)
-    if not running or Path(running).resolve() == paths.state_dir.resolve() or recorded_home(config) is None:
+    running = _marked_state(paths.runtime_dir) if config.cell.kind == "one-machine" else ""
+    if not running or Path(running).resolve() == paths.state_dir.resolve():
         return
     from replica_manager.records.processes import ProcessRecords  # a witness does not load it
 

@@ -161,9 +161,10 @@ def plan_fresh(config: Config, prefix: str = "") -> Sequence[Path]:
     paths = CellPaths.of(config)
     if not is_marked(paths.state_dir):
         return []
-    members = _named(paths.state_dir, prefix, _MEMBER)
+    members = _members_files(config, prefix)
     served = [mark for mark in (paths.state_dir / (prefix + SERVED_MARK),) if mark.exists()]
-    return [path for path in (*served, *members, *_domain_disks(config, prefix)) if f".{FORMER_CELL}-" not in path.name]
+    found = dict.fromkeys((*served, *members, *_domain_disks(config, prefix)))
+    return [path for path in found if f".{FORMER_CELL}-" not in path.name]
 
 
 def require_no_linked_member(config: Config) -> None:
@@ -229,6 +230,36 @@ def _named(directory: Path, prefix: str, pattern: str) -> list[Path]:
     return sorted(path for path in directory.glob(f"{prefix}*") if re.fullmatch(pattern, path.name[len(prefix) :]))
 
 
+def _members_files(config: Config, prefix: str = "") -> list[Path]:
+    """Return the members' directories. For one that must stay in its place, return its entries instead."""
+    fixed, storages = _fixed_directories(config), {Path(one) for server in config.server for one in server.storage}
+    state_dir = Path(config.cell.state_dir)
+    found = _named(state_dir, prefix, _MEMBER)
+    for directory in sorted(fixed):
+        if directory not in storages or directory.parent == state_dir:  # Otherwise `_domain_disks` has its content.
+            with suppress(OSError):  # A failed disk must not keep the other members from starting.
+                found += _named(directory, prefix, rf"(?!{FORMER_PREFIX}|{re.escape(LOST_AND_FOUND)}$).+")
+    return [path for path in found if path not in fixed]
+
+
+def _fixed_directories(config: Config) -> set[Path]:
+    """Return the directories of members that are, or lead to, a disk that the operator has mounted or linked there.
+
+    If one were renamed, the new cell would use another disk, until a reboot mounts the former state over it.
+    """
+    paths = CellPaths.of(config)
+    members = {path for path in _named(paths.state_dir, "", _MEMBER) if FORMER_CELL not in path.name}
+    members = {path for path in members if not os.path.islink(path)} - set(find_state_disks(paths))
+    mounts = {str(point) for _, point in mount_points()}
+
+    def way_to(directory: Path) -> list[Path]:
+        return [path for path in (directory, *directory.parents) if any(map(path.is_relative_to, members))]
+
+    places = members.union(*(way_to(Path(one)) for server in config.server for one in server.storage))
+    disks = [place for place in places if os.path.islink(place) or os.path.realpath(place) in mounts]
+    return {path for disk in disks for path in way_to(disk)}
+
+
 def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     """Return the paths that `--purge` deletes. It deletes only what the cell created."""
     require_no_copy(config, changes_state=True, deletes=True)
@@ -249,14 +280,18 @@ def _storage_marks(config: Config) -> Sequence[Path]:
 
 
 def _own_storages(config: Config) -> Iterator[tuple[int, Path]]:
-    """Yield the server id and path of each storage directory outside `state_dir` that no other cell owns."""
+    """Yield the server id and path of each storage directory that is neither among `_members_files` nor foreign."""
+    covered = _members_files(config)
     for server in config.server:
         for storage in map(Path, server.storage):
-            if not storage.is_relative_to(config.cell.state_dir) and not foreign_owner(config, storage, server.id):
+            if not any(map(storage.is_relative_to, covered)) and not foreign_owner(config, storage, server.id):
                 yield server.id, storage
 
 
 def _domain_disks(config: Config, prefix: str = "") -> Sequence[Path]:
-    """Return the domain disks that are outside `state_dir`."""
-    storages = dict.fromkeys(_own_storages(config))  # a server may name one directory twice
-    return [disk for number, storage in storages for disk in _named(storage, prefix, rf"(?=s{number}\.){_DISK}")]
+    """Return the domain disks that do not go with a member's directory."""
+    disks: list[Path] = []
+    for number, storage in dict.fromkeys(_own_storages(config)):  # a server may name one directory twice
+        with suppress(OSError if prefix else FileNotFoundError):  # Every start looks for hidden disks.
+            disks += _named(storage, prefix, rf"(?=s{number}\.){_DISK}")
+    return disks

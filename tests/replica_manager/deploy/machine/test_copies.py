@@ -124,6 +124,19 @@ def test_commands_do_not_reach_the_members_of_the_other_copy(cell: Cell) -> None
     assert is_running(cell.config)
 
 
+def test_a_copy_of_the_cell_file_alone_does_not_reach_the_members(cell: Cell) -> None:
+    site, _ = served(cell, FILE.replace('"run"', '"../run"'))
+    cell.up()
+    (checkout := site.with_name("checkout")).mkdir()
+    shutil.copy(site / "spare.toml", checkout)
+    use(cell, checkout)
+    commands = (("status",), ("recover", "--yes"), ("resolve", "1", "--skip", "--yes"), ("disks", "prune", "--yes"))
+    assert_refused(cell, f"runs with state_dir {site}/state", commands)
+    assert_refused(cell, "--nfs-listen", [("proxy", "--listen", "127.0.0.1:1", "--nfs-any-port")])
+    use(cell, site)
+    assert is_running(cell.config)
+
+
 def test_a_moved_cell_keeps_its_disks_and_its_copy_gets_none(cell: Cell) -> None:
     site, disk = served(cell, FILE + STORAGE.format(cell.directory))
     copied(cell, site)

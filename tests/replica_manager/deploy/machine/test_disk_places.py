@@ -1,0 +1,93 @@
+"""`--fresh` and `--purge` find a cell's disks wherever they are, and leave the operator's mounts and links in place."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from replica_manager.config.paths import mark_served
+from replica_manager.deploy.machine import down
+from replica_manager.deploy.machine.directories import claim
+from replica_manager.deploy.machine.former_state import keep_state, kept_until_replaced
+from replica_manager.protocol.control_errors import ProcessError
+from tests.replica_manager.deploy.machine.fake_members import FILE, Cell
+
+LAYOUTS = {
+    "beside the members": ("state/disks/a", None, None),
+    "mounted storage": ("state/s0/a", "state/s0/a", None),
+    "mounted member": ("state/s0/a", "state/s0", None),
+    "mounted on the way": ("state/s0/disk/a", "state/s0/disk", None),
+    "mounted member as storage": ("state/s0", "state/s0", None),
+    "linked storage": ("state/s0/a", None, "state/s0/a"),
+}
+
+
+class Site:
+    def __init__(self, directory: Path, storage: str, mount: str | None, link: str | None) -> None:
+        self.cell = cell = Cell(directory)
+        cell.config = cell.load(f'{FILE}[[server]]\nid = 0\nstorage = ["{storage}", "b"]\n[[server]]\nid = 1\n')
+        claim(cell.config)
+        shutil.rmtree(cell.paths.runtime_dir)
+        if link:
+            (directory / "target").mkdir()
+            (directory / link).parent.mkdir()
+            (directory / link).symlink_to(directory / "target")
+        self.files = [directory / "state/s0/agreement.log", directory / storage / "s0.g1/data"]
+        self.write("old")
+        mark_served(cell.paths.state_dir)
+        self.place = directory / (mount or link or storage)
+        self.inode = self.place.stat().st_ino
+
+    def write(self, text: str) -> None:
+        for file in self.files:
+            assert not file.exists()
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+
+    def holding(self, text: str) -> list[Path]:
+        return [file for file in self.cell.directory.rglob("*") if file.is_file() and file.read_text() == text]
+
+    def assert_replaced(self) -> None:
+        assert self.place.stat().st_ino == self.inode
+        assert [".former-cell-" in str(file) for file in self.holding("old")] == [True, True]
+
+
+@pytest.fixture(params=LAYOUTS)
+def site(request, tmp_path: Path, monkeypatch) -> Site:
+    storage, mount, link = LAYOUTS[request.param]
+    monkeypatch.setattr(down, "mount_points", lambda: [("0:1", tmp_path / mount)] if mount else [])
+    return Site(tmp_path, storage, mount, link)
+
+
+def test_a_fresh_cell_begins_without_the_former_disks(site: Site) -> None:
+    for text in ("new", "newer"):
+        keep_state(site.cell.config, site.cell.lines.append)
+        site.write(text)
+        site.assert_replaced()
+
+
+def test_a_restored_cell_begins_without_the_former_disks(site: Site) -> None:
+    with kept_until_replaced(site.cell.config, site.cell.lines.append):
+        site.write("new")
+        mark_served(site.cell.paths.state_dir)
+    site.assert_replaced()
+    assert [file.read_text() for file in site.files] == ["new", "new"]
+
+
+def test_a_failed_restore_puts_the_disks_back(site: Site) -> None:
+    def restore() -> None:
+        with kept_until_replaced(site.cell.config, site.cell.lines.append):
+            site.write("new")
+            raise ProcessError("the start has failed")
+
+    with pytest.raises(ProcessError, match="the start has failed"):
+        restore()
+    assert [file.read_text() for file in site.files] == ["old", "old"]
+    assert site.holding("new") == []
+
+
+def test_a_purge_leaves_no_data(site: Site) -> None:
+    keep_state(site.cell.config, site.cell.lines.append)
+    site.write("new")
+    site.cell.down(purge=True)
+    assert site.holding("old") + site.holding("new") == []
