@@ -1,4 +1,4 @@
-"""`spare disks list`, `spare disks prune`: disks and logs that servers have set aside."""
+"""`spare disks`: disks and logs that servers have set aside."""
 
 from typing import Any
 
@@ -14,6 +14,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import Settings, config_option, output_option, plan_options
 from replica_manager.cli.output import bytes_text, console, inert, print_json, table
 from replica_manager.cli.questions import confirm_plan
+from replica_manager.cli.terminal import Terminal
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.former_state import hidden_state
 from replica_manager.protocol.control_errors import ControlError, ControlUnavailable
@@ -25,7 +26,7 @@ NOT_RUNNING = "its server does not run"
 
 @click.group()
 def disks() -> None:
-    """List and delete set-aside disks and logs.
+    """List, delete and put back set-aside disks and logs.
 
     Servers set old disks and logs aside in case their state is needed, and delete them automatically once enough other
     domains hold the state.
@@ -89,6 +90,26 @@ def prune(settings: Settings, paths: tuple[str, ...], force: bool, output: str, 
         lines = [*(f"deleted {path}" for path in deleted), *(f"kept {path}: {why}" for path, why in kept.items())]
         click.echo("\n".join(map(inert, lines)) or _nothing(unknown))
     return ExitCode.ERROR if paths and kept else ExitCode.OK
+
+
+@disks.command("put-back")
+@click.argument("time")
+@config_option
+@plan_options
+@click.pass_obj
+def put_back(settings: Settings, time: str, yes: bool, dry_run: bool) -> int:
+    """Undo --fresh in a stopped one-machine cell.
+
+    The logs and disks named *.former-cell-TIME become the cell's state again, and the present ones are kept in the same
+    way. Use the cell file of that time. If the command is interrupted, repeat it.
+    """
+    from replica_manager.deploy.machine.implementation import one_machine
+
+    config = settings.load()
+    if config.cell.kind != "one-machine":
+        raise click.UsageError("this applies only to a one-machine cell; on hosts, use `spare restore --timeline`")
+    one_machine(config, Terminal(settings, yes, dry_run)).put_back(time)
+    return ExitCode.OK
 
 
 def _step(one: dict[str, Any]) -> str:

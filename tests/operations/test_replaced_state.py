@@ -59,9 +59,7 @@ def test_the_manual_brings_back_the_replaced_state_of_a_crashed_cell(make_cell, 
     assert cell.send(encode_get(b"late")) != [value]
 
     (time,) = set(re.findall(r"former-cell-(\w+)", cell.ok("disks", "list", "-o", "json")))
-    script = re.search(
-        r"```sh\n(spare deploy --fresh.*?)```", (REPOSITORY / "docs/reference/backups.md").read_text(), re.S
-    )
+    script = re.search(r"```sh\n(.* disks put-back .*)\n```", (REPOSITORY / "docs/reference/backups.md").read_text())
     environment = os.environ | {"TIME": time, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     subprocess.run(["sh", "-c", script[1]], cwd=cell.directory, env=environment, check=True, timeout=600)
     assert cell.send(encode_get(b"late")) == [value]

@@ -29,6 +29,7 @@ NOT_DRAWN = {
     "the running cell decides and keeps its state, which tests/simulation checks": (
         "checkpoint, retire, activate, drill, image reject, cell reconfigure"
     ),
+    "it only renames files, and test_disk_places.py interrupts it at each": "disks put-back",
     "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise, cell keep",
 }
 PROMPTS = {"--yes", "--dry-run", "--ask-sudo-password"}

@@ -14,6 +14,8 @@ markers show how far an interrupted command has come:
 | Both | The new cell may have acknowledged writes | Keeps both states |
 """
 
+import glob
+import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,7 +23,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
-from replica_manager.config.paths import FORMER_PREFIX, SERVED_MARK, CellPaths, unfinished_replacement, upgrade_record
+from replica_manager.config.paths import (
+    BOOTSTRAP_MARK,
+    FORMER_PREFIX,
+    SERVED_MARK,
+    CellPaths,
+    unfinished_replacement,
+    upgrade_record,
+)
 from replica_manager.config.schema import Config
 from replica_manager.deploy.machine.down import discard, plan_fresh
 from replica_manager.deploy.machine.network.cell_network import network_of
@@ -29,10 +38,12 @@ from replica_manager.deploy.machine.up import clear_leftovers, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
 from replica_manager.server.storage.clean_stop import FORMER_CELL
-from replica_manager.system.durable_files import replace_file, sync_directory
+from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
 _SIGNING_FILES = (MEMBERSHIP, HANDOVERS, "signing")
 """The entries of the key directory that a new `pbft` or `rebft` cell changes, and without which a log is unusable."""
+_RETURNING = ".spare-returning"
+"""The name of a kept state's served marker while `put_back` renames its files. The cell does not start meanwhile."""
 
 
 @contextmanager
@@ -56,12 +67,58 @@ def kept_until_replaced(config: Config, report: Reporter, *, is_saved: bool = Fa
 
 def keep_state(config: Config, report: Reporter) -> None:
     """Take the logs and disks of a stopped cell out of use, so that it can start without them."""
-    suffix = _suffix(datetime.now(UTC))
-    for path in _shared_files(config):
-        _copy(path, path.with_name(path.name + suffix))
-    for path in plan_fresh(config):
+    paths, files = CellPaths.of(config), plan_fresh(config)
+    # A killed start may have left this mark. With it, files without a served marker count as worthless.
+    remove_mark(paths.state_dir / BOOTSTRAP_MARK)
+    if not (suffix := _interrupted_suffix(paths, files)):
+        suffix = _suffix(datetime.now(UTC))
+        for path in _shared_files(config):
+            _copy(path, path.with_name(path.name + suffix))
+    for path in files:
         _rename(path, path.with_name(path.name + suffix))
     report(_kept_text(suffix))
+
+
+def _interrupted_suffix(paths: CellPaths, files: Sequence[Path]) -> str:
+    """Return the suffix of the newest kept state if it lacks all of `files`, because `keep_state` was interrupted."""
+    marks = paths.state_dir.glob(f"{SERVED_MARK}.{FORMER_CELL}-*")
+    suffix = max((mark.suffix for mark in marks), default="")
+    return "" if not files or any(os.path.lexists(f"{path}{suffix}") for path in files) else suffix
+
+
+def find_kept(config: Config, time: str) -> Sequence[Path]:
+    """Return the files of the state that was kept at `time`, with its served marker last.
+
+    Raises:
+        ProcessError: there is no such state.
+    """
+    paths, suffix = CellPaths.of(config), f".{FORMER_CELL}-{time}"
+    servers = [paths.state("server", server.id) for server in config.server]
+    storages = [Path(storage) for server in config.server for storage in server.storage]
+    places = {paths.keys, *servers, *storages, *(paths.state("witness", witness.id) for witness in config.witness)}
+    places |= {parent for place in places for parent in place.parents if parent.is_relative_to(paths.state_dir)}
+    found = {path for place in places for path in place.glob(f"*{glob.escape(suffix)}")}
+    marks = found & {paths.state_dir / (name + suffix) for name in (SERVED_MARK, _RETURNING)}
+    names = {path.relative_to(paths.state_dir).parts[0] for path in found if path.is_relative_to(paths.state_dir)}
+    has_server = not {name.partition(".")[0] for name in names}.isdisjoint(server.name for server in servers)
+    if not any(has_server or mark.name.startswith(_RETURNING) for mark in marks):
+        message = f"cell {config.cell.name} has no state that is kept as *{suffix}"
+        raise ProcessError(message, "`spare disks list` shows the times")
+    return [*sorted(found - marks), *marks]
+
+
+def put_back(config: Config, time: str, report: Reporter) -> None:
+    """Keep the state of a stopped cell, and use the one that was kept at `time`. Can be repeated if interrupted."""
+    paths, suffix = CellPaths.of(config), f".{FORMER_CELL}-{time}"
+    *files, mark = find_kept(config, time)
+    returning = paths.state_dir / (_RETURNING + suffix)
+    if mark != returning or has_served(paths):
+        keep_state(config, report)
+        _delete(_shared_files(config))
+        _rename(mark, returning)
+    for path in files:
+        _rename(path, path.with_name(path.name.removesuffix(suffix)))
+    _rename(returning, paths.state_dir / SERVED_MARK)
 
 
 def _keep_hidden(config: Config, report: Reporter) -> None:

@@ -19,7 +19,14 @@ from replica_manager.deploy.machine import membership
 from replica_manager.deploy.machine.apply import apply_file
 from replica_manager.deploy.machine.directories import require_own, require_unmoved
 from replica_manager.deploy.machine.down import plan_fresh
-from replica_manager.deploy.machine.former_state import has_state, hidden_state, settle
+from replica_manager.deploy.machine.former_state import (
+    find_kept,
+    has_state,
+    hidden_state,
+    put_back,
+    require_settled,
+    settle,
+)
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.procedures import (
     cell_lock,
@@ -33,12 +40,13 @@ from replica_manager.deploy.machine.procedures import (
 )
 from replica_manager.deploy.machine.proxy_process import restart_gateway
 from replica_manager.deploy.machine.restart_plan import Restart, kept_pauses
-from replica_manager.deploy.machine.up import check_start, find_disks, has_running_member
+from replica_manager.deploy.machine.up import check_start, clear_leftovers, find_disks, has_running_member
 from replica_manager.hypervisor.boot_image import image_name, image_problem
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.protocol.status import NO_STATUS
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.server.domains.disks import find_unused
+from replica_manager.state.presence import forget_promotion, record_presence
 from replica_manager.state.standby.roles import require_may_start
 from replica_manager.state.starting import Disks
 
@@ -192,6 +200,25 @@ class OneMachine:
                 standby=state.standby,
                 is_restore=True,
             )
+
+    def put_back(self, time: str) -> None:
+        """Exchange the state of a stopped cell for one that `--fresh` has kept."""
+        config, operator = self.config, self.operator
+        require_own(config)  # before locking, as in `start_cell`
+        with cell_lock(config, operator):
+            require_unmoved(config)
+            require_settled(config)
+            require_may_start(config, fresh=True)
+            check_start(config, fresh=True, imports=True)
+            kept = find_kept(config, time)
+            if has_running_member(config):
+                raise operator.usage_error(f"the cell {config.cell.name} is running: run `spare deploy --stop` first")
+            if operator.confirm([*replacement_lines(plan_fresh(config)), *(f"put {path} back" for path in kept)]):
+                clear_leftovers(config, network_of(config), self.report)
+                record_presence(config, self.report, has_state=True)
+                put_back(config, time, self.report)
+                forget_promotion(config)
+                self.report(f"the state of {time} is back; `spare deploy` starts it")
 
     def _old_state(self) -> list[Path]:
         return [*plan_fresh(self.config), *hidden_state(self.config)]

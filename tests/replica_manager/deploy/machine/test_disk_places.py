@@ -1,19 +1,28 @@
 """`--fresh` and `--purge` find a cell's disks wherever they are, and leave the operator's mounts and links in place."""
 
+import itertools
+import re
 import shutil
+from collections import Counter
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from replica_manager.config.paths import mark_served
-from replica_manager.deploy.machine import down
+from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, mark_served
+from replica_manager.deploy.machine import down, former_state
 from replica_manager.deploy.machine.directories import claim
-from replica_manager.deploy.machine.former_state import keep_state, kept_until_replaced
+from replica_manager.deploy.machine.former_state import keep_state, kept_until_replaced, put_back
+from replica_manager.deploy.machine.up import find_disks, has_served
 from replica_manager.protocol.control_errors import ProcessError
-from tests.replica_manager.deploy.machine.fake_members import FILE, Cell
+from replica_manager.state.starting import Disks
+from tests.replica_manager.deploy.machine.fake_members import FILE, Cell, command
 
 LAYOUTS = {
     "beside the members": ("state/disks/a", None, None),
+    "default": ("state/s0/a", None, None),
+    "outside": ("a", None, None),
     "mounted storage": ("state/s0/a", "state/s0/a", None),
     "mounted member": ("state/s0/a", "state/s0", None),
     "mounted on the way": ("state/s0/disk/a", "state/s0/disk", None),
@@ -35,7 +44,7 @@ class Site:
         self.files = [directory / "state/s0/agreement.log", directory / storage / "s0.g1/data"]
         self.write("old")
         mark_served(cell.paths.state_dir)
-        self.place = directory / (mount or link or storage)
+        self.place = directory / (mount or link or ("state" if storage == "state/s0/a" else storage))
         self.inode = self.place.stat().st_ino
 
     def write(self, text: str) -> None:
@@ -47,6 +56,13 @@ class Site:
     def holding(self, text: str) -> list[Path]:
         return [file for file in self.cell.directory.rglob("*") if file.is_file() and file.read_text() == text]
 
+    def replace(self) -> str:
+        """Give the cell a new state. Return the time of the former one."""
+        keep_state(self.cell.config, self.cell.lines.append)
+        self.write("new")
+        mark_served(self.cell.paths.state_dir)
+        return max(self.cell.paths.state_dir.glob(f"{SERVED_MARK}.*")).name.rpartition("-")[2]
+
     def assert_replaced(self) -> None:
         assert self.place.stat().st_ino == self.inode
         assert [".former-cell-" in str(file) for file in self.holding("old")] == [True, True]
@@ -55,6 +71,7 @@ class Site:
 @pytest.fixture(params=LAYOUTS)
 def site(request, tmp_path: Path, monkeypatch) -> Site:
     storage, mount, link = LAYOUTS[request.param]
+    monkeypatch.setattr(former_state, "sync_directory", lambda _: None)
     monkeypatch.setattr(down, "mount_points", lambda: [("0:1", tmp_path / mount)] if mount else [])
     return Site(tmp_path, storage, mount, link)
 
@@ -91,3 +108,43 @@ def test_a_purge_leaves_no_data(site: Site) -> None:
     site.write("new")
     site.cell.down(purge=True)
     assert site.holding("old") + site.holding("new") == []
+
+
+def test_a_kept_state_comes_back_although_the_command_is_interrupted(site: Site, monkeypatch) -> None:
+    for limit in itertools.count():
+        time, syncs = site.replace(), itertools.count()
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+
+            def sync(_: Path, syncs=syncs, limit=limit) -> None:
+                if next(syncs) == limit:
+                    raise KeyboardInterrupt
+
+            patch.setattr(former_state, "sync_directory", sync)
+            put_back(site.cell.config, time, site.cell.lines.append)
+        if not has_served(site.cell.paths):
+            put_back(site.cell.config, time, site.cell.lines.append)
+        assert [file.read_text() for file in site.files] == ["old", "old"]
+        times = Counter(re.search(r"former-cell-\w+", str(file))[0] for file in site.holding("new"))
+        assert list(times.values()) == [2] * (limit + 1)
+        if next(syncs) <= limit:
+            break
+    assert limit > 4
+
+
+def test_only_a_state_that_is_kept_can_be_put_back(tmp_path: Path) -> None:
+    site = Site(tmp_path, *LAYOUTS["default"])
+    time = site.replace()
+    shutil.rmtree(tmp_path / f"state/s0.former-cell-{time}")
+    for wrong in ("", "*", "20260101T000000", time):
+        result = command(site.cell, "disks", "put-back", wrong, "--yes")
+        assert (result.exit_code, "has no state that is kept" in result.stderr) == (1, True), result.stderr
+    assert [file.read_text() for file in site.files] == ["new", "new"]
+
+
+def test_a_start_does_not_discard_what_an_interrupted_command_has_left(tmp_path: Path, monkeypatch) -> None:
+    cell = Site(tmp_path, *LAYOUTS["default"]).cell
+    (cell.paths.state_dir / BOOTSTRAP_MARK).touch()
+    monkeypatch.setattr(former_state, "sync_directory", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        keep_state(cell.config, cell.lines.append)
+    assert find_disks(cell.config) is Disks.REMAINS
