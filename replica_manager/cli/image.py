@@ -355,13 +355,15 @@ def unused_images(config: "Config", kept_count: int) -> list["Image"]:
     """
     from images.errors import ImageError
     from replica_manager.hypervisor.boot_image import boot_image, open_catalog
+    from replica_manager.server.domains.disks import DomainStorage
 
     needed = _running_images(config)
     for server in config.server:
         for name in server.images:
             with contextlib.suppress(ImageError):
                 needed.add(boot_image(config, server.id, name).image_id)
-        for directory in filter(Path.exists, map(Path, server.storage)):
+        former = [directory for _, directory in DomainStorage(config, server.id).former_directories()]
+        for directory in filter(Path.exists, (*map(Path, server.storage), *former)):
             needed.update(map(_image_of, directory.iterdir()))
         needed.update(map(_image_of, Path(config.cell.state_dir).glob(f"s{server.id}.former-cell-*/*/s{server.id}.g*")))
     return [image for image in open_catalog(config).superseded(kept_count) if image.image_id not in needed]

@@ -6,6 +6,7 @@ Source: SPARE §4.6.1.
 """
 
 import contextlib
+import glob
 import os
 import re
 import shutil
@@ -127,6 +128,17 @@ class DomainStorage:
         """Return every disk of this server that is still named after its domain, together with that domain."""
         return disks_in(self.directories, self._server_id)
 
+    def former_directories(self) -> list[tuple[Path, Path]]:
+        """Return each directory that `--fresh` has renamed with disks in it, and the storage directory in that."""
+        return [
+            (kept, kept / directory.relative_to(place))
+            for directory in self.directories
+            for place in (directory, *directory.parents)
+            if place.parent.is_relative_to(self._config.cell.state_dir)
+            for kept in map(Path, glob.glob(f"{glob.escape(str(place))}.{FORMER_CELL}-*"))
+            if _SET_ASIDE.fullmatch(kept.name)
+        ]
+
     def delete_old_consoles(self, present: Container[DomainId]) -> None:
         """Delete the consoles and libvirt's logs of former domains, except those of the last `RETIRED_KEPT`."""
         found = self.console_directory.glob(f"s{self._server_id}.g[0-9]*.console")
@@ -187,6 +199,7 @@ def find_unused(config: Config, server: int) -> list[Unused]:
     """Return all disks of a server, including those in use, and its former logs. Blocks."""
     storage = DomainStorage(config, server)
     found = [Unused(disk, domain) for disk, domain in storage.disks()]
+    found += [Unused(kept, None, True) for kept, _ in storage.former_directories()]
     places = [(directory, f"s{server}.g*") for directory in storage.directories]
     places.append((Path(config.cell.state_dir), f"s{server}.*"))  # the server's whole directory, of a former cell
     for directory, pattern in (*places, (CellPaths.of(config).state("server", server), "*log.*")):

@@ -10,12 +10,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from replica_manager.cli import image
 from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, mark_served
 from replica_manager.deploy.machine import down, former_state
 from replica_manager.deploy.machine.directories import claim
 from replica_manager.deploy.machine.former_state import keep_state, kept_until_replaced, put_back
 from replica_manager.deploy.machine.up import find_disks, has_served
 from replica_manager.protocol.control_errors import ProcessError
+from replica_manager.server.domains.disks import find_unused
 from replica_manager.state.starting import Disks
 from tests.replica_manager.deploy.machine.fake_members import FILE, Cell, command
 
@@ -148,3 +150,13 @@ def test_a_start_does_not_discard_what_an_interrupted_command_has_left(tmp_path:
     with pytest.raises(KeyboardInterrupt):
         keep_state(cell.config, cell.lines.append)
     assert find_disks(cell.config) is Disks.REMAINS
+
+
+def test_a_kept_disk_is_listed_and_keeps_its_image(site: Site, monkeypatch) -> None:
+    site.replace()
+    (data,) = (file for file in site.holding("old") if file.name == "data")
+    assert any(data.is_relative_to(one.path.resolve()) for one in find_unused(site.cell.config, 0))
+    monkeypatch.setattr(image, "_image_of", examined := Mock(return_value=""))
+    monkeypatch.setattr(image, "_running_images", lambda _: set())
+    image.unused_images(site.cell.config, 1)
+    assert data.parent in [call.args[0].resolve() for call in examined.call_args_list]
