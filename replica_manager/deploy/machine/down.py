@@ -123,9 +123,11 @@ def take_down(
     if plan.is_purge and (plan.removed or recorded_presence(config)):
         record_presence(config, report, has_state=False)
     if paths.state_dir in plan.removed:
-        # Delete these first, in case the purge is interrupted. Without the served marker, the next start deletes the
-        # remaining state. Without its certificate, it does not reuse a half-deleted certificate authority.
-        discard([paths.state_dir / SERVED_MARK, paths.keys / "authority.crt"])
+        # Remove these first, in case the purge is interrupted. Without the served marker, the next start deletes the
+        # remaining state. It would refuse a half-deleted key directory, so that goes in one step.
+        discard([paths.state_dir / SERVED_MARK, purged_keys := paths.state_dir / ".spare-purged-keys"])
+        with suppress(OSError):  # It may be missing, or a mount point.
+            paths.keys.rename(purged_keys)
     for path in plan.removed:
         if path == paths.state_dir:
             _purge_state_dir(path, report)

@@ -146,7 +146,7 @@ def impatient(cell: Cell) -> str:
     ("state", "shown", "hint"),
     [
         ("returning", "returning; waiting for server 1", "--without N"),
-        long("restarting", "restarting", "console"),
+        long("restarting", "restarting", "spare logs -d DOMAIN"),
         long("learning", "learning", "--accept-loss"),
     ],
 )

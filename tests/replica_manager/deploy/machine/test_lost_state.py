@@ -10,7 +10,7 @@ import pytest
 from replica_manager.cli.options import Settings
 from replica_manager.cli.terminal import Terminal
 from replica_manager.config.paths import OWNER_MARK, SERVED_MARK
-from replica_manager.deploy.machine.down import discard
+from replica_manager.deploy.machine.down import discard, plan_fresh
 from replica_manager.deploy.machine.implementation import one_machine
 from replica_manager.deploy.machine.up import bring_up
 from replica_manager.protocol.control_errors import ProcessError
@@ -77,9 +77,13 @@ def test_a_cell_of_an_earlier_release_gets_its_record_when_it_stops(cell: Cell) 
 
 
 def test_an_upgrade_does_not_delete_the_disks_of_another_history(cell: Cell) -> None:
-    (cell.paths.state_dir / "s1.former-cell-20260101T000000000000").mkdir()
+    deployment = one_machine(cell.config, Terminal(Settings(), yes=True))
+    (kept := cell.paths.state_dir / "s1.former-cell-20260101T000000000000").mkdir()
+    deployment.plan_upgrade("new", [], Path("after.state"))
+    assert kept not in plan_fresh(cell.config)
+    (cell.paths.state_dir / "s1/a/s1.g1.former-cell-20260101T000000000000").mkdir(parents=True)
     with pytest.raises(ProcessError, match="writes which the cell lacks"):
-        one_machine(cell.config, Terminal(Settings(), yes=True)).plan_upgrade("new", [], Path("after.state"))
+        deployment.plan_upgrade("new", [], Path("after.state"))
 
 
 def test_a_purge_empties_a_linked_state_directory_and_refuses_a_linked_member(cell: Cell) -> None:
