@@ -250,16 +250,16 @@ def _fixed_directories(config: Config) -> set[Path]:
     If one were renamed, the new cell would use another disk, until a reboot mounts the former state over it.
     """
     paths = CellPaths.of(config)
-    members = {path for path in _named(paths.state_dir, "", _MEMBER) if FORMER_CELL not in path.name}
-    members = {path for path in members if not os.path.islink(path)} - set(find_state_disks(paths))
+    members = [path for path in _named(paths.state_dir, "", _MEMBER) if not os.path.islink(path)]
+    inside = tuple(f"{member}/" for member in members if FORMER_CELL not in member.name)
     mounts = {str(point) for _, point in mount_points()}
 
     def way_to(directory: Path) -> list[Path]:
-        return [path for path in (directory, *directory.parents) if any(map(path.is_relative_to, members))]
+        return [path for path in (directory, *directory.parents) if f"{path}/".startswith(inside)]
 
-    places = members.union(*(way_to(Path(one)) for server in config.server for one in server.storage))
+    places = set(members).union(*(way_to(Path(one)) for server in config.server for one in server.storage))
     disks = [place for place in places if os.path.islink(place) or os.path.realpath(place) in mounts]
-    return {path for disk in disks for path in way_to(disk)}
+    return {path for disk in disks if disk not in find_state_disks(paths) for path in way_to(disk)}
 
 
 def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
