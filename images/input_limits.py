@@ -32,7 +32,7 @@ _TOML_TOKEN: Final = re.compile(
     r'|"(?:[^"\\\n]++|\\.)*+"?'
     r"|'[^'\n]*+'?"
     r"|#[^\n]*+"
-    rf"|(?P<number>(?:0x[0-9A-Fa-f_]|[0-9])[0-9A-Fa-f_]{{{DIGITS_MAX}}})"
+    rf"|(?P<number>(?:0[xo][0-9A-Fa-f_]|[0-9])[0-9A-Fa-f_]{{{DIGITS_MAX}}})"
     r"|\w++"
     r"|(?P<mark>[][{}.,=\n])",
     re.DOTALL,

@@ -23,9 +23,11 @@ DEEP = "[" * 600
         (f'a = ["""x"""", \'\'\'y\'\'\'\'\', "\\\\", {DEEP}', "nested more than 16"),
         ("a = " + "9" * 101, "more than 100 digits"),
         ("a = 0x" + "f" * 101, "more than 100 digits"),
+        ("a = 0o" + "7" * 101, "more than 100 digits"),
+        ("a = 0b" + "1" * 101, "more than 100 digits"),
         ("a = [" + "1," * 20_000 + "]", "more than 20000 keys"),
     ],
-    ids=range(7),
+    ids=range(9),
 )
 def test_toml_beyond_a_limit_is_refused_with_its_line(line, words):
     with pytest.raises(TooComplex, match=words) as caught:
