@@ -625,6 +625,9 @@ def _directives(service: ServiceDescription, apache: Apache) -> Iterator[str]:
         "PERL5OPT",
         "RUBYOPT",
         "NODE_OPTIONS",
+        "UV_THREADPOOL_SIZE",
+        *("GODEBUG", "NPY_DISABLE_CPU_FEATURES", "OPENBLAS_CORETYPE"),
+        *("MKL_CBWR", "ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA"),
     )
     own = (*service.environment, *(() if service.redis is None else ("REDIS_URL",)))
     yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *own))
