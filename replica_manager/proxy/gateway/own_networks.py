@@ -20,6 +20,7 @@ _PREFIX_BITS_MIN = {4: 8, 6: 16}
 """A route without a router and with a shorter prefix leads to the Internet, through a tunnel or over PPP."""
 _LINK_BITS = 64
 """The prefix of an IPv6 link. An address from DHCPv6 has the length 128, and may come without a route to the link."""
+_HAS_ROUTER = 0x2
 _IPV4_ENTRY = re.compile(r"\|-- (\S+)|/([0-9]+) (?:link|host) ")
 
 
@@ -38,8 +39,16 @@ def ipv4_networks(trie: str, routes: str) -> Iterator[IPv4Network]:
         start = address or start
         if bits and int(bits) >= _PREFIX_BITS_MIN[4]:
             yield IPv4Network((start, int(bits)))
-    for line in routes.splitlines()[1:]:
-        yield IPv4Network(int(line.split()[2], 16).to_bytes(4, sys.byteorder))
+    for device, target, router, flags, _, _, _, mask, *_ in map(str.split, routes.splitlines()[1:]):
+        yield IPv4Network(_packed(router))
+        # The trie shows only the scope, and a routing daemon may give a route without a router the scope `universe`.
+        length = int(mask, 16).bit_count()
+        if device != "*" and not int(flags, 16) & _HAS_ROUTER and length >= _PREFIX_BITS_MIN[4]:
+            yield IPv4Network((_packed(target), length))
+
+
+def _packed(digits: str) -> bytes:
+    return int(digits, 16).to_bytes(4, sys.byteorder)
 
 
 def ipv6_networks(addresses: str, routes: str) -> Iterator[IPv6Network]:

@@ -21,8 +21,22 @@ TRIE = """Main:
         |-- 192.175.48.96
            /28 universe UNICAST
 """
-ROUTER = int.from_bytes(socket.inet_aton("192.175.48.129"), sys.byteorder)
-ROUTES = f"Iface\tDestination\tGateway\neth0\t00000000\t{ROUTER:08X}\n"
+
+
+def word(address):
+    return f"{int.from_bytes(socket.inet_aton(address), sys.byteorder):08X}"
+
+
+ROUTES = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n" + "".join(
+    f"{device}\t{word(start)}\t{word(router)}\t{flags:04X}\t0\t0\t0\t{word(mask)}\t0\t0\t0\n"
+    for device, start, router, flags, mask in (
+        ("eth0", "0.0.0.0", "192.175.48.129", 3, "0.0.0.0"),
+        ("ppp0", "128.0.0.0", "0.0.0.0", 1, "128.0.0.0"),
+        ("eth0", "192.175.48.96", "0.0.0.0", 3, "255.255.255.240"),  # Its router has an IPv6 address.
+        ("*", "192.175.48.96", "0.0.0.0", 1, "255.255.255.240"),  # `throw`
+        ("eth0", "192.175.48.160", "0.0.0.0", 1, "255.255.255.240"),
+    )
+)
 
 
 def digits(address):
@@ -45,7 +59,7 @@ OWN = {*ipv4_networks(TRIE, ROUTES), *ipv6_networks(ADDRESSES_6, ROUTES_6)}
 @pytest.mark.parametrize(
     "address",
     [
-        *("192.175.48.5", "192.175.48.64", "192.175.48.129"),
+        *("192.175.48.5", "192.175.48.64", "192.175.48.129", "192.175.48.170"),
         *("2620:4f:8000::2", "2620:4f:8000::77", "2620:4f:8000:9::1", "2620:4f:8000:1ff::1"),
         *(
             "::ffff:192.175.48.5",
