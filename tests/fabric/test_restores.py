@@ -128,3 +128,29 @@ def test_an_image_without_confirmations_serves_until_it_is_restored(monkeypatch)
 
     monkeypatch.delitem(service._OPERATIONS, requests.CONFIRM)
     simulate(scenario)
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_a_proxy_does_not_return_to_a_cell_after_it_has_confirmed_another(has_served) -> None:
+    """The others rely on its confirmation, so what it accepted in the former cell would be lost."""
+
+    async def scenario(world) -> None:
+        await world.settle()
+        former, former_id = world.backup(), world.cell_id
+        for proxy in () if has_served else world.proxies[1:]:
+            proxy.stop()
+        world.restore(former)
+        await asyncio.sleep(5)
+        assert bool(world.proxies[0].channel.trouble) != has_served
+        for proxy in world.proxies:
+            proxy.stop()
+        world.restore(former)
+        world.cell_id = former_id
+        world.restart(0)
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 503
+        assert "has left this cell" in world.proxies[0].channel.trouble
+        for accepts_loss in (True, False):
+            world.restart(0, accepts_loss=accepts_loss)
+            assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+
+    simulate(scenario)

@@ -148,7 +148,7 @@ class Channel:
         if newest.last_config != self.config_number:
             _, _, data = await self._read(newest.last_config, must_be_sealed=False)
             self._adopt(newest.last_config, Configuration.of(open_envelope(unpack(data)[0])))
-        if cell_id != self._last.cell_id:
+        if cell_id != self._last.cell_id or self._last.confirmed[-1:] != [cell_id]:
             await self._enter(cell_id)
         self._require_cell(cell_id)
         if newest.number > self._last.anchor.number:
@@ -165,11 +165,18 @@ class Channel:
     async def _enter(self, cell_id: bytes) -> None:
         """Confirm a cell that has everything in the record. Raises `Refused` until the others have done so too."""
         own, name = Confirmation(cell_id, bool(self._last.cell_id)), cell_id.hex()[:16]
+        if cell_id in self._last.confirmed[:-1] and name != self._cell.accepted_id:
+            raise Refused(
+                "this proxy has left this cell for another, in which the channel may continue; give it the keys of "
+                f"that cell, or, if that cell will never serve again, add --fabric-accept-loss {name}",
+                Status.SERVICE_UNAVAILABLE,
+            )
         try:
             if self._complete_id != cell_id:
                 height, digests, *_ = await self.call(requests.CONFIRM, [*own, b"", b""])
                 await self._require_envelopes(number_of(height), digests)
                 self._complete_id = cell_id
+            await self._leave_others(cell_id)
             signature = (
                 b"" if self.signing_problem else self._signer.sign(own.signed_bytes(self._last.anchor.channel_id))
             )
@@ -180,6 +187,7 @@ class Channel:
             if own.has_moved and name != self._cell.accepted_id:
                 reason = "the cell's image is too old to check that a restore has lost nothing; restore with a new one"
                 raise Refused(f"{reason}, or add --fabric-accept-loss {name}", Status.SERVICE_UNAVAILABLE) from None
+            await self._leave_others(cell_id)
             awaited = []
         if awaited and name != self._cell.accepted_id:
             raise Refused(
@@ -189,6 +197,11 @@ class Channel:
             )
         self._require_cell(cell_id)
         await self._record(self._last.enter, cell_id)
+
+    async def _leave_others(self, cell_id: bytes) -> None:
+        """A confirmation stays valid in its cell, so the proxy must add nothing to its record in an earlier one."""
+        if self._last.confirmed[-1:] != [cell_id]:
+            await self._record(self._last.confirm, cell_id)
 
     async def _require_envelopes(self, height: int, open_digests: bytes) -> None:
         """Raise `Refused` unless each envelope in the record is in a block, or in the open one."""

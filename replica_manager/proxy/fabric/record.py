@@ -14,7 +14,8 @@ from replica_manager.proxy.fabric.files import Genesis, read_file
 from replica_manager.system.durable_files import replace_file, sync_directory
 
 _BATCH = rb"([0-9]{1,19}) ([0-9]{1,19}) ((?:[0-9a-f]{16})+)\n"
-_RECORD = re.compile(rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})(?: ([0-9a-f]{64}))?\n((?:%s)*)" % _BATCH)
+_HEAD = rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})(?: ([0-9a-f]{64}))?\n"
+_RECORD = re.compile(rb"%s(?:confirmed((?: [0-9a-f]{64})+)\n)?((?:%s)*)" % (_HEAD, _BATCH))
 
 
 class Batch(NamedTuple):
@@ -41,6 +42,8 @@ class LastBlock:
         self.anchor = Anchor(channel_id, 0, channel_id)
         self.cell_id = b""
         """The cell from which this proxy last served the channel; empty if it knows of none."""
+        self.confirmed: list[bytes] = []
+        """The cells that this proxy may have confirmed, the latest last."""
         self.batches: list[Batch] = []
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -59,10 +62,11 @@ class LastBlock:
         if (found := _RECORD.fullmatch(read_file(self.path))) is None:
             hint = "remove it, unless the cell was restored; see docs/serve/fabric.md#restore"
             raise ProcessError(f"{self.path} is damaged", hint)
-        number, batches = int(found[1]), re.findall(_BATCH, found[5])
+        number, batches = int(found[1]), re.findall(_BATCH, found[6])
         if _unhex(found[3]) == self.anchor.channel_id:
             self.anchor = Anchor(self.anchor.channel_id, number, _unhex(found[2]))
             self.cell_id = _unhex(found[4] or b"")
+            self.confirmed = list(map(_unhex, (found[5] or b"").split()))
             self.batches = [Batch(int(first), int(last), _unhex(digests)) for first, last, digests in batches]
         elif number or batches:
             raise ProcessError(
@@ -70,24 +74,29 @@ class LastBlock:
                 f"name the block with which the peers have joined; if it is this one, delete {self.path}",
             )
 
+    def confirm(self, cell_id: bytes) -> None:
+        """Record that the proxy leaves all other cells for this one. Raises `OSError`."""
+        self._write(self.anchor, self.cell_id, [*(one for one in self.confirmed if one != cell_id), cell_id])
+
     def enter(self, cell_id: bytes) -> None:
         """Record the cell from which the proxy serves. Raises `OSError`."""
-        self._write(self.anchor, cell_id, self.batches)
+        self._write(self.anchor, cell_id, self.confirmed)
 
     def accept(self, batch: Batch) -> None:
         """Record envelopes that the cell has stored. Raises `OSError`."""
-        self._write(self.anchor, self.cell_id, [*self.batches, batch])
+        self._write(self.anchor, self.cell_id, self.confirmed, batch)
 
     def advance(self, header: Header) -> None:
         """Record a successor of `anchor`. Raises `OSError`."""
-        self._write(Anchor(self.anchor.channel_id, header.number, header.hash()), self.cell_id, self.batches)
+        self._write(Anchor(self.anchor.channel_id, header.number, header.hash()), self.cell_id, self.confirmed)
 
-    def _write(self, anchor: Anchor, cell_id: bytes, batches: list[Batch]) -> None:
-        beyond = [batch for batch in batches if batch.last > anchor.number]
+    def _write(self, anchor: Anchor, cell_id: bytes, confirmed: list[bytes], *added: Batch) -> None:
+        beyond = [batch for batch in (*self.batches, *added) if batch.last > anchor.number]
         head = f"{anchor.number} {anchor.hash.hex()} {anchor.channel_id.hex()} {cell_id.hex()}".rstrip()
-        lines = [head, *(f"{batch.first} {batch.last} {batch.digests.hex()}" for batch in beyond), ""]
+        cells = [" ".join(["confirmed", *map(bytes.hex, confirmed)])] if confirmed else []
+        lines = [head, *cells, *(f"{batch.first} {batch.last} {batch.digests.hex()}" for batch in beyond), ""]
         replace_file(self.path, "\n".join(lines).encode())
-        self.anchor, self.cell_id, self.batches = anchor, cell_id, beyond
+        self.anchor, self.cell_id, self.confirmed, self.batches = anchor, cell_id, confirmed, beyond
 
     def close(self) -> None:
         """Release the lock."""
