@@ -81,6 +81,7 @@ def test_no_proxy_continues_a_chain_that_a_restore_has_shortened() -> None:
         with refusal.value:
             assert b"has lost or replaced block 2" in refusal.value.read()
         restore("late")
+        wait_until(lambda: list(net.orderers[0].deliver([seek(client, 0, 0)]))[-1].status != 503, "all have confirmed")
         assert net.statuses(0, third) == [200]
         net.follow(2, lambda: third in net.ledger.envelopes)
         assert net.ledger.envelopes == [first, second, third]
