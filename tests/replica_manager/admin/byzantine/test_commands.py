@@ -40,7 +40,7 @@ WORKS = """
     keys proxy add, keys proxy list, keys proxy revoke,
     server join, server replace, server run, service dump, service import, service quota, service upgrade,
     standby create, standby detach, standby follow, standby promote, state export, state import, status, topology,
-    undeploy, service acknowledge, disks put-back
+    undeploy, service acknowledge, disks put-back, keys migrate
 """
 USES_NO_CELL = """
     certificate keep, image outdated, image show, keys front finish, keys front rotate,
