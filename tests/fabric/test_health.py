@@ -112,6 +112,7 @@ def test_a_proxy_judges_its_certificate_by_the_newest_configuration() -> None:
         )
         await world.settle()
         assert "cannot sign blocks" in world.proxies[0].lines[-1]
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 503
         assert (await world.proxies[1].broadcast(update))[0].status == 200
         await world.settle()
         assert "serving" in world.proxies[0].lines[-1]

@@ -280,6 +280,7 @@ class Channel:
 
     async def append(self, envelopes: Sequence[bytes]) -> int:
         """Have envelopes stored and recorded. Return the number of unsealed blocks. Raises `Refused`."""
+        self._require_signer()  # After a restore, the others wait only for the confirmations of signers.
         cell_id, first = self._last.cell_id, self._last.anchor.number + 1
         self._require_cell(cell_id)
         height, sealed = map(number_of, await self.call(requests.APPEND, [self.config_number, *envelopes]))
@@ -287,6 +288,10 @@ class Channel:
             self.wake()
         await self._accept(cell_id, Batch(first, height, b"".join(map(envelope_digest, envelopes))))
         return height - sealed
+
+    def _require_signer(self) -> None:
+        if self.signing_problem:
+            raise Refused(self.signing_problem, Status.SERVICE_UNAVAILABLE)
 
     async def _accept(self, cell_id: bytes, batch: Batch) -> None:
         try:
@@ -299,8 +304,7 @@ class Channel:
     async def configure(self, request: Envelope) -> None:
         """Apply an update to the configuration that this proxy knows. Raises `Refused`."""
         number, result = self.config_number, updated(self.configuration, request)
-        if self.signing_problem:
-            raise Refused(self.signing_problem, Status.SERVICE_UNAVAILABLE)
+        self._require_signer()
         payload = encode(config_payload(result, request, signature_header(self._creator), int(time.time())))
         envelope = request._replace(payload=payload, signature=self._signer.sign(payload))
         cell_id = self._last.cell_id
