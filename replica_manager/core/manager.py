@@ -304,6 +304,10 @@ class ManagerCore:
         """A fresh domain could not be booted."""
         self.on_domain_gone(domain, BOOT_FAILED.format(text=reason))
 
+    def on_domain_starting(self, domain: str, is_starting: bool) -> None:
+        """A domain claims that it is starting its application, or has finished that."""
+        self.parts.watch.on_starting(domain, is_starting)
+
     def on_power_done(self, domain: DomainId, action: PowerAction) -> None:
         """The hypervisor has completed an action from `CoreOutput.power`."""
         self.domain_handler.on_power_done(domain, action)
@@ -644,6 +648,10 @@ class ManagerCore:
     def resolution_objection(self, sequence: int, action: str) -> str:
         """Return why `order_resolution` would have no effect, as far as this server knows; or an empty string."""
         return self.parts.resolver.objection_to(sequence, action)
+
+    def skip_may_lose_write(self, sequence: int) -> bool:
+        """Return whether a skip would take effect, and the request may have been answered."""
+        return self.parts.resolver.is_in_doubt(sequence) and not self.resolution_objection(sequence, "skip")
 
     def explain(self, sequence: int) -> RequestRecord | CommandName | None:
         """Return the record or command at `sequence`, even if it is recently dropped or disputed; None if unknown."""

@@ -132,7 +132,7 @@ class ReplicaServer:
         self.pause = IntakePause(lambda: core.waiting_count, events.record, pause_mark)
         self.tally = tally
         self.service_watch = ServiceWatch(
-            events.record, self.halt_roll_out, losses_file=losses_file, on_starting=core.parts.watch.on_starting
+            events.record, self.halt_roll_out, losses_file=losses_file, on_starting=core.on_domain_starting
         )
         self._is_halted = False
         self.last_refresh: Refresh | None = None

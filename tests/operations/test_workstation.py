@@ -41,7 +41,7 @@ NEED_NO_RUNNING_CELL = {
     *(f"image {name}" for name in ("add", "build", "keygen", "list", "outdated", "show", "verify")),
     *(f"service {name}" for name in ("check", "get", "migrate", "new", "rehearse", "shell")),
     *("keys init", "keys issue", "keys operator list", "keys proxy add", "keys proxy list"),
-    *("keys front rotate", "keys front finish"),
+    *("keys front rotate", "keys front finish", "keys migrate", "disks put-back"),
 }
 ARE_PROCESSES_OF_THE_CELL = {"server run", "witness run", "cell supervise", "cell keep", "proxy", "certificate keep"}
 HAVE_THEIR_OWN_TESTS = {

@@ -55,9 +55,7 @@ class OperatorCommands:
     async def resolve(self, sequence: int, action: str, accepts_loss: bool = False) -> Document:
         """Decide about the open request `sequence`. `action` is `skip` or `retry`."""
         self._require_serving()
-        resolver = self._server.core.parts.resolver
-        may_lose = action == "skip" and resolver.is_in_doubt(sequence) and not resolver.objection_to(sequence, action)
-        if may_lose and not accepts_loss:
+        if action == "skip" and not accepts_loss and self._server.core.skip_may_lose_write(sequence):
             raise RequestRefused("no_effect", f"sequence {sequence} is unchanged: {IN_DOUBT}", SKIP_ANYWAY)
         objection = await self._server.resolve(sequence, action)
         if objection:

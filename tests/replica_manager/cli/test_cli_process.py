@@ -100,6 +100,7 @@ class SlowDeparture:
         while self._socket._connections:
             await asyncio.sleep(0.01)
         await self._socket.close()
+        self._cell.servers[0].more_status["servers"] = [{"server": 0, "live": True}, {"server": 1, "live": False}]
 
     def wait_until_asked(self) -> None:
         """Return when the order is here."""

@@ -113,7 +113,7 @@ def test_a_cell_that_restarted_during_the_prompt_is_not_discarded(cell: Cell) ->
     with subprocess.Popen(command, stdin=follower, stderr=subprocess.PIPE, text=True) as process:
         os.close(follower)
         assert process.stderr is not None
-        while "delete" not in process.stderr.readline():
+        while "aside" not in process.stderr.readline():
             assert process.poll() is None
         cell.up()
         os.write(leader, b"y\n")
