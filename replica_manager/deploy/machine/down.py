@@ -237,7 +237,10 @@ def _members_files(config: Config, prefix: str = "") -> list[Path]:
     fixed, storages = _fixed_directories(config), {Path(one) for server in config.server for one in server.storage}
     state_dir = Path(config.cell.state_dir)
     found = _named(state_dir, prefix, _MEMBER)
+    links = list(filter(os.path.islink, fixed))
     for directory in sorted(fixed):
+        if any(map(directory.is_relative_to, links)):
+            continue  # Behind a link, only the domains' disks are the cell's.
         if directory not in storages or directory.parent == state_dir:  # Otherwise `_domain_disks` has its content.
             with suppress(OSError):  # A failed disk must not keep the other members from starting.
                 found += _named(directory, prefix, rf"(?!{FORMER_PREFIX}|{re.escape(LOST_AND_FOUND)}$).+")

@@ -30,6 +30,7 @@ LAYOUTS = {
     "mounted on the way": ("state/s0/disk/a", "state/s0/disk", None),
     "mounted member as storage": ("state/s0", "state/s0", None),
     "linked storage": ("state/s0/a", None, "state/s0/a"),
+    "linked on the way": ("state/s0/disk/a", None, "state/s0/disk"),
 }
 
 
@@ -110,6 +111,17 @@ def test_a_purge_leaves_no_data(site: Site) -> None:
     site.write("new")
     site.cell.down(purge=True)
     assert site.holding("old") + site.holding("new") == []
+
+
+def test_other_files_behind_a_link_stay(tmp_path: Path) -> None:
+    site = Site(tmp_path, *LAYOUTS["linked on the way"])
+    (other := tmp_path / "target/accounts.db").write_text("not the cell's")
+    with kept_until_replaced(site.cell.config, site.cell.lines.append, is_saved=True):
+        site.write("new")
+    assert site.holding("not the cell's") == [other]
+    keep_state(site.cell.config, site.cell.lines.append)
+    site.cell.down(purge=True)
+    assert site.holding("not the cell's") == [other]
 
 
 def test_a_kept_state_comes_back_although_the_command_is_interrupted(site: Site, monkeypatch) -> None:
