@@ -107,6 +107,14 @@ def find_kept(config: Config, time: str) -> Sequence[Path]:
     return [*sorted(found - marks), *marks]
 
 
+def require_none_returning(config: Config, *, except_time: str = "") -> None:
+    """Raise `ProcessError` if `put_back` was interrupted. Any other change of the state would split the kept one."""
+    for mark in glob.glob(f"{_RETURNING}.{FORMER_CELL}-*", root_dir=config.cell.state_dir):
+        if (time := mark.rpartition("-")[2]) != except_time:
+            message = f"the state of {time} is only partly back, because a command was interrupted"
+            raise ProcessError(message, f"repeat `spare disks put-back {time}` first")
+
+
 def put_back(config: Config, time: str, report: Reporter) -> None:
     """Keep the state of a stopped cell, and use the one that was kept at `time`. Can be repeated if interrupted."""
     paths, suffix = CellPaths.of(config), f".{FORMER_CELL}-{time}"

@@ -18,7 +18,14 @@ from replica_manager.deploy.interface import Operator
 from replica_manager.deploy.machine.directories import require_own, require_unmoved
 from replica_manager.deploy.machine.down import discard, plan_down, plan_fresh, take_down
 from replica_manager.deploy.machine.follower_process import note_missing_follower
-from replica_manager.deploy.machine.former_state import has_state, hidden_state, keep_state, kept_until_replaced, settle
+from replica_manager.deploy.machine.former_state import (
+    has_state,
+    hidden_state,
+    keep_state,
+    kept_until_replaced,
+    require_none_returning,
+    settle,
+)
 from replica_manager.deploy.machine.lock import at_work
 from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.proxy_process import gateway_url, has_plain_proxy, is_gateway_current, start_proxy
@@ -132,6 +139,7 @@ def start_locked(
     """
     require_own(config)  # again under the lock, so that another cell's processes are not mistaken for ours
     require_unmoved(config)
+    require_none_returning(config)
     require_may_start(config, fresh=fresh or import_file is not None, digest=digest, is_here=True)
     warn_of_lost_records(config, operator.note)
     if not operator.dry_run:

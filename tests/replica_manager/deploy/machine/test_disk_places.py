@@ -145,6 +145,26 @@ def test_a_kept_state_comes_back_although_the_command_is_interrupted(site: Site,
     assert limit > 4
 
 
+def test_no_other_command_splits_a_state_that_is_half_back(tmp_path: Path, monkeypatch) -> None:
+    site = Site(tmp_path, *LAYOUTS["outside"])
+    time, (_, disk) = site.replace(), site.files
+
+    def sync(_: Path) -> None:
+        if disk.exists() and disk.read_text() == "old":
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(former_state, "sync_directory", sync)
+    with pytest.raises(KeyboardInterrupt):
+        put_back(site.cell.config, time, site.cell.lines.append)
+    monkeypatch.setattr(former_state, "sync_directory", lambda _: None)
+    (other,) = (mark.name.rpartition("-")[2] for mark in site.cell.paths.state_dir.glob(f"{SERVED_MARK}.*"))
+    for words in (("disks", "put-back", other, "--yes"), ("deploy", "--fresh", "--dry-run")):
+        result = command(site.cell, *words)
+        assert (result.exit_code, f"spare disks put-back {time}" in result.stderr) == (1, True), result.stderr
+    assert command(site.cell, "disks", "put-back", time, "--yes").exit_code == 0
+    assert [file.read_text() for file in site.files] == ["old", "old"]
+
+
 def test_only_a_state_that_is_kept_can_be_put_back(tmp_path: Path) -> None:
     site = Site(tmp_path, *LAYOUTS["default"])
     time = site.replace()
