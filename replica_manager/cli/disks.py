@@ -105,10 +105,7 @@ def put_back(settings: Settings, time: str, yes: bool, dry_run: bool) -> int:
     """
     from replica_manager.deploy.machine.implementation import one_machine
 
-    config = settings.load()
-    if config.cell.kind != "one-machine":
-        raise click.UsageError("this applies only to a one-machine cell; on hosts, use `spare restore --timeline`")
-    one_machine(config, Terminal(settings, yes, dry_run)).put_back(time)
+    one_machine(settings.load(), Terminal(settings, yes, dry_run)).put_back(time)
     return ExitCode.OK
 
 

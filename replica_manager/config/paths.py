@@ -236,6 +236,11 @@ def upgrade_record(config: Config) -> Path:
     return Path(config.cell.state_dir) / ".spare-upgrade.json"
 
 
+def marks_directories(config: Config) -> bool:
+    """Return whether the cell puts `OWNER_MARK` into its directories. If not, a marker there is another cell's."""
+    return config.cell.kind == "one-machine"
+
+
 def is_marked(directory: Path) -> bool:
     """Return whether a cell created `directory`. Check this before deleting anything in it.
 

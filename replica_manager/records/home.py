@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from replica_manager.config.loader import examine
-from replica_manager.config.paths import OWNER_MARK, CellPaths, is_marked
+from replica_manager.config.paths import OWNER_MARK, CellPaths, is_marked, marks_directories
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError, ForeignDirectory, ProcessError
 from replica_manager.system.durable_files import replace_file
@@ -124,7 +124,7 @@ def require_own_members(config: Config) -> None:
         ForeignDirectory: they do.
     """
     paths = CellPaths.of(config)
-    running = _marked_state(paths.runtime_dir) if config.cell.kind == "one-machine" else ""
+    running = _marked_state(paths.runtime_dir) if marks_directories(config) else ""
     if not running or Path(running).resolve() == paths.state_dir.resolve():
         return
     from replica_manager.records.processes import ProcessRecords  # a witness does not load it
