@@ -125,7 +125,8 @@ class Premises:
         return Names().union(*map(traces_in, self._files()))
 
     def loaded_disks(self) -> frozenset[str]:
-        return frozenset(file.parent.name for file in self._files() if _is_of_a_domain(file))
+        disks = [file.parent for file in self._files() if _is_of_a_domain(file)]
+        return frozenset(f"{disk.name} in {disk.parent}" for disk in disks)  # A kept state may have the same names.
 
     def order_count(self) -> int:
         """Only the record of a read says how many like it were omitted."""

@@ -77,7 +77,7 @@ class WorldOfFiles(World, Protocol):
         """Return the numbers of all servers, also of those that do not run."""
 
     def loaded_disks(self, cell: str) -> frozenset[str]:
-        """Return the domains, such as `s0.g3`, whose disks have a state."""
+        """Return the disks that have a state, each as `s0.g3 in DIRECTORY`."""
 
     def programs(self, cell: str) -> Mapping[int, set[str]]:
         """Return the versions that each server's domains run. A program that has been deleted has the version ""."""
