@@ -379,6 +379,7 @@ def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
     from images.programs import list_programs, resolve_program
     from replica_manager.admin.cell_view import look_at_servers
     from replica_manager.admin.connections import is_all_local
+    from replica_manager.admin.fault_model import fault_model
     from replica_manager.config.paths import CellPaths
     from replica_manager.deploy.machine.up import has_served
     from replica_manager.protocol.control_errors import ControlUnavailable
@@ -397,7 +398,7 @@ def _unused_programs(config: "Config", kept_count: int) -> list["Program"]:
             "run this command while all servers are running",
         )
     unknown = [row.domain for row in view.domains() if not row.image]
-    if unknown and config.cell.is_byzantine and any(server.image for server in config.server):
+    if unknown and not fault_model(config.cell).has_cell_state and any(server.image for server in config.server):
         raise ControlUnavailable(f"it is unknown which program {unknown[0]} needs", "run this command once it runs")
     needed = {image for answer in view.answers.values() for image in images_in(*answer.images.values())}
     needed.update(row.image for row in view.domains())

@@ -651,7 +651,7 @@ class ManagerCore:
 
     def skip_may_lose_write(self, sequence: int) -> bool:
         """Return whether a skip would take effect, and the request may have been answered."""
-        return self.parts.resolver.is_in_doubt(sequence) and not self.resolution_objection(sequence, "skip")
+        return self.parts.resolver.is_in_doubt(sequence) and not self.parts.resolver.objection_to(sequence, "skip")
 
     def explain(self, sequence: int) -> RequestRecord | CommandName | None:
         """Return the record or command at `sequence`, even if it is recently dropped or disputed; None if unknown."""

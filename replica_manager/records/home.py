@@ -71,7 +71,7 @@ def recorded_home(config: Config) -> Home | None:
     with suppress(OSError, ValueError, msgspec.DecodeError):
         return msgspec.json.decode(_home_file(config).read_bytes(), type=Home)
     # Earlier releases recorded only `state_dir`. In a copy, the cell file has the same place relative to it.
-    if former := _marked_state(Path(config.cell.state_dir)):
+    if former := _mark_in(Path(config.cell.state_dir)).state_dir:
         return Home(os.path.normpath(Path(former, os.path.relpath(config.path, config.cell.state_dir))))
     return None
 
@@ -124,14 +124,15 @@ def require_own_members(config: Config) -> None:
         ForeignDirectory: they do.
     """
     paths = CellPaths.of(config)
-    running = _marked_state(paths.runtime_dir) if marks_directories(config) else ""
-    if not running or Path(running).resolve() == paths.state_dir.resolve():
+    owner = _mark_in(paths.runtime_dir) if marks_directories(config) else _Mark()
+    if not owner.state_dir or Path(owner.state_dir).resolve() == paths.state_dir.resolve():
         return
     from replica_manager.records.processes import ProcessRecords  # a witness does not load it
 
     if any(record.is_alive for record in ProcessRecords(paths.processes).read()):
         raise ForeignDirectory(
-            f"the cell in runtime_dir {paths.runtime_dir} runs with state_dir {running}, not with {paths.state_dir}",
+            f"runtime_dir {paths.runtime_dir} belongs to the cell {owner.name}, which is running with state_dir "
+            f"{owner.state_dir}, not with {paths.state_dir}",
             f"set another runtime_dir, or stop that cell first: spare cell down --runtime-dir {paths.runtime_dir}",
         )
 
@@ -189,14 +190,15 @@ def _refusal(config: Config, home: Home, origin: Origin, place: _Place) -> Forei
 
 
 class _Mark(msgspec.Struct):
-    state_dir: str
+    name: str = ""
+    state_dir: str = ""
 
 
-def _marked_state(directory: Path) -> str:
-    """Return the `state_dir` that the owner's mark in `directory` names, if any."""
+def _mark_in(directory: Path) -> _Mark:
+    """Return the owner's mark in `directory`; an empty one if there is none."""
     with suppress(OSError, ValueError, msgspec.DecodeError):
-        return msgspec.json.decode((directory / OWNER_MARK).read_bytes(), type=_Mark).state_dir
-    return ""
+        return msgspec.json.decode((directory / OWNER_MARK).read_bytes(), type=_Mark)
+    return _Mark()
 
 
 def _here(config: Config) -> Home:

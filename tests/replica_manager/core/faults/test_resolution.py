@@ -5,6 +5,7 @@ Source: docs/internals/rules.md, L13.
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,7 @@ from replica_manager.core.execution.power import Power
 from replica_manager.core.execution.request_log import RequestLog, RequestRecord
 from replica_manager.core.execution.update_buffer import UpdateBuffer
 from replica_manager.core.faults.resolution import Resolver, held_data
+from replica_manager.core.manager import ManagerCore
 from replica_manager.core.output import CoreOutput
 from replica_manager.core.voting.vote_count import vote_digest
 from replica_manager.core.voting.voter import Voter
@@ -331,7 +333,8 @@ def test_the_command_skips_a_request_in_doubt_only_if_the_loss_is_accepted(
     async def order(*words: object) -> None:
         ordered.append(words)
 
-    commands = OperatorCommands(SimpleNamespace(core=SimpleNamespace(parts=bench), resolve=order), print)
+    core = SimpleNamespace(skip_may_lose_write=partial(ManagerCore.skip_may_lose_write, SimpleNamespace(parts=bench)))
+    commands = OperatorCommands(SimpleNamespace(core=core, resolve=order), print)
     commands._require_serving = lambda: None
     with nullcontext() if is_ordered else pytest.raises(RequestRefused, match="its client may have a reply"):
         asyncio.run(commands.resolve(sequence, action, accepts_loss))

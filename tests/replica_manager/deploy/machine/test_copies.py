@@ -119,7 +119,7 @@ def test_commands_do_not_reach_the_members_of_the_other_copy(cell: Cell) -> None
     cell.up()
     use(cell, site)
     commands = (("status",), ("recover", "--yes"), ("server", "leave", "1", "--yes"), ("deploy", "--stop"))
-    assert_refused(cell, f"runs with state_dir {site.parent}/copy/state", commands)
+    assert_refused(cell, f"is running with state_dir {site.parent}/copy/state", commands)
     use(cell, site.with_name("copy"))
     assert is_running(cell.config)
 
@@ -131,7 +131,7 @@ def test_a_copy_of_the_cell_file_alone_does_not_reach_the_members(cell: Cell) ->
     shutil.copy(site / "spare.toml", checkout)
     use(cell, checkout)
     commands = (("status",), ("recover", "--yes"), ("resolve", "1", "--skip", "--yes"), ("disks", "prune", "--yes"))
-    assert_refused(cell, f"runs with state_dir {site}/state", commands)
+    assert_refused(cell, f"is running with state_dir {site}/state", commands)
     assert_refused(cell, "--nfs-listen", [("proxy", "--listen", "127.0.0.1:1", "--nfs-any-port")])
     use(cell, site)
     assert is_running(cell.config)
