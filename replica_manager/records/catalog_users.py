@@ -18,7 +18,7 @@ DIRECTORY = ".cells"
 
 
 def note_user(config: Config) -> None:
-    """Note a cell that starts. Call this before its new home is recorded. Nobody prunes a read-only catalog."""
+    """Note a cell that starts, before its new home is recorded. A read-only catalog cannot be pruned anyway."""
     with suppress(OSError):
         if (home := recorded_home(config)) and not os.path.exists(home.file):
             _link(config, Path(home.file)).unlink(missing_ok=True)

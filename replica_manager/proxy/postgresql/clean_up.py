@@ -1,7 +1,7 @@
 """Drops the temporary schemas of sessions that have ended, without hindering the others (C14).
 
-Dropping a schema is exclusive, like any schema change. But no client waits for it, so it asks nobody to give way, and
-takes place when the other transactions leave a gap.
+Dropping a schema is exclusive, like any schema change. But no client waits for it, so no transaction has to give way.
+It takes place when the other transactions leave a gap.
 """
 
 import asyncio
