@@ -6,7 +6,6 @@ buildah gets a copy of the context that has exactly the files of its fingerprint
 
 import hashlib
 import os
-import posixpath
 import re
 import shlex
 import shutil
@@ -14,11 +13,11 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
 from images.containers import volume_runtime
+from images.containers.ignore_file import IgnoreFile
 from images.containers.sources import is_loopback
 from images.containers.tools import Tools, credential_files, require
 from images.errors import RecipeInvalid
@@ -29,6 +28,7 @@ from images.services.schema import DESCRIPTION_FILE, Container
 from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
 
 _SITE_FILES: Final = (DESCRIPTION_FILE, "spare.toml", "spare.state.json")
+_READABLE: Final = os.R_OK | os.X_OK
 _REGISTRIES: Final = Path("/etc/containers/registries.conf")
 _HINT: Final = 'If the Dockerfile needs BuildKit, build it with Docker and write image = "docker-daemon:NAME:TAG".'
 
@@ -42,7 +42,7 @@ class Context:
         """Find the Dockerfile of a description in `site`. Its own files, `withheld` and `PrivateFiles` are left out.
 
         Raises:
-            RecipeInvalid: there is no such directory or Dockerfile.
+            RecipeInvalid: there is no such directory or Dockerfile, or a pattern in `.dockerignore` is malformed.
         """
         self._container, self._site, self._cell_files = container, site, cell_files
         self.directory = (site / (container.build or "")).resolve()
@@ -52,8 +52,7 @@ class Context:
         if (dockerfile := self._first(names)) is None:
             raise RecipeInvalid(f"There is no file {self.directory / names[0]}.", "Correct `build` or `dockerfile`.")
         self.dockerfile = dockerfile
-        ignored = self._first([f"{dockerfile}.dockerignore", ".dockerignore", ".containerignore"])
-        self._ignored = ignored.read_text("utf-8-sig", "replace") if ignored else ""
+        self._ignored = IgnoreFile(self._first([f"{dockerfile}.dockerignore", ".dockerignore", ".containerignore"]))
         private = (site, *(site / name for name in _SITE_FILES), *withheld, *credential_files())
         self._withheld = {path.resolve() for path in private} - {self.directory}
         if (site / "var/images").is_dir() or (site / "var/cell").is_dir():  # Otherwise it is the application's.
@@ -61,7 +60,7 @@ class Context:
 
     def fingerprint(self) -> str:
         """Return a digest of all that the build reads, apart from base images and downloads."""
-        digest = hashlib.sha256(repr((read_limited(self.dockerfile), self._ignored)).encode())
+        digest = hashlib.sha256(repr(read_limited(self.dockerfile)).encode())
         for path in self._entries():
             content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
             digest.update(ascii((str(path.relative_to(self.directory)), path.lstat().st_mode, content)).encode())
@@ -77,7 +76,7 @@ class Context:
         work, container = tools.directory, self._container
         self._copy(work / "context")
         arguments = [f"{name}={value}" for name, value in container.build_args.items()]
-        (work / "ignored").write_text(self._ignored)
+        (work / "ignored").write_text("!*\n")  # Without any pattern, buildah may read the context's own file.
         (work / "registries").write_text(_registries(" ".join((self.dockerfile.read_text("latin-1"), *arguments))))
         command = [
             *("env", f"--chdir={work}/context", "buildah", f"--root={work}/storage", f"--runroot={work}/run"),
@@ -99,26 +98,28 @@ class Context:
     def _entries(self) -> list[Path]:
         """Return the files, links and directories that go into the copy of the context, in a fixed order."""
         private = PrivateFiles(self._site, self._cell_files)
-        found = list(self._walk(self.directory, _patterns(self._ignored), private))
+        found = list(self._walk(self.directory, private))
         # A link is copied as a link, and leads nowhere if its target is left out.
         return [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
 
-    def _walk(
-        self, directory: Path, patterns: Sequence[tuple[bool, list[str]]], private: PrivateFiles
-    ) -> Iterator[Path]:
+    def _walk(self, directory: Path, private: PrivateFiles) -> Iterator[Path]:
         """Yield what is not ignored. `private` learns from each directory, so it knows all only at the end."""
         private.examine(directory)
         if private.has(directory):
             return
         for path in sorted(directory.iterdir()):
-            if path in self._withheld or _is_surely_ignored(path.relative_to(self.directory).parts, patterns):
+            parts = path.relative_to(self.directory).parts
+            is_ignored = self._ignored.has(parts)
+            may_have_exception = is_ignored and self._ignored.may_keep_below(parts) and os.access(path, _READABLE)
+            if path in self._withheld or (is_ignored and not may_have_exception):
                 continue
             kind = stat.S_IFMT(path.lstat().st_mode)
-            if kind in (stat.S_IFREG, stat.S_IFLNK):
+            if kind in (stat.S_IFREG, stat.S_IFLNK) and not is_ignored:
                 yield path
             elif kind == stat.S_IFDIR and not (path / SECRETS_DIRECTORY_NAME / SALT).exists():  # not another site
-                yield path
-                yield from self._walk(path, patterns, private)
+                below = list(self._walk(path, private))
+                if below or not is_ignored:
+                    yield from (path, *below)
 
     def _copy(self, target: Path) -> None:
         target.mkdir()
@@ -144,28 +145,6 @@ def _runtime_options(work: Path) -> list[str]:
     )
     script.chmod(0o700)
     return [f"--runtime={script}"]
-
-
-def _patterns(text: str) -> list[tuple[bool, list[str]]]:
-    """Return the lines of a `.dockerignore`, last first: whether each is an exception, and its segments."""
-    lines = [line.strip() for line in reversed(text.splitlines()) if line.strip() and not line.startswith("#")]
-    return [
-        (line[0] == "!", posixpath.normpath(line.removeprefix("!").strip()).strip("/").split("/")) for line in lines
-    ]
-
-
-def _is_surely_ignored(parts: Sequence[str], patterns: Sequence[tuple[bool, list[str]]]) -> bool:
-    """Return whether a path is ignored with all that is below it. In case of doubt it is not, and buildah decides."""
-    for is_exception, segments in patterns:
-        is_anywhere = segments[0] == "**" and len(segments) == 2 and not is_exception
-        names, wanted = (parts[-1:], segments[1:]) if is_anywhere else (parts, segments)
-        is_plain = not re.search(r"\*\*|[\[\\]", "/".join(wanted))
-        matches = all(map(fnmatchcase, names, wanted))
-        if is_exception and (matches or not is_plain):
-            return False
-        if is_plain and matches and len(wanted) <= len(names):
-            return True
-    return False
 
 
 def _registries(mentioned: str) -> str:
