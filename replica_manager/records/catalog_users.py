@@ -1,10 +1,12 @@
-"""Notes in a catalog of images which one-machine cells use it, so that one cell does not prune another's images."""
+"""Notes in a catalog of images which cells use it, so that one cell does not prune another's images."""
 
 import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
@@ -15,6 +17,11 @@ from replica_manager.records.home import original_of, recorded_home
 
 DIRECTORY = ".cells"
 """It has a link to the file of each cell."""
+
+
+def with_catalog(config: Config, catalog: Path) -> Config:
+    """Return a cell of hosts with the workstation's catalog, which its file need not name."""
+    return replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
 
 
 def note_user(config: Config) -> None:
@@ -49,12 +56,19 @@ def other_users(config: Config) -> Iterator[Config]:
         if is_own or link != _link(config, file):  # The second means that the catalog itself is a copy.
             continue
         try:
-            others.append(load(file))
+            other = load(file)
         except ConfigError as error:
             message = f"the cell of {file} uses this catalog too, but its file cannot be read"
             hint = f"correct that file; if the cell has moved, start it; if it no longer exists, delete {link}"
             raise ProcessError(message, hint) from error
+        others.append(with_catalog(other, catalog) if other.cell.kind == "hosts" else other)
     yield from (other for other in others if image_directory(other).resolve() == catalog.resolve())
+
+
+def silent_user(config: Config, other: Config) -> ProcessError:
+    """Return the refusal for another cell of hosts, if only its servers know which images it runs."""
+    message = f"the cell of {other.path} uses this catalog too, but no server of it answers"
+    return ProcessError(message, f"start that cell; if it no longer exists, delete {_link(config, other.path)}")
 
 
 def _link(config: Config, file: Path) -> Path:

@@ -26,6 +26,9 @@ from replica_manager.deploy.hosts.layout import host_config, referenced_files, r
 from replica_manager.deploy.hosts.names import CELL_UNITS, HostNames
 from replica_manager.deploy.hosts.playbook import Options, Report, run_removal
 from replica_manager.deploy.hosts.sharing import SYSTEMD, claims_of
+from replica_manager.deploy.hosts.workstation import catalog_directory
+from replica_manager.deploy.member_files import MEMBER_ENTRY
+from replica_manager.records.catalog_users import forget_user, with_catalog
 from replica_manager.records.standby_pair import role_file
 from replica_manager.state.backups.restic import KEY_FILES, keys_directory
 from replica_manager.state.presence import record_presence
@@ -74,6 +77,7 @@ def undeploy(
         raise DeployError(str(error), f"check that the host is up; if it is lost, add {without}") from error
     if purge and not dry_run:
         record_presence(config, report, has_state=False)
+        forget_user(with_catalog(config, catalog_directory(Request(str(config.path)), config)))
     for name in left_out:
         report(f"warning: {name} was left out. If it returns, it still has the cell's units, keys and data")
     return has_steps
@@ -145,6 +149,7 @@ def _layout(config: Config, host: str) -> dict[str, Any]:
         "claims_file": str(names.claims_file),
         "claims": msgspec.to_builtins(claims_of(config, host)),
         "state_entries": STATE_ENTRIES,
+        "member_entries": MEMBER_ENTRY,
         "images": "|".join(_image_patterns(config)),
     }
     return {"units": units, "paths": [f"{SYSTEMD}/{names.slice}", *paths], "member": details}

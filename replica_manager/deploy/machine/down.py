@@ -18,6 +18,7 @@ from replica_manager.deploy.machine.network.cell_network import CellNetwork
 from replica_manager.deploy.machine.software_tpms import stop_tpms
 from replica_manager.deploy.machine.state_disks import find_state_disks, mount_points
 from replica_manager.deploy.machine.supervisor.process import stop_supervisor
+from replica_manager.deploy.member_files import ASIDE, DISK, MEMBER_ENTRY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
 from replica_manager.records.catalog_users import forget_user
 from replica_manager.records.events.wording import counted
@@ -30,9 +31,7 @@ from replica_manager.system.processes import ProcessIdentity, end_all, send, wai
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""
-_ASIDE = r"(\.[a-z-]+-\d{8}T\d+)*"
-_MEMBER = rf"([sw]\d+|p0){_ASIDE}(\.ext4(\.new)?)?{_ASIDE}"
-_DISK = rf"s\d+\.g\d+(\.qcow2)?(\.new)?{_ASIDE}"
+_MEMBER = rf"([sw]\d+|p0){ASIDE}(\.ext4(\.new)?)?{ASIDE}"
 _STATE_ENTRY = rf"({FORMER_PREFIX})?({_MEMBER}|\.+spare-.*)|keys|log|tpms"
 """The names of what a cell creates. Anything else, such as an operator's copy `s0.g1.bak`, is never deleted."""
 
@@ -177,6 +176,20 @@ def require_no_linked_member(config: Config) -> None:
             raise ProcessError(f"{path} is a symbolic link to {path.resolve()}, so it cannot be deleted", hint)
 
 
+def require_no_foreign_disk(config: Config) -> None:
+    """Refuse to give up a state if that would rename or delete other files on a disk that the operator has mounted."""
+    own = {os.path.realpath(disk) for disk in find_state_disks(CellPaths.of(config))}
+    mounts = {point for _, point in mount_points() if str(point) not in own}
+    storages = [Path(storage) for server in config.server for storage in server.storage]
+    for path in _members_files(config):
+        if inner := sorted(point for point in mounts if point.is_relative_to(path.resolve())):
+            raise ProcessError(f"{inner[0]} is a mount point in the cell's files, but no `storage`", "unmount it first")
+        is_own = re.fullmatch(f"{_MEMBER}|{MEMBER_ENTRY}", path.name) or any(s.is_relative_to(path) for s in storages)
+        if path.parent.resolve() in mounts and not is_own and FORMER_CELL not in path.name:
+            message = f"the disk at {path.parent} is a member's directory, but the cell has not created {path.name}"
+            raise ProcessError(message, "move it off that disk, or delete it")
+
+
 def has_remains(config: Config) -> bool:
     """Return whether any log or disk of the cell is left, even if `state_dir` is lost."""
     return bool(plan_fresh(config) or _domain_disks(config))
@@ -201,11 +214,12 @@ def discard(directories: Sequence[Path]) -> None:
 
 
 def _delete_tree(directory: Path) -> None:
-    """Delete a directory. The operator's mount points stay, and are emptied."""
-    if not any(point.is_relative_to(directory.resolve()) for _, point in mount_points()):
+    """Delete a directory, or empty it if it is a mount point. What is mounted further inside stays as it is."""
+    real = directory.resolve()
+    if not (mounts := {point for _, point in mount_points() if point.is_relative_to(real)}):
         shutil.rmtree(directory)
     else:
-        discard([entry for entry in directory.iterdir() if entry.name != LOST_AND_FOUND])
+        discard([entry for entry in real.iterdir() if entry.name != LOST_AND_FOUND and entry not in mounts])
 
 
 def _purge_state_dir(directory: Path, report: Reporter) -> None:
@@ -237,10 +251,11 @@ def _members_files(config: Config, prefix: str = "") -> list[Path]:
     fixed, storages = _fixed_directories(config), {Path(one) for server in config.server for one in server.storage}
     state_dir = Path(config.cell.state_dir)
     found = _named(state_dir, prefix, _MEMBER)
-    links = list(filter(os.path.islink, fixed))
+    mounts = {point for _, point in mount_points()}
+    shared = [path for path in fixed if path.parent != state_dir and (os.path.islink(path) or path.resolve() in mounts)]
     for directory in sorted(fixed):
-        if any(map(directory.is_relative_to, links)):
-            continue  # Behind a link, only the domains' disks are the cell's.
+        if any(map(directory.is_relative_to, shared)):
+            continue  # Behind a link or a mount point, only the domains' disks are the cell's.
         if directory not in storages or directory.parent == state_dir:  # Otherwise `_domain_disks` has its content.
             with suppress(OSError):  # A failed disk must not keep the other members from starting.
                 found += _named(directory, prefix, rf"(?!{FORMER_PREFIX}|{re.escape(LOST_AND_FOUND)}$).+")
@@ -269,6 +284,7 @@ def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     """Return the paths that `--purge` deletes. It deletes only what the cell created."""
     require_no_copy(config, changes_state=True, deletes=True)
     require_no_linked_member(config)
+    require_no_foreign_disk(config)
     disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX), *_storage_marks(config)]
     if is_marked(paths.state_dir):
         return [*disks, paths.state_dir]  # last, because the lock is on it
@@ -298,5 +314,5 @@ def _domain_disks(config: Config, prefix: str = "") -> Sequence[Path]:
     disks: list[Path] = []
     for number, storage in dict.fromkeys(_own_storages(config)):  # a server may name one directory twice
         with suppress(OSError if prefix else FileNotFoundError):  # Every start looks for hidden disks.
-            disks += _named(storage, prefix, rf"(?=s{number}\.){_DISK}")
+            disks += _named(storage, prefix, rf"(?=s{number}\.){DISK}")
     return disks

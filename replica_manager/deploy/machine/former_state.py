@@ -16,11 +16,15 @@ markers show how far an interrupted command has come:
 
 import glob
 import os
+import re
 import shutil
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+
+import msgspec
 
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
 from replica_manager.config.paths import (
@@ -37,13 +41,15 @@ from replica_manager.deploy.machine.network.cell_network import network_of
 from replica_manager.deploy.machine.up import clear_leftovers, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
-from replica_manager.server.storage.clean_stop import FORMER_CELL
+from replica_manager.server.storage.clean_stop import FORMER_CELL, LOG
 from replica_manager.system.durable_files import remove_mark, replace_file, sync_directory
 
 _SIGNING_FILES = (MEMBERSHIP, HANDOVERS, "signing")
 """The entries of the key directory that a new `pbft` or `rebft` cell changes, and without which a log is unusable."""
 _RETURNING = ".spare-returning"
 """The name of a kept state's served marker while `put_back` renames its files. The cell does not start meanwhile."""
+_CONTENTS = ".spare-contents"
+"""With the suffix of a kept state, this file lists its parts. It is written before the first of them is renamed."""
 
 
 @contextmanager
@@ -72,6 +78,8 @@ def keep_state(config: Config, report: Reporter) -> None:
     remove_mark(paths.state_dir / BOOTSTRAP_MARK)
     if not (suffix := _interrupted_suffix(paths, files)):
         suffix = _suffix(datetime.now(UTC))
+        if files:
+            _record_contents(config, suffix, [*files, *_shared_files(config)])
         for path in _shared_files(config):
             _copy(path, path.with_name(path.name + suffix))
     for path in files:
@@ -90,7 +98,7 @@ def find_kept(config: Config, time: str) -> Sequence[Path]:
     """Return the files of the state that was kept at `time`, with its served marker last.
 
     Raises:
-        ProcessError: there is no such state.
+        ProcessError: there is no such state, or a part of it is gone.
     """
     paths, suffix = CellPaths.of(config), f".{FORMER_CELL}-{time}"
     servers = [paths.state("server", server.id) for server in config.server]
@@ -98,13 +106,55 @@ def find_kept(config: Config, time: str) -> Sequence[Path]:
     places = {paths.keys, *servers, *storages, *(paths.state("witness", witness.id) for witness in config.witness)}
     places |= {parent for place in places for parent in place.parents if parent.is_relative_to(paths.state_dir)}
     found = {path for place in places for path in place.glob(f"*{glob.escape(suffix)}")}
+    found.discard(paths.state_dir / (_CONTENTS + suffix))
     marks = found & {paths.state_dir / (name + suffix) for name in (SERVED_MARK, _RETURNING)}
     names = {path.relative_to(paths.state_dir).parts[0] for path in found if path.is_relative_to(paths.state_dir)}
     has_server = not {name.partition(".")[0] for name in names}.isdisjoint(server.name for server in servers)
     if not any(has_server or mark.name.startswith(_RETURNING) for mark in marks):
         message = f"cell {config.cell.name} has no state that is kept as *{suffix}"
         raise ProcessError(message, "`spare disks list` shows the times")
+    # After an interruption, some parts have their usual names.
+    is_returning = any(mark.name.startswith(_RETURNING) for mark in marks) and not has_served(paths)
+    is_split = is_returning or _interrupted_suffix(paths, plan_fresh(config)) == suffix
+    _require_whole(config, time, [*found, *([*plan_fresh(config), *_shared_files(config)] if is_split else ())])
     return [*sorted(found - marks), *marks]
+
+
+def _require_whole(config: Config, time: str, found: Iterable[Path]) -> None:
+    suffix = f".{FORMER_CELL}-{time}"
+    file = Path(config.cell.state_dir, _CONTENTS + suffix)
+    try:
+        missing = sorted(Counter(msgspec.json.decode(file.read_bytes(), type=list[str])) - _parts(found, suffix))
+    except (FileNotFoundError, msgspec.DecodeError):
+        missing = [_CONTENTS]
+    if missing:
+        raise ProcessError(
+            f"the state of {time} is incomplete: it lacks {', '.join(missing)}",
+            "use the cell file of that time, and mount its disks; if the files were deleted, restore a backup, "
+            "or rescue the data with `spare service dump --disk`",
+        )
+
+
+def _record_contents(config: Config, suffix: str, files: Iterable[Path]) -> None:
+    if not (file := Path(config.cell.state_dir, _CONTENTS + suffix)).exists():
+        replace_file(file, msgspec.json.encode(sorted(_parts(files, suffix).elements())))
+
+
+def _parts(files: Iterable[Path], suffix: str) -> Counter[str]:
+    """Return the usual names of these files, and of the logs and disks in them. The cell may move, so no paths."""
+    parts = Counter[str]()
+    for path in files:
+        parts[name := _original(path).name.removesuffix(suffix)] += 1
+        for top, directories, names in () if _is_disk(name) else os.walk(path):
+            inner = [entry for entry in (*directories, *names) if entry == LOG or _is_disk(entry)]
+            parts.update(str(Path(name, Path(top).relative_to(path), entry)) for entry in inner)
+            directories[:] = set(directories) - set(inner)
+    del parts[SERVED_MARK]
+    return parts
+
+
+def _is_disk(name: str) -> bool:
+    return bool(re.fullmatch(r"s\d+\.g\d+(\.qcow2)?", name))
 
 
 def require_none_returning(config: Config, *, except_time: str = "") -> None:
@@ -118,21 +168,24 @@ def require_none_returning(config: Config, *, except_time: str = "") -> None:
 def put_back(config: Config, time: str, report: Reporter) -> None:
     """Keep the state of a stopped cell, and use the one that was kept at `time`. Can be repeated if interrupted."""
     paths, suffix = CellPaths.of(config), f".{FORMER_CELL}-{time}"
-    *files, mark = find_kept(config, time)
+    *_, mark = find_kept(config, time)
     returning = paths.state_dir / (_RETURNING + suffix)
     if mark != returning or has_served(paths):
         keep_state(config, report)
         _delete(_shared_files(config))
         _rename(mark, returning)
+    *files, _ = find_kept(config, time)  # `keep_state` may have added to them
     for path in files:
         _rename(path, path.with_name(path.name.removesuffix(suffix)))
     _rename(returning, paths.state_dir / SERVED_MARK)
+    remove_mark(paths.state_dir / (_CONTENTS + suffix))
 
 
 def _keep_hidden(config: Config, report: Reporter) -> None:
     """Give the hidden files their lasting names. The marker has the time, so an interrupted run is continued."""
     former = _former_files(config)
     suffix = _suffix(datetime.fromtimestamp(former[0].stat().st_ctime, UTC))
+    _record_contents(config, suffix, former)
     for path in reversed(former):
         _rename(path, path.with_name(_original(path).name + suffix))
     report(_kept_text(suffix))

@@ -28,6 +28,7 @@ from replica_manager.deploy.machine.down import (
     has_remains,
     plan_down,
     plan_fresh,
+    require_no_foreign_disk,
     require_no_linked_member,
     take_down,
     take_down_whole,
@@ -119,7 +120,9 @@ def check_start(config: Config, *, fresh: bool, imports: bool, report: Reporter 
     if fresh:
         require_no_copy(config, changes_state=True, deletes=True)
         require_no_linked_member(config)
-    elif has_served(CellPaths.of(config)):
+    if fresh or not has_served(CellPaths.of(config)):  # A new cell deletes what an unfinished one has left.
+        require_no_foreign_disk(config)
+    else:
         require_no_abandoned_disks(config)
     configured_gateway(config)  # a missing secret should be reported before the domains boot
     return checked_start(config, find_disks(config), fresh=fresh, imports=imports, report=report)

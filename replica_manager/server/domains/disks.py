@@ -175,7 +175,9 @@ def delete_disks(disks: Iterable[Path]) -> list[str]:
     objections = []
     for disk in disks:
         try:
-            if disk.is_dir():
+            if mount := next((top for top, _, _ in os.walk(disk) if os.path.ismount(top)), None):
+                objections.append(f"The disk {disk} cannot be deleted: {mount} is a mount point.")
+            elif disk.is_dir():
                 shutil.rmtree(disk)
             else:
                 disk.unlink(missing_ok=True)

@@ -184,3 +184,24 @@ def test_the_swap_file_goes_without_a_purge(host: FakeHost) -> None:
     assert file.exists()
     assert "its swap file" in host.remove()
     assert host.files() == DATA | FOREIGN
+
+
+@pytest.mark.parametrize("member", ["s0", "s0.former-cell-1"])
+def test_a_purge_deletes_only_the_domains_disks_from_a_mounted_disk(host: FakeHost, member: str) -> None:
+    claims = json.loads((file := host.root / CLAIMS / "shop.json").read_text())
+    claims["directories"][f"{host.root}/{STATE}/s0/my disk/a"] = "storage"
+    file.write_text(json.dumps(claims))
+    (disk := host.root / STATE / member / "my disk").joinpath("a").mkdir(parents=True)
+    for name in ("a/s0.g1.qcow2", "accounts.db"):
+        (disk / name).touch()
+    host.module.MOUNTS = host.file.with_name("mounts")
+    host.module.MOUNTS.write_text(f"/dev/sdb {disk} ext4 rw 0 0\n".replace("my disk", r"my\040disk"))
+    assert "keeping other files in" in host.remove(purge=True)
+    assert host.files() == {*FOREIGN, f"{STATE}/{member}/my disk/accounts.db"}
+
+
+def test_other_files_stay_on_a_disk_that_is_a_members_directory(host: FakeHost) -> None:
+    (host.root / STATE / "s0/accounts.db").touch()
+    host.module.mount_points = lambda: [host.root / STATE / "s0"]
+    host.remove(purge=True)
+    assert host.files() == {*FOREIGN, f"{STATE}/s0/accounts.db"}

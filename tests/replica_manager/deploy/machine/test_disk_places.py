@@ -44,7 +44,7 @@ class Site:
             (directory / "target").mkdir()
             (directory / link).parent.mkdir()
             (directory / link).symlink_to(directory / "target")
-        self.files = [directory / "state/s0/agreement.log", directory / storage / "s0.g1/data"]
+        self.files = [directory / "state/s0/agreement.db", directory / storage / "s0.g1/data"]
         self.write("old")
         mark_served(cell.paths.state_dir)
         self.place = directory / (mount or link or ("state" if storage == "state/s0/a" else storage))
@@ -192,3 +192,53 @@ def test_a_kept_disk_is_listed_and_keeps_its_image(site: Site, monkeypatch) -> N
     monkeypatch.setattr(image, "_running_images", lambda _: set())
     image.unused_images(site.cell.config, 1)
     assert data.parent in [call.args[0].resolve() for call in examined.call_args_list]
+
+
+@pytest.mark.parametrize("site", ["mounted storage", "mounted on the way"], indirect=True)
+def test_other_files_on_a_mounted_disk_stay(site: Site) -> None:
+    (other := site.place / "accounts.db").write_text("not the cell's")
+    with kept_until_replaced(site.cell.config, site.cell.lines.append, is_saved=True):
+        site.write("new")
+    keep_state(site.cell.config, site.cell.lines.append)
+    site.cell.down(purge=True)
+    assert (site.holding("not the cell's"), site.holding("old") + site.holding("new")) == ([other], [])
+
+
+@pytest.mark.parametrize(("mount", "cause"), [("s0", "has not created photos"), ("s0/photos", "is a mount point")])
+@pytest.mark.parametrize("words", [("undeploy", "--purge"), ("deploy", "--fresh")])
+def test_a_mounted_disk_with_another_use_is_refused(tmp_path: Path, monkeypatch, mount, cause, words) -> None:
+    site = Site(tmp_path, *LAYOUTS["default"])
+    monkeypatch.setattr(down, "mount_points", lambda: [("0:1", tmp_path / "state" / mount)])
+    (photos := tmp_path / "state/s0/photos").mkdir()
+    (photos / "cat").write_text("not the cell's")
+    result = command(site.cell, *words, "--yes")
+    assert (result.exit_code, cause in " ".join(result.stderr.split())) == (1, True), result.stderr
+    assert (site.holding("not the cell's"), len(site.holding("old"))) == ([photos / "cat"], 2)
+
+
+@pytest.mark.parametrize("is_restore", [False, True])
+@pytest.mark.parametrize("part", ["s0.g1*", "s1*", "agreement.db*"])
+def test_a_partly_deleted_state_is_not_put_back(site: Site, part: str, is_restore: bool) -> None:
+    (site.cell.directory / "state/s1").mkdir()
+    if is_restore:
+        with kept_until_replaced(site.cell.config, site.cell.lines.append):
+            site.write("new")
+            mark_served(site.cell.paths.state_dir)
+    else:
+        site.replace()
+    time = next(site.cell.paths.state_dir.glob(f"{SERVED_MARK}.*")).name.rpartition("-")[2]
+    former_state.find_kept(site.cell.config, time)
+    down.discard([next(path for path in site.cell.directory.rglob(part) if time in str(path))])
+    with pytest.raises(ProcessError, match=f"is incomplete: it lacks .*{part[:-1]}"):
+        put_back(site.cell.config, time, site.cell.lines.append)
+    assert [file.read_text() for file in site.files] == ["new", "new"]
+
+
+def test_a_state_that_was_half_kept_comes_back_whole(tmp_path: Path, monkeypatch) -> None:
+    site = Site(tmp_path, *LAYOUTS["outside"])
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(former_state, "sync_directory", Mock(side_effect=[None, KeyboardInterrupt]))
+        keep_state(site.cell.config, site.cell.lines.append)
+    time = next(site.cell.paths.state_dir.glob(f"{SERVED_MARK}.*")).name.rpartition("-")[2]
+    put_back(site.cell.config, time, site.cell.lines.append)
+    assert [file.read_text() for file in site.files] == ["old", "old"]

@@ -26,6 +26,7 @@ from ansible.module_utils.spare_swap import SwapFile
 
 SYSTEMD, PROGRAM, MACHINE_ID = Path("/etc/systemd/system"), Path("/usr/lib/spare"), Path("/etc/machine-id")
 TIMERS = Path("/var/lib/systemd/timers")
+MOUNTS = Path("/proc/self/mounts")
 DROP_INS = ("cell.conf", "state-directory.conf")
 DATA_KEYS = ("storage", "image_dir", "record", "state_dir")
 DISKS = r"s\d+\.g\d+(\.qcow2)?(\.(new|aside-.*|former-cell-.*))?"
@@ -164,13 +165,20 @@ def data(layout: Any) -> Iterator[Path]:
             server = mark.name.rpartition("-")[2]
             yield from (disk for disk in matching(directory, DISKS) if disk.name.startswith(f"{server}."))
             yield mark
+        # It may be on a mounted disk, which `remove` does not enter. That moves with a member's renamed directory.
+        if state in directory.parents:
+            name, *rest = directory.relative_to(state).parts
+            for own in matching(state, rf"{re.escape(name)}(\.former-cell-.*)?"):
+                yield from matching(own.joinpath(*rest), DISKS)
     # If this host is also the workstation, its catalog has the originals.
     if not MACHINE_ID.exists() or MACHINE_ID.read_text() != layout["workstation"]:
         for catalog in directories(member, "image_dir"):
             for place in (catalog / ".containers", catalog / ".sandboxes", catalog):
                 yield from matching(place, member["images"])
             yield from (catalog / ".host", catalog / ".saved", catalog / ".incoming")
-    yield from matching(state, member["state_entries"])
+    for entry in matching(state, member["state_entries"]):
+        is_mounted_member = entry.name != "log" and not entry.is_symlink() and entry.resolve() in mount_points()
+        yield from matching(entry, member["member_entries"]) if is_mounted_member else [entry]
     yield state / "keys"
 
 
@@ -213,14 +221,23 @@ def roots(places: list[Path], paths: list[Path]) -> list[str]:
 
 
 def remove(path: Path) -> None:
-    """Delete a file, a link or a tree, if it still exists. A mount point is only emptied."""
+    """Delete a file, a link or a tree, if it still exists. A mount point is only emptied.
+
+    What is mounted further inside stays as it is.
+    """
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
-    elif path.is_mount():
-        for entry in path.iterdir():
+    elif mounts := {point for point in mount_points() if point.is_relative_to(path.resolve())}:
+        for entry in set(path.resolve().iterdir()) - mounts:
             remove(entry)
     else:
         shutil.rmtree(path)
+
+
+def mount_points() -> list[Path]:
+    """Return all mount points. Unlike `Path.is_mount`, this finds bind mounts. Their escapes are octal; see proc(5)."""
+    points = (line.split()[1] for line in MOUNTS.read_bytes().splitlines())
+    return [Path(os.fsdecode(point.decode("unicode_escape").encode("latin-1"))) for point in points]
 
 
 def remove_if_empty(directory: Path) -> None:
