@@ -19,6 +19,7 @@ from replica_manager.protocol.control_errors import ControlError
 from replica_manager.records.archive.segment import ArchiveError, Kind, Record
 from replica_manager.records.processes import Reporter
 from replica_manager.records.standby_pair import records_of
+from replica_manager.server.storage.update_archive import stored_timelines
 from replica_manager.state.backups.archiver import RECHECK_S, Archiver
 from replica_manager.state.backups.catalog import (
     Base,
@@ -142,11 +143,10 @@ def _plan(
     if not name and running and plan.base.timeline > running:
         names = f"{timeline_name(running)}, but {timeline_name(plan.base.timeline)} has begun later"
         raise ArchiveError(f"the running cell is on timeline {names}", "choose one with --timeline")
+    if not name:
+        catalog.require_undoubted(plan.base.timeline, {running} if running else stored_timelines(config))
     if target == Target() and not (running and running == plan.base.timeline):
         report("note: this restores up to where the repository ends, which may lack later writes; check the time")
-        if not name and len(catalog.timelines) > 1:
-            newest = f"{timeline_name(plan.base.timeline)} is the newest of {len(catalog.timelines)} timelines"
-            report(f"note: {newest}; if a copy of the cell has begun it, choose another with --timeline")
     if target == Target() and (pair := records_of(config).own) and pair.is_promoted:
         note(f"warning: the writes since the promotion of cell {pair.standby} are only in that cell and its backups")
     return catalog, plan
@@ -251,6 +251,8 @@ def require_restorable(config: Config, note: Reporter) -> None:
         chosen = catalog.timelines[-1]
     if timeline and timeline != chosen:
         note(f"warning: to restore the running cell, name --timeline {timeline_name(timeline)}")
+    elif timeline and len(catalog.timelines) > 1:
+        note(f"note: if the cell is lost, restore it with --timeline {timeline_name(timeline)}")
     catalog.plan(timeline or chosen, Target())
 
 

@@ -251,6 +251,11 @@ def test_an_operator_undoes_a_request_with_the_commands_and_restic(
     until = ("restore", "--until", str(mistake["sequence"]), "--to-file", str(tmp_path / "state"))
     assert "--timeline" in cell.spare(*until)[2]
     cell.ok(*until, "--timeline", listed[0]["timeline"], "--digest", before)
+    cell.down()
+    cell.ok("restore", "--fresh", "--dry-run")  # The servers' files name their timeline.
+    cell.down(purge=True)
+    code, _, error = cell.spare("restore", "--yes")
+    assert (code, [row["timeline"] in error for row in listed]) == (1, [True, True]), error
 
     password = cell.directory / "backup-keys/password"
     password.write_text("not the password")

@@ -157,7 +157,7 @@ class RepositoryRun:
         )
         history.archived_count, self.cell.history = len(history.writes), History(history.state(-1))
         self.back_up()
-        self._expect([self.cell.history.state()], rule="R4")
+        self._expect([self.cell.history.state()], "--timeline", self._timeline, rule="R4")
 
     @contextlib.contextmanager
     def _stopped(self) -> Iterator[None]:
@@ -174,6 +174,7 @@ class RepositoryRun:
             drill.must("restore", "--timeline", self._timeline, "-y")
             self._write(drill)
             self._drills.add(self._store(drill))
+        self._expect([self.cell.history.state()])  # Nothing in the repository shows yet which cell is the real one.
         self._upload()
         self._expect([self.cell.history.state()])
 

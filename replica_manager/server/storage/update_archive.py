@@ -43,6 +43,9 @@ _EVERYTHING = 2**63
 ResultT = TypeVar("ResultT")
 
 
+_NOTES, _DIRECTORY = "notes.json", "archive"
+
+
 class _Notes(msgspec.Struct, frozen=True):
     """What the archiver has told this server. The times are on this server's clock."""
 
@@ -80,7 +83,7 @@ class UpdateArchive:
         self._files, self._report, self._position = ArchiveFiles(directory, bytes_max), report, position
         self.run = secrets.token_hex(32)
         """See `Holdings.run`."""
-        self._notes_file = directory / "notes.json"
+        self._notes_file = directory / _NOTES
         try:
             self._notes = msgspec.json.decode(self._notes_file.read_bytes(), type=_Notes)
         except (FileNotFoundError, msgspec.DecodeError):
@@ -301,7 +304,7 @@ def open_archive(
     copied: int | None = None,
 ) -> UpdateArchive | None:
     """Return the archive of a server, which `stack` closes. None if it is off, or its directory cannot be used."""
-    directory = CellPaths.of(config).state("server", server) / "archive"
+    directory = CellPaths.of(config).state("server", server) / _DIRECTORY
     rules = config.backup
     is_on = rules.is_archiving or copied is not None
     if is_born or not is_on:
@@ -323,3 +326,13 @@ def open_archive(
         return None
     stack.push_async_callback(archive.close)
     return archive
+
+
+def stored_timelines(config: Config) -> set[int]:
+    """Return the timelines that the files of the cell's servers on this machine name. The servers need not run."""
+    timelines = set()
+    for server in config.server:
+        file = CellPaths.of(config).state("server", server.id) / _DIRECTORY / _NOTES
+        with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
+            timelines.add(msgspec.json.decode(file.read_bytes(), type=_Notes).timeline)
+    return timelines - {0}

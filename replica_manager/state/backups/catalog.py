@@ -254,6 +254,21 @@ class Catalog:
             raise ArchiveError(f"sequence numbers begin again in each of the timelines {names}", hint)
         return self._current() if target.time_us is None else self._current_at(target.time_us)
 
+    def require_undoubted(self, timeline: int, own: set[int]) -> None:
+        """Refuse a timeline that a copy of the cell may have begun. `own` has those that the cell's servers name.
+
+        In the repository, a copy looks like a restore until the real cell uploads again, which a lost one never does.
+        """
+        if own == {timeline} or not (earlier := [other for other in self.timelines if other < timeline]):
+            return
+        choices = "; ".join(f"{timeline_name(one)}, {self._end_text(one)}" for one in sorted([*earlier, timeline]))
+        message = f"timeline {timeline_name(timeline)} may be that of a copy of the cell. The choices are: {choices}"
+        raise ArchiveError(message, _CHOOSE)
+
+    def _end_text(self, timeline: int) -> str:
+        times_us = [base.service_time_us or base.taken_s * 1_000_000 for base in self.bases_of(timeline)]
+        return f"until {moment_text(max([*times_us, *(volume.last_us for volume in self.volumes_of(timeline))]))}"
+
     def _current(self) -> int:
         """Return the cell's current timeline. Raises `ArchiveError` if that is ambiguous or has no base.
 

@@ -200,6 +200,15 @@ def test_timelines_that_overlap_must_be_named() -> None:
         assert found.choose_timeline(Target(time_us=at(20))) == OLD
 
 
+def test_a_later_timeline_may_be_a_copys_unless_the_cell_is_on_it() -> None:
+    found = catalog(base(1, 11), volume(5, 30), base(2, 3, NEW), volume(0, 40, NEW))
+    for own in (set(), {OLD}, {OLD, NEW}):
+        with pytest.raises(ArchiveError, match=f"choices are: {timeline_name(OLD)}, until .*; {timeline_name(NEW)}"):
+            found.require_undoubted(NEW, own)
+    found.require_undoubted(NEW, {NEW})
+    found.require_undoubted(OLD, set())
+
+
 def test_a_former_timeline_does_not_stand_in_for_one_without_a_backup() -> None:
     with pytest.raises(ArchiveError, match="has no backup"):
         catalog(base(1, 11), volume(0, 40, NEW)).choose_timeline(Target())
