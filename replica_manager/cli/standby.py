@@ -11,7 +11,7 @@ from replica_manager.cli.exit_codes import ExitCode
 from replica_manager.cli.options import DEFAULT_FILE, Settings, config_option, plan_options
 from replica_manager.cli.output import progress
 from replica_manager.cli.streams import stop_heartbeat
-from replica_manager.cli.terminal import Terminal
+from replica_manager.cli.terminal import Terminal, exit_code
 
 if TYPE_CHECKING:
     from replica_manager.deploy.interface import Options
@@ -48,8 +48,8 @@ def create(
 
     cells = _cells(settings, place)
     other = Terminal(Settings(cells.standby.path), yes=True).deployment(options)
-    pairs.create(cells, other, Terminal(settings, yes, dry_run), options, waits=waits, fresh=fresh, place=place)
-    return ExitCode.OK
+    operator = Terminal(settings, yes, dry_run)
+    return exit_code(pairs.create(cells, other, operator, options, waits=waits, fresh=fresh, place=place))
 
 
 @standby.command()

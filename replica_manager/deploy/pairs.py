@@ -43,21 +43,25 @@ from replica_manager.state.standby.procedures import Cells, NewCells
 
 def create(
     cells: Cells, standby: Deployment, operator: Operator, options: Options, *, waits: bool, fresh: bool, place: Path
-) -> None:
+) -> bool:
     """Start a standby from a backup of the primary, or let an existing one catch up.
+
+    Return False if one of the cells, or its front, needs the operator's attention.
 
     Args:
         standby: the other cell's deployment, whose operator has agreed to everything.
         place: that cell's directory or file, as the operator has named it.
     """
+    outcomes: list[bool] = []
+    connect = partial(_connect, cells, options)
     cells = NewCells(
         cells.primary,
         cells.standby,
         cells.report,
         cells.new_socket,
         archive=partial(archive_last_updates, cells.standby, cells.report, operator.note),
-        start=partial(_start, cells.primary, standby, fresh=fresh),
-        start_clients=partial(_connect, cells, options),
+        start=lambda state: outcomes.append(_start(cells.primary, standby, state, fresh=fresh)),
+        start_clients=lambda pair: outcomes.append(connect(pair)),
         stack=ExitStack(),
     )
     own, name = cells.names
@@ -76,7 +80,7 @@ def create(
         plan += [f"start cell {name} from a backup of {own}"] * is_new + [f"copy the updates of {own} to {name}"]
         plan += [f"make {own} answer only while {name} and the follower run"] * waits
         if not (operator if is_replaced else operator.confirmed()).confirm(plan):
-            return
+            return True
         with cells.creating() if is_new else nullcontext():
             result = decisions.create(cells, pair, waits=waits)
         pair = decisions.recorded(cells)
@@ -85,6 +89,7 @@ def create(
     operator.show(result)
     if not cells.primary.cell.kind == cells.standby.cell.kind == "hosts":
         operator.show(f"keep `spare standby follow {place}` running" + "; replies wait for it" * pair.waits)
+    return all(outcomes)
 
 
 def _replaces_state(standby: Deployment, *, fresh: bool) -> bool:
@@ -98,19 +103,20 @@ def _replaces_state(standby: Deployment, *, fresh: bool) -> bool:
     return standby.replaces_state(fresh=fresh)
 
 
-def _start(primary: Config, standby: Deployment, state: ImportedState, *, fresh: bool) -> None:
+def _start(primary: Config, standby: Deployment, state: ImportedState, *, fresh: bool) -> bool:
     if standby.config.cell.kind == "hosts":
         share_account(primary, standby.config)
-    replace_state(standby, state, f"start it from a backup of {primary.cell.name}", fresh=fresh)
+    return replace_state(standby, state, f"start it from a backup of {primary.cell.name}", fresh=fresh)
 
 
-def _connect(cells: Cells, options: Options, pair: Pair) -> None:
+def _connect(cells: Cells, options: Options, pair: Pair) -> bool:
     """Connect the primary's proxies to the standby, and start a follower if the cells are on hosts or replies wait."""
     if cells.primary.cell.kind == "one-machine" and fault_model(cells.primary.cell).has_proxy:
         restart_proxy(cells.primary, cells.report)
-    deploy_pair(cells.primary, cells.standby, options, cells.report)
+    is_reachable = deploy_pair(cells.primary, cells.standby, options, cells.report)
     if pair.waits and not is_followed_here(cells.standby):
         start_follower(cells.primary, cells.standby, cells.report)
+    return is_reachable
 
 
 def promote(cells: Cells, operator: Operator, options: Options, *, accepts_loss: bool) -> None:
@@ -169,15 +175,20 @@ def check_pair(primary: Config, standby: Config, options: Options) -> None:
             require_no_conflict(standby.cell.name, claims_of(standby, host), host, present)
 
 
-def deploy_pair(primary: Config, standby: Config, options: Options, report: Report) -> None:
-    """Start the follower, and let the primary's proxies reach the standby. Raises as `deployment.deploy`."""
+def deploy_pair(primary: Config, standby: Config, options: Options, report: Report) -> bool:
+    """Start the follower, and let the primary's proxies reach the standby. Raises as `deployment.deploy`.
+
+    Return False if clients may not reach the primary.
+    """
     if not primary.cell.kind == standby.cell.kind == "hosts":
-        return
+        return True
     Follower(primary, standby, request_of(standby, options), options, report).converge()
     if (former := as_standby(primary)) and former.primary == standby.cell.name:  # the way back after a disaster
         Follower(standby, primary, request_of(primary, options), options, report).remove()
-    if fault_model(primary.cell).has_proxy:
-        Gateways(primary, request_of(primary, options), options, report).deploy()
+    if not fault_model(primary.cell).has_proxy:
+        return True
+    (gateways := Gateways(primary, request_of(primary, options), options, report)).deploy()
+    return not gateways.needs_attention
 
 
 def finish_pair(primary: Config, standby: Config | None, options: Options, report: Report) -> None:

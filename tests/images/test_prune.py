@@ -1,15 +1,21 @@
 """`spare image prune` never deletes an image that the cell may need."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
 from click.testing import CliRunner
 
 from images.catalog import Catalog
+from replica_manager.admin import cell_view
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
+from replica_manager.deploy.hosts import deployment
+from replica_manager.deploy.interface import Options
 from replica_manager.hypervisor.lxc.container_disk import BASE_FILE
 from replica_manager.records.catalog_users import note_user
 from tests.images.image_directories import put_image
+from tests.replica_manager.deploy.hosts.fake_hosts import TEXT
 
 
 def test_images_of_disks_and_of_the_configuration_stay(tmp_path: Path) -> None:
@@ -45,3 +51,27 @@ def test_images_of_another_cell_in_the_catalog_stay(tmp_path: Path) -> None:
     (tmp_path / "moved").rename(tmp_path / "two")
     assert CliRunner().invoke(spare, prune).output == f"deleted {unused.image_id}\n"
     assert catalog.list() == (newest, used)
+
+
+def test_images_of_a_cell_of_hosts_stay_in_the_workstations_catalog(tmp_path: Path, monkeypatch) -> None:
+    catalog = Catalog(tmp_path / "var/images")
+    newest, unused, running = (put_image(catalog, "shop", content=str(age), age_s=age) for age in range(3))
+    (own := tmp_path / "spare.toml").write_text('[cell]\nname = "own"\n[service]\nimage = "shop"\n')
+    (other := tmp_path / "other.toml").write_text(TEXT)
+    monkeypatch.setattr(deployment, "check_deployment", lambda *_: None)
+    monkeypatch.setattr(deployment, "run_role", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        deployment.deploy(load(other), Options(images=catalog.directory), print)
+    answers = {}
+
+    def look(config) -> Mock:
+        domains = [Mock(image=running.image_id)] * (config.path == other)
+        return Mock(answers=answers, newest=Mock(images={}), domains=lambda: domains)
+
+    monkeypatch.setattr(cell_view, "look_at_servers", look)
+    prune = ["image", "prune", "--keep", "1", "--yes", "-c", str(own)]
+
+    assert "no server of it answers" in " ".join(CliRunner().invoke(spare, prune).output.split())
+    answers[0] = {}
+    assert CliRunner().invoke(spare, prune).output == f"deleted {unused.image_id}\n"
+    assert catalog.list() == (newest, running)

@@ -35,6 +35,7 @@ from replica_manager.deploy.hosts.playbook import Report, run_role
 from replica_manager.deploy.hosts.workstation import catalog_directory
 from replica_manager.deploy.interface import Options
 from replica_manager.protocol.control_errors import ControlError
+from replica_manager.records.catalog_users import note_user, with_catalog
 from replica_manager.records.standby_pair import as_standby, primary_record
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.standby.roles import require_may_start, warn_of_lost_records
@@ -86,6 +87,8 @@ def deploy(
         deploy_records(config, options, report)
         # No server is restarted while another one casts plain votes.
         try_to_enrol_tpms(config, report, keeps_pcrs=True)
+    if not dry_run:
+        note_user(with_catalog(config, catalog_directory(request, config)))
     has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
     if discard_state and not (pause_id or dry_run):  # An unfinished upgrade must not bring its state back.
         remove_mark(upgrade_record(config))
@@ -165,10 +168,11 @@ def replace_member(
     private_address: str = "",
     public_address: str = "",
     dry_run: bool = False,
-) -> None:
+) -> bool:
     """Set a member up on `host`, with a new key, and record that in the cell file. See `move_member`.
 
-    A member that still runs is retired on its former host, but only after `host` has all its supplies.
+    A member that still runs is retired on its former host, but only after `host` has all its supplies. The result
+    is that of `deploy_companions`.
 
     Raises:
         DeployError: the cell cannot do without the member, or a step failed.
@@ -189,18 +193,22 @@ def replace_member(
             _run_role(config, moved, request, options, report)
     if fault_model(config.cell).has_membership and not dry_run:
         _admit(load(config.path), options, report, str(member))
-    if not dry_run:  # each has a copy of the cell file, and one may have run on the lost host
-        deploy_companions(load(config.path), options, report)
+    # Each has a copy of the cell file, and one may have run on the lost host.
+    return dry_run or deploy_companions(load(config.path), options, report)
 
 
-def deploy_companions(config: Config, options: Options, report: Report) -> None:
-    """Deploy what runs beside the members: a pair's records, the followers, the gateways and the archivers."""
+def deploy_companions(config: Config, options: Options, report: Report) -> bool:
+    """Deploy what runs beside the members: a pair's records, the followers, the gateways and the archivers.
+
+    Return False if clients may not reach the cell; `report` has got the reason.
+    """
     request = request_of(config, options)
     deploy_records(config, options, report)
     for follower in followers_of(config, request, options, report):
         follower.converge()
-    Gateways(config, request, options, report).deploy()
+    (gateways := Gateways(config, request, options, report)).deploy()
     deploy_archivers(config, request, options, report)
+    return not gateways.needs_attention
 
 
 def _retire(config: Config, options: Options, member: MemberId, report: Report, *, dry_run: bool) -> None:

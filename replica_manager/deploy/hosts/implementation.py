@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from agreement.identifiers import MemberId
 from replica_manager.admin.cell_view import ask_status, servers_here
 from replica_manager.admin.connections import is_local
@@ -24,6 +22,7 @@ from replica_manager.deploy.import_state import confirm_import
 from replica_manager.deploy.interface import Operator, Options, PrepareStop
 from replica_manager.deploy.last_writes import archived
 from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
+from replica_manager.records.catalog_users import with_catalog
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.started_role import StartedRole, started_role
 from replica_manager.system.manual import locate_pages
@@ -59,9 +58,12 @@ class Hosts:
                 on_front_problem=problem.set,
             )
         is_well = self._conclude(lambda: started_role(self.config), has_steps=has_steps)
-        if problem.is_set():
+        return self._is_reachable(problem) and is_well
+
+    def _is_reachable(self, front_problem: threading.Event) -> bool:
+        if front_problem.is_set():
             self.operator.note("warning: clients may not reach the cell; see above")
-        return is_well and not problem.is_set()
+        return not front_problem.is_set()
 
     def stop(self) -> None:
         has_steps = deployment.stop_cell(self.config, self._options, self.report, dry_run=self.operator.dry_run)
@@ -99,7 +101,7 @@ class Hosts:
         """See `Deployment`. It names the catalog from which a deployment copies the images."""
         config = self.config
         catalog = catalog_directory(Request(str(config.path), images=str(self._options.images or "")), config)
-        return replace(config, hypervisor=replace(config.hypervisor, image_dir=str(catalog)))
+        return with_catalog(config, catalog)
 
     def replaces_state(self, *, fresh: bool) -> bool:
         """See `Deployment`. Only the role can tell a state from an unfinished restore, so it refuses later."""
@@ -111,12 +113,20 @@ class Hosts:
         config, dry_run = self.config, self.operator.dry_run
         if fresh and not dry_run:
             prepare_stop([f"stop cell {self._name}, and set all its data aside"])
+        problem = threading.Event()
         deployment.deploy(
-            config, self._options, self.report, imported=state, discard_state=fresh, dry_run=dry_run, pause_id=pause_id
+            config,
+            self._options,
+            self.report,
+            imported=state,
+            discard_state=fresh,
+            dry_run=dry_run,
+            pause_id=pause_id,
+            on_front_problem=problem.set,
         )
         if not dry_run:
             confirm_import(config, state, self.report)
-        return True
+        return self._is_reachable(problem)
 
     def plan_upgrade(self, image: str, steps: list[str], file: Path) -> list[str]:
         """See `Deployment`. The refusals come in `prepare_upgrade`."""
