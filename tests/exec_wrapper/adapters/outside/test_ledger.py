@@ -286,6 +286,17 @@ def test_abandoning_everything_leaves_only_the_outbox(site: Site) -> None:
     assert site.records == {}
 
 
+def test_an_imported_outbox_delivers_each_item_under_the_same_key(site: Site) -> None:
+    """The gateway makes `Message-ID` and `Idempotency-Key` of the id, so a recipient can recognize the repetition."""
+    site.mail()
+    (imported := Site()).records.update(site.records)
+    imported.now_us += 3600 * SECOND_US
+    imported.commit(imported.ledger.abandon_all(imported.context()))
+    ((identity, step),) = site.poll().mail
+    assert imported.poll().mail == [[identity, step]]
+    assert imported.tell(m.CLAIM, identity, step, "new") == site.tell(m.CLAIM, identity, step, "former")
+
+
 def test_a_worker_with_a_parked_job_gets_no_other(site: Site) -> None:
     site.jobs = {"rq": "token"}
     assert site.poll().jobs == [["rq", "token"]]  # type: ignore[comparison-overlap]
