@@ -16,7 +16,8 @@ O7  A command ends, unless it says what it waits for and the record agrees.
 are deleted, its audit logs are rotated, and a server is lost during a command. `custody` has the rules that need files:
 
 O8  A state that is replaced stays on the disks, or is saved elsewhere, up to its last acknowledged write.
-O9  Success means that the work is complete: each server is renewed or runs the new image, and a dump has each write.
+O9  Success means that the work is complete: each server is renewed or runs the new image, a dump has each write, a
+    built image is intact, and a state that is put back is whole.
 O10 A cell keeps its files in one place, and a copy of it changes none of them. Once a move or an edit is undone, the
     cell starts and has every write.
 O11 A cell does not start without a file on which its trust rests, and the loss of one such file replaces no other.

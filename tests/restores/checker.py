@@ -40,4 +40,6 @@ def check(seed: int, mode: str = "", steps: Sequence[str] = ()) -> Counter[str]:
         plan = drawn_steps(draw, checker.cells, STEP_COUNT, can_wait=mode != "spare")
         for step in given if steps else drawn_episodes(draw, checker.cells, EPISODE_COUNT) if is_single else plan:
             checker.take(step)
+        unknown = site.premises.unknown_files()
+        assert not unknown, f"a purge would take {unknown} for the operator's files; see `member_files`"
     return checker.counts

@@ -18,13 +18,16 @@ class Evidence(NamedTuple):
     programs: Mapping[int, set[str]]
     order_count: int
     was_running: bool
+    kept_times: set[str]
+    images: Mapping[str, bool]
 
     @classmethod
     def of(cls, world: WorldOfFiles, step: Step) -> "Evidence":
         cell, was_running = step.cell, bool(world.members(step.cell))
+        stored = (world.kept_times(cell), world.images(cell)) if world.has_files else (set(), {})
         if step.command not in AUDITED or not world.has_files:
-            return cls(frozenset(), {}, 0, was_running)
-        return cls(world.loaded_disks(cell), world.programs(cell), world.order_count(cell), was_running)
+            return cls(frozenset(), {}, 0, was_running, *stored)
+        return cls(world.loaded_disks(cell), world.programs(cell), world.order_count(cell), was_running, *stored)
 
 
 def check_kept(world: WorldOfFiles, step: Step, replaced: Names) -> None:
@@ -62,12 +65,26 @@ def _check_roll_out(world: WorldOfFiles, cell: str, own: CellRecord, unchanged: 
 
 def check_files(world: WorldOfFiles, step: Step, result: Result, own: CellRecord, before: Evidence) -> None:
     """Check any command in a cell's own directory."""
+    if step.command == "disks put-back":
+        assert own.kept.is_whole or not result.is_done, "O9: a state is said to be back, but a part of it is gone"
+        assert result.is_done or before.was_running or not own.kept.is_whole, "O8: a kept state does not come back"
+    if step.command == "image build":
+        _check_build(world.images(step.cell), result, before.images)
     if step.command == "image prune":
         assert not any("" in used for used in world.programs(step.cell).values()), "O1: a program in use was deleted"
     if own.disturbance.startswith("delete") and result.is_done and not before.was_running and world.members(step.cell):
         missing = sorted(own.keys.keys() - world.keys(step.cell).keys())
         assert not missing, f"O11: the cell has started without {missing}"
     check_disturbed(world, step.cell, own)
+
+
+def _check_build(images: Mapping[str, bool], result: Result, before: Mapping[str, bool]) -> None:
+    harmed = [name for name, was_intact in before.items() if was_intact and not images.get(name)]
+    assert not harmed, f"O1: a build has deleted or changed the images {harmed}"
+    assert result.is_done, "O6: an image cannot be built"
+    built = result.output.split()[-1]
+    assert images.get(built), f"O9: {built} is said to be built, but is missing or damaged"
+    assert built == next(iter(images)), f"O9: {built} is said to be built, but its name selects another image"
 
 
 def check_disturbed(world: WorldOfFiles, cell: str, own: CellRecord) -> None:

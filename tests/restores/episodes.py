@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 
 from tests.restores.record import CellRecord
 from tests.restores.steps import (
-    COMMANDS,
     COPY,
     DISTURBANCES,
     GIVEN_UP,
@@ -40,6 +39,7 @@ IN_A_COPY = {
     "disks prune": 1,
 }
 EPISODES = {"disturb": 6, "copy": 3, "rotate": 1, "cut_power": 1, "recover": 2, "command": 4, "poison": 0.7, "roll": 3}
+EPISODES |= {"put_back": 3, "build": 1.5}
 """The weight of each episode, by the name of the function below that draws it."""
 PLAIN = {
     "restore": 4,
@@ -64,6 +64,7 @@ def drawn_episodes(
     yield from _steps(*opening)
     assert cells["a"].owed, "O6: a new cell does not serve"
     left_out = ["poison"] * (not has_domains) + ["roll"] * ("use_images" not in settings)
+    left_out += ["build"] * has_domains  # A real build takes minutes, and processes run no such image.
     weights = {name: weight for name, weight in EPISODES.items() if name not in left_out}
     for name in draw.choices(list(weights), list(weights.values()), k=count):
         yield from globals()[f"_{name}"](draw)
@@ -123,6 +124,21 @@ def _command(draw: random.Random) -> Iterator[Step]:
 
 
 def _roll(draw: random.Random) -> Iterator[Step]:
-    for name in ("image add", *draw.choices([one for one in COMMANDS if one.startswith("image")], k=2), "image roll"):
+    for name in ("image add", *draw.choices(("image add", "image roll", "image prune"), k=2), "image roll"):
         yield from drawn_command(draw, "a", name)
     yield from _steps(*["deploy --stop"] * (draw.random() < 0.5))
+
+
+def _put_back(draw: random.Random) -> Iterator[Step]:
+    """The second command undoes the first. test_disk_places.py interrupts it at each of its effects."""
+    yield from _steps(draw.choice(("deploy --fresh", "restore FILE --fresh")), "write")
+    for _ in range(draw.randint(1, 2)):
+        yield from _steps(*draw.choices(("deploy --stop", "crash", "write"), (6, 1, 1)))
+        yield from _steps(*["thin_out"] * (draw.random() < 0.3), "disks put-back TIME", "deploy", "write")
+
+
+def _build(draw: random.Random) -> Iterator[Step]:
+    yield from _maybe_stop(draw)
+    for _ in range(draw.randint(1, 3)):
+        yield from drawn_command(draw, "a", "image build")
+        yield from _steps(*["damage_images"] * (draw.random() < 0.4))

@@ -19,6 +19,7 @@ from tests.restores.steps import COPY, DISTURBANCES, OTHER, ROTATIONS, SETTINGS,
 from tests.restores.vault import Vault
 
 ASK_NOTHING = ("backup", "state export", "standby follow", "server join", "recover", "service dump", "image add")
+ASK_NOTHING += ("image build",)
 
 
 class LocalWorld(ABC):
@@ -31,6 +32,7 @@ class LocalWorld(ABC):
         self.sites = {name: Site(directory / name, vault, mode, determinism, name) for name in OTHER}
         self._last_writes: dict[str, tuple[str, int]] = {}
         self._versions, self._frozen = itertools.count(1), list[ProcessIdentity]()
+        self._deletions = itertools.count()
 
     @abstractmethod
     def _await_return(self, cell: str) -> None:
@@ -76,6 +78,10 @@ class LocalWorld(ABC):
                     self._await_steady_members()
             case _ if text in ROTATIONS:
                 site.premises.rotate(text.split()[1])
+            case "thin_out":
+                site.premises.thin_out(next(self._deletions))
+            case "damage_images":
+                site.premises.damage_images()
             case "undo":
                 site.premises.undo()
             case "copy_directory":
@@ -116,6 +122,12 @@ class LocalWorld(ABC):
 
     def loaded_disks(self, cell: str) -> frozenset[str]:
         return self.sites[cell].premises.loaded_disks()
+
+    def kept_times(self, cell: str) -> set[str]:
+        return self.sites[cell].premises.kept_times()
+
+    def images(self, cell: str) -> dict[str, bool]:
+        return self.sites[cell].premises.images()
 
     def order_count(self, cell: str) -> int:
         return self.sites[cell].premises.order_count()

@@ -91,6 +91,7 @@ MISHAPS = {
 _BEGIN = "a: deploy; a: write; a: state export FILE --overwrite --no-load; a: write"
 _RESTART = "a: deploy --stop; a: deploy; a: write"
 _UNDO = f"a: write; a: deploy --stop; a: undo; {_RESTART}"
+_PUT_BACK = "a: deploy --stop; a: disks put-back TIME; a: deploy; a: write"
 _RECOVER = "a: recover --timeout 30"
 _ADD, _ROLL, _PRUNE = "a: image add list PROGRAM", "a: image roll --timeout 30", "a: image prune --keep 1"
 _SKIP = f"{_BEGIN}; a: crash; a: poison; a: deploy +given_up; a: resolve LAST --skip; a: cure; {_RESTART}"
@@ -119,6 +120,7 @@ LONE_MISHAPS = {
     "rotated": ("spare", f"{_BEGIN}; a: rotate create; {_RECOVER}; a: rotate copytruncate; {_RECOVER}; {_RESTART}"),
     "recovered_without_a_server": ("spare", f"{_BEGIN}; {_RECOVER} +freeze_server; {_RECOVER} +kill_server; a: write"),
     "dumped": ("spare", f"{_BEGIN}; a: service dump DUMP; a: crash; a: service dump DUMP; {_RESTART}"),
+    "put_back": ("pbft", f"{_BEGIN}; a: deploy --fresh; a: write; {_PUT_BACK}; {_PUT_BACK}; a: thin_out; {_PUT_BACK}"),
     "rolled": ("spare", f"a: use_images; {_BEGIN}; {_ADD}; {_ADD}; {_PRUNE}; {_ROLL}; {_PRUNE}; {_RESTART}"),
     "pruned": ("pbft", f"a: use_images; {_BEGIN}; {_ADD}; {_ROLL}; {_ADD}; {_PRUNE}; {_RESTART}"),
     "skipped": ("spare", _SKIP),

@@ -11,8 +11,11 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from images.catalog import Image
+from replica_manager.admin.local_catalog import local_catalog
 from replica_manager.config.loader import load
 from replica_manager.deploy.machine.cell import LocalCell
+from replica_manager.deploy.member_files import MEMBER_ENTRY
 from tests.restores.record import Names
 from tests.restores.service import UNSYNCED
 
@@ -102,6 +105,18 @@ class Premises:
             if file.name == UNSYNCED:
                 file.unlink()
 
+    def thin_out(self, number: int) -> None:
+        """Delete a part of the newest kept state. Which one depends on `number` and on the cell's writes."""
+        time = max(self.kept_times())
+        files = [file for file in self._files() if time in str(file)]
+        parts = sorted({file.parent for file in files if _is_of_a_domain(file) or file.name == "agreement.db"})
+        shutil.rmtree(parts[(number + len(self.traces())) % len(parts)])
+
+    def damage_images(self) -> None:
+        for image in local_catalog(self._cell.config).list():
+            image.disk.unlink()
+            image.disk.write_bytes(b"damaged")
+
     def rotate(self, how: str) -> None:
         """As logrotate does with `compress`, and with `create`, `nocreate` or `copytruncate`."""
         for log in self._cell.paths.log_directory.glob("*audit-*.log"):
@@ -127,6 +142,17 @@ class Premises:
     def loaded_disks(self) -> frozenset[str]:
         disks = [file.parent for file in self._files() if _is_of_a_domain(file)]
         return frozenset(f"{disk.name} in {disk.parent}" for disk in disks)  # A kept state may have the same names.
+
+    def unknown_files(self) -> set[str]:
+        """Return the entries of the members' directories that SPARE does not know. `a` and `b` are `storage`."""
+        names = {path.name for path in self._cell.paths.state_dir.glob("[sw][0-9]/*")} - {"a", "b"}
+        return {name for name in names if not re.fullmatch(MEMBER_ENTRY, name)}
+
+    def kept_times(self) -> set[str]:
+        return {path.name.rpartition("-")[2] for path in self._cell.paths.state_dir.glob("*.former-cell-*")}
+
+    def images(self) -> dict[str, bool]:
+        return {image.image_id: _is_intact(image) for image in local_catalog(self._cell.config).list()}
 
     def order_count(self) -> int:
         """Only the record of a read says how many like it were omitted."""
@@ -156,6 +182,11 @@ def traces_in(file: Path) -> Names:
     found = re.findall(rb"<<<(\w+)>>>", data)
     found += [bytes.fromhex(one.decode()) for one in re.findall(rb'"3c3c3c((?:\w\w)+?)3e3e3e', data)]
     return Names(one.decode() for one in found)
+
+
+def _is_intact(image: Image) -> bool:
+    files = image.manifest.files.items()
+    return all(hashlib.sha256(_read(image.directory / name)).hexdigest() == file.digest for name, file in files)
 
 
 def _is_of_a_domain(file: Path) -> bool:

@@ -33,6 +33,13 @@ class History:
         return [self.state(count) for count in range(self.archived_count, len(self.writes) + 1)]
 
 
+class KeptState(NamedTuple):
+    time: str
+    states: set[Names]
+    may_have_more: bool
+    is_whole: bool = True
+
+
 @dataclass
 class CellRecord:
     """What may be expected of a cell. An interrupted command leaves several possibilities open."""
@@ -83,6 +90,8 @@ class CellRecord:
     may_refuse_start: bool = False
     """Only a cell that was moved while it was stopped, and with all its disks, must start while it is disturbed."""
     is_poisoned: bool = False
+    kept: "KeptState | None" = None
+    """What the last replacement has kept, if that is known."""
     newest_programs: set[str] = field(default_factory=lambda: {"0"})
     """The versions that may be the newest in its catalog. The Nth `image add` of a run adds version N."""
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from tests.restores import custody
-from tests.restores.record import NOTHING, CellRecord, Names
+from tests.restores.record import NOTHING, CellRecord, KeptState, Names
 from tests.restores.steps import (
     COPY,
     DISTURBANCES,
@@ -40,6 +40,7 @@ HARMLESS = (
     "service dump",
     "resolve",
     "image add",
+    "image build",
     "image roll",
     "image prune",
 )
@@ -82,6 +83,8 @@ class Checker:
             self._check_status(step.cell)
         elif step.text == "vouch":
             self._vouch(step.cell)
+        elif step.has("TIME", "thin_out") and not self.cells[step.cell].kept:
+            return
         elif step.text in INCIDENTS:
             self._suffer_incident(step)
         elif step.text in EVENTS:
@@ -171,6 +174,8 @@ class Checker:
         world, own, text = self._world, self.cells[step.cell], step.text
         if own.disturbance and text in (*DISTURBANCES, "copy_directory"):
             return
+        if text == "thin_out" and not own.kept.is_whole:
+            return
         if text == "remove_copy" or (text in SETTINGS and (self._acknowledged or world.members(step.cell))):
             return
         self._log(str(step))
@@ -183,6 +188,8 @@ class Checker:
         world.suffer(step)
         if text in SETTINGS:
             own.settings |= {text}
+        elif text == "thin_out":
+            own.kept = own.kept._replace(is_whole=False)
         elif text == "undo":
             own.disturbance, own.may_refuse_start = "", False
         elif text in ("poison", "cure"):
@@ -241,7 +248,8 @@ class Checker:
             other.may_be_promoted = True
             other.is_loss_accepted |= is_told
         own, evidence, owed = self.cells[step.cell], custody.Evidence.of(world, step), self.cells[step.cell].owed
-        result = self._shown(world.run(step, self._client(step) if step.cell in serving else lambda: None))
+        spoken = step._replace(text=step.text.replace("TIME", own.kept.time)) if own.kept else step
+        result = self._shown(world.run(spoken, self._client(step) if step.cell in serving else lambda: None))
         if step.has(*ENDS_A_LIFE) and not step.has("standby"):
             copies[step.cell] |= own.owed - owed
         assert result.code != STUCK or self._may_wait(step.cell, result.output), "O7: the command hangs"
@@ -272,7 +280,12 @@ class Checker:
                 f"O3: a refusal has changed {outside} to {self._outside()}"
             )
         else:
+            former = own.states, own.may_have_more
             self._note(step, result, is_told=is_told)
+            if world.has_files and (times := world.kept_times(step.cell)) != evidence.kept_times:
+                new = times - evidence.kept_times
+                is_known = result.is_done and len(new) == 1 and step.has("--fresh", "TIME")
+                own.kept = KeptState(*new, *former) if is_known else None
         if is_refused or (result.is_done and step.command in HARMLESS):
             for cell in serving:
                 if not self.cells[OTHER[cell]].may_be_promoted:  # A follower may finish that at any time.
@@ -373,6 +386,8 @@ class Checker:
         elif step.command == "backup":
             is_newest = is_done and not step.has("--updates")
             own.backups.append(own.states | (set() if is_newest or not own.backups else own.backups[-1]))
+        elif step.command == "disks put-back":
+            _replace(own, own.kept.states, is_done=is_done, may_have_more=own.kept.may_have_more)
         elif step.has("FILE"):
             _replace(own, self._exported.states, is_done=is_done, may_have_more=self._exported.may_have_more)
         elif step.command == "restore":

@@ -22,6 +22,7 @@ COMMANDS = {
     "service dump": (1, "DUMP"),
     "resolve": (0.3, "LAST --skip", "LAST --skip --accept-loss", "LAST --retry"),
     "image add": (0, "list PROGRAM"),
+    "image build": (0, "key-value", "key-value", "key-value --refresh"),
     "image roll": (0, "--timeout 30", "--timeout 30", "--timeout 30", "--halt --timeout 30"),
     "image prune": (0, "--keep 1"),
     "backup": (2, "--no-load", "--no-load", "--updates"),
@@ -34,16 +35,18 @@ COMMANDS = {
     "server replace": (2, "0 --host new", "1 --host new"),
     "witness replace": (1, "0 --host new"),
     "disks prune": (0.5, ""),
+    "disks put-back": (0, "TIME"),
     "recover": (0.3, "--timeout 30", "--resilient --timeout 30", "--hosts", "--hosts", "--hosts --server 0"),
     "deploy": (10, "", "", "", "", "--fresh", "--stop", "--stop", "--accept-loss", "--without 1 --accept-loss"),
     "undeploy": (2, "", "--purge"),
 }
 """The weight of each command, and its forms. OTHER is the other cell's directory, and FILE the last exported state.
-DUMP is a new directory, PROGRAM a new version of the service, and LAST the sequence number of the last write."""
+DUMP is a new directory, PROGRAM a new version of the service, and LAST the sequence number of the last write.
+TIME names the state that the last replacement has kept."""
 ONLY_ON_HOSTS = ("server replace", "witness replace")
 ONLY_ON_ONE_MACHINE = ("cell up", "cell down", "cell apply", "state import", "service import", "service upgrade")
 """The model of hosts lacks the state files that an import or an upgrade keeps; tests/hosts runs those commands."""
-ONLY_WITH_FILES = ("service dump", "resolve", "image add", "image roll", "image prune")
+ONLY_WITH_FILES = ("service dump", "resolve", "image add", "image build", "image roll", "image prune", "disks put-back")
 """The model of a pair has no domains. Only `episodes` draws the commands for images, because a pair would need two."""
 EVENTS = {
     "crash": 1.5,
@@ -75,9 +78,10 @@ DISTURBANCES = {
 """What happens to a single cell's directory, cell file and keys, until `undo`. The cell may be running."""
 ROTATIONS = ("rotate create", "rotate nocreate", "rotate copytruncate")
 INCIDENTS = (*SETTINGS, *DISTURBANCES, *ROTATIONS, "undo", "copy_directory", "remove_copy", "crash_server")
-INCIDENTS += ("poison", "cure")
+INCIDENTS += ("poison", "cure", "thin_out", "damage_images")
 """The events that only `episodes` draws. From `poison` to `cure`, the last write crashes each domain that executes it.
-`crash_server` kills server 1, and gives a supervisor the time to bring it back."""
+`crash_server` kills server 1, and gives a supervisor the time to bring it back. `thin_out` deletes one log or disk of
+the state that was kept last."""
 SERVER_FAULTS = ("kill_server", "freeze_server")
 """Server 1 is killed as soon as a command has given its order, or is frozen for as long as the command runs."""
 GIVEN_UP = "given_up"

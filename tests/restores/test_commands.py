@@ -22,14 +22,12 @@ NOT_DRAWN = {
         "keys issue, keys operator, keys proxy, keys refresh, keys renew, certificate renew, server reload, "
         "witness reload, certificate keep"
     ),
-    "it needs a driver with machines or containers; for processes, `image add` takes its place": "image build",
     "it sends requests to a running cell": (
         "proxy, dashboard, service run, service quota, service acknowledge, outbox delete, outbox retry, clock accept"
     ),
     "the running cell decides and keeps its state, which tests/simulation checks": (
         "checkpoint, retire, activate, drill, image reject, cell reconfigure"
     ),
-    "it only renames files, and test_disk_places.py interrupts it at each": "disks put-back",
     "`cell up` and `deploy` run it for single members": "server run, witness run, cell supervise, cell keep",
 }
 PROMPTS = {"--yes", "--dry-run", "--ask-sudo-password"}

@@ -82,6 +82,12 @@ class WorldOfFiles(World, Protocol):
     def programs(self, cell: str) -> Mapping[int, set[str]]:
         """Return the versions that each server's domains run. A program that has been deleted has the version ""."""
 
+    def kept_times(self, cell: str) -> set[str]:
+        """Return the times in the names of the states that replacements have kept."""
+
+    def images(self, cell: str) -> dict[str, bool]:
+        """Return whether each built image in the cell's catalog is intact, by its id, newest first."""
+
     def order_count(self, cell: str) -> int:
         """Return how many orders the audit logs have, with those that were rotated."""
 

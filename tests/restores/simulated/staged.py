@@ -37,7 +37,7 @@ from tests.restores.local import LocalWorld
 from tests.restores.premises import traces_in
 from tests.restores.record import Names
 from tests.restores.service import name_in, request_for
-from tests.restores.simulated import recovery
+from tests.restores.simulated import builder, recovery
 from tests.restores.simulated.machine import Machine, Process
 from tests.restores.simulated.server import Server
 from tests.restores.steps import Step
@@ -91,6 +91,7 @@ class StagedWorld(LocalWorld):
         """Return what stands in for each conversation of a command with the members."""
         return [
             *self._machine.replacements(),
+            *builder.replacements(self._draw),
             (up, "wait_until_serving", self._await_service),
             (up, "confirm_import", lambda *_: None),
             (proxy_process, "wait_until_listening", lambda _: None),

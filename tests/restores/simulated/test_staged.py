@@ -6,6 +6,8 @@ from functools import partial
 import pytest
 
 from agreement.pbft.epochs import Trust
+from images import build
+from images.catalog import open_image
 from replica_manager.admin.pki import cell_keys, keys
 from replica_manager.config import signing_files
 from replica_manager.core.cell.transitions import recovery
@@ -38,6 +40,10 @@ def trust_without_handovers(*arguments) -> Trust:
     return _stored_trust(*arguments) or Trust(accepts_unsigned=True)
 
 
+def existing_image(_catalog, directory):
+    return open_image(directory) if directory.exists() else None
+
+
 CANARIES = {
     "a restore deletes the former state": ("O8", (former_state, "_keep_hidden", delete_hidden)),
     "an empty start deletes the former state": ("O8", (procedures, "keep_state", lambda *_: None)),
@@ -57,6 +63,8 @@ CANARIES = {
         (keys, "_OF_THE_AUTHORITY", ()),
     ),
     "handovers may be missing": ("O11: .* without", (signing_files, "_stored_trust", trust_without_handovers)),
+    "any part of a kept state will do": ("O9: a state", (former_state, "_require_whole", lambda *_: None)),
+    "a build trusts an existing image": ("O9: .* built", (build, "_intact_image", existing_image)),
     "the audit log keeps its descriptor": ("O12", (AuditFile, "is_disturbed", lambda _: False)),
 }
 
@@ -77,7 +85,8 @@ def test_a_mishap_breaks_no_rule(name: str) -> None:
 @pytest.mark.long
 def test_no_episode_breaks_a_rule() -> None:
     counts = sum(map(simulate, SEEDS), Counter())
-    assert all(counts[f"{name}: suffered"] for name in (*DISTURBANCES, *ROTATIONS))
+    assert all(counts[f"{name}: suffered"] for name in (*DISTURBANCES, *ROTATIONS, "thin_out", "damage_images"))
+    assert all(counts[f"{name}: done"] for name in ("disks put-back", "image build"))
     assert all(counts[f"{name}: done"] for name in ("in a copy", "recover", "restore", "service dump"))
 
 
