@@ -87,7 +87,14 @@ def retry(settings: Settings, ids: Sequence[str], failed: bool, is_all: bool, ou
     config, selected = settings.load(), _selected(ids, failed=failed, is_all=is_all)
     if ids:
         _require_known(_ask(config, "list", selected))
-    _report(_ask(config, "retry", selected)["changed"], "queued again", output)
+    result = _ask(config, "retry", selected)
+    _report(result["changed"], "queued again", output)
+    if given_up := result.get("given_up"):
+        names = inert(", ".join(given_up[:PLAN_LINES_MAX])) + (" and others" if given_up[PLAN_LINES_MAX:] else "")
+        message = f"cannot retry {names}: expired, or deleted or cancelled by the application"
+        raise RequestRefused(
+            "not_found", message, "queue the work again in the application; then `spare outbox delete`"
+        )
     return ExitCode.OK
 
 

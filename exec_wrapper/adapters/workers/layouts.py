@@ -55,8 +55,22 @@ def destination(worker: Worker, job: bytes, default: Queue) -> Queue:
 
 def not_before_us(worker: Worker, job: bytes) -> int:
     """Return when a job in a queue is due, or 0. Celery queues a job with a countdown at once."""
+    return _celery_time_us(job, "eta") if worker.preset == CELERY else 0
+
+
+def has_expired(job: bytes, now_us: int) -> bool:
+    """Return whether a job is a task that Celery would discard, because it is too late for it."""
+    return 0 < _celery_time_us(job, "expires") < now_us
+
+
+def data_key(queue_key: bytes, job: bytes) -> bytes:
+    """Return the key of a job's function and arguments, if its queue has only its id, as RQ's has. Otherwise empty."""
+    return b"rq:job:" + job if queue_key.startswith(b"rq:queue:") else b""
+
+
+def _celery_time_us(job: bytes, header: str) -> int:
     try:
-        moment = datetime.fromisoformat(_text(job, "headers", "eta") if worker.preset == CELERY else "")
+        moment = datetime.fromisoformat(_text(job, "headers", header))
         return round(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp() * 1_000_000)
     except (ValueError, OverflowError):
         return 0

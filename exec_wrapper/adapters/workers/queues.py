@@ -59,8 +59,9 @@ class DeadJob(NamedTuple):
 class DeadList:
     """The dead jobs in one database, including those of workers that the description no longer has."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, now_us: int) -> None:
         self._call = call
+        self._now_us = now_us
 
     def add(self, dead: DeadJob, content: bytes) -> None:
         """Add a job, and note that its death is still to be reported."""
@@ -92,8 +93,19 @@ class DeadList:
         """Advance `next_unreported`."""
         self._call(b"LPOP", _unreported(worker))
 
+    def is_given_up(self, dead: DeadJob) -> bool:
+        """Return whether the job's library would skip it, because it has expired, or is deleted or cancelled."""
+        content = self.content(dead)
+        key = layouts.data_key(dead.key.encode(), content)
+        if not key:
+            return layouts.has_expired(content, self._now_us)
+        return self._call(b"HLEN", key) == 0 or self._call(b"HGET", key, b"status") == b"canceled"
+
     def retry(self, dead: DeadJob) -> None:
         """Move a job to the end of its queue. It gets all its attempts again."""
+        key = layouts.data_key(dead.key.encode(), self.content(dead))
+        if key:
+            self._call(b"PERSIST", key)  # Otherwise RQ's `failure_ttl` could end while the job waits.
         _push(self._call, Queue(dead.key.encode(), dead.is_reversed), self.content(dead))
         self.delete(dead)
 

@@ -76,7 +76,7 @@ class Workers:
 
     def dead_list(self, timestamp_us: int, database: int) -> DeadList:
         """Return the dead list in a database, for a request with this time."""
-        return DeadList(partial(self._call, timestamp_us, database))
+        return DeadList(partial(self._call, timestamp_us, database), timestamp_us)
 
     def _queues(self, worker: Worker, timestamp_us: int) -> WorkerQueues:
         return WorkerQueues(worker, partial(self._call, timestamp_us, worker.database), timestamp_us)
@@ -192,6 +192,7 @@ def operate_dead_jobs(
     """List, retry or delete dead jobs, and add them to the `reply` of `Outbox.operate` for the same arguments.
 
     They appear as failed items of the kind "job". Without `may_change`, a request that would change a job gets `HELD`.
+    Jobs that a retry would not run stay dead, and are listed in "given_up".
     """
     result = json.loads(b"".join(reply.body or ()))
     known = {job_id: dead_list for dead_list in dead_lists for job_id in dead_list.ids()}
@@ -207,6 +208,10 @@ def operate_dead_jobs(
     else:
         # An operator who retries all failed mail must not repeat a payment along the way.
         jobs = [job for job in jobs if action == "delete" or job.error != INTERRUPTED or job.id in wanted]
+        given_up = [job.id for job in jobs if action == "retry" and known[job.id].is_given_up(job)]
+        if given_up:
+            result["given_up"] = given_up
+            jobs = [job for job in jobs if job.id not in given_up]
         result["changed"] += [job.id for job in jobs]
         for job in jobs:
             if action == "retry":

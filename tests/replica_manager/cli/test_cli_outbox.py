@@ -134,3 +134,10 @@ def test_a_server_that_may_lie_cannot_change_the_size_in_the_status(site: Site, 
 
     assert shown(answer(lie), answer(3), answer(3), {"outbox": None}) == status(**answer(3)).outbox
     assert shown(answer(lie)) is None
+
+
+def test_a_retry_that_would_do_nothing_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "_ask", lambda *_: {"changed": [FAILED], "given_up": ["job-1"]})
+    result = site.run("retry", "--failed")
+    assert (result.exit_code, result.stdout) == (1, "1 item was queued again\n")
+    assert "cannot retry job-1: expired" in result.stderr

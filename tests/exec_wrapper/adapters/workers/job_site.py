@@ -60,6 +60,7 @@ ACTIONS = {
     "celery-chain": lambda text: chain(task.s(text), task.s())().id,
     "celery-idle": lambda text: task.apply_async([text], priority=9).id,
     "celery-expiring": lambda text: task.apply_async([text], expires=1).id,
+    "celery-perishable": lambda text: task.apply_async([text], expires=500).id,
     "celery-result": lambda job_id: [app.AsyncResult(job_id).state, str(app.AsyncResult(job_id).result)],
     "redis": lambda command: str(connection.execute_command(*command.split("|"))),
 }

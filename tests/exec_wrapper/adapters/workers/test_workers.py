@@ -276,6 +276,30 @@ def test_the_library_can_postpone_a_job(jobs: Jobs, kind: str, text: str) -> Non
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("command", ["EXPIRE|{}|1", "DEL|{}", "HSET|{}|status|canceled", ""])
+def test_a_job_that_its_library_has_given_up_is_not_retried(jobs: Jobs, command: str) -> None:
+    job_id = jobs.enqueue("rq" if command else "celery-perishable", "raise")
+    assert (jobs.drain(), jobs.drain(after_s=100)) == ([], [])
+    (dead,) = jobs.outbox("list")["items"]
+    if command:
+        jobs.ask("redis", command.format(f"rq:job:{job_id}"))
+    jobs.drain(after_s=1000)
+    result = jobs.outbox("retry", "failed")
+    assert (result["changed"], result["given_up"], jobs.outbox("list")["items"]) == ([], [dead["id"]], [dead])
+    assert jobs.outbox("delete", dead["id"])["changed"] == [dead["id"]]
+
+
+@pytest.mark.long
+def test_a_retried_job_does_not_expire_in_its_queue(jobs: Jobs) -> None:
+    job_id = jobs.enqueue("rq", "raise")
+    assert (jobs.drain(), jobs.drain(after_s=100)) == ([], [])
+    jobs.shell('touch "$NOTES/repaired"')
+    jobs.ask("redis", f"EXPIRE|rq:job:{job_id}|500")
+    jobs.outbox("retry", "failed")
+    assert jobs.drain(after_s=1000) == ["raise"]
+
+
+@pytest.mark.long
 def test_rq_retries_a_job_itself(jobs: Jobs) -> None:
     jobs.enqueue("rq-retry", "raise")
     assert jobs.drain() == ["raise"]
