@@ -7,6 +7,7 @@ system with the overlay and the recipe's steps applied. The first two are layers
 import os
 import shlex
 import shutil
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -65,7 +66,7 @@ class Workshop:
     """The working directory and the settings of one build."""
 
     directory: Path
-    """A temporary directory that is removed when the build ends."""
+    """A temporary directory that only root can enter, and that is removed when the build ends."""
     log: Path
     source_date_epoch: int
     progress: ProgressLog
@@ -181,16 +182,25 @@ def _unpack(archive: Path) -> str:
 
 
 def _mmdebstrap(options: list[str], release: str, target: Path, workshop: Workshop) -> None:
-    sources = [source.as_line() for source in sources_for(release)]
-    proxies = [f"--aptopt={option}" for option in proxy_options()]
-    command = ["mmdebstrap", "--format=tar", *options, *proxies, release, str(target), *sources]
+    # The URL of a mirror or a proxy may have a password, and every user can read a command line.
+    sources, proxies = workshop.directory / "mirrors.list", workshop.directory / "proxies.conf"
+    sources.write_text("".join(f"{source.as_line()}\n" for source in sources_for(release)))
+    proxies.write_text("".join(f"{option}\n" for option in proxy_options()))
+    command = ["mmdebstrap", "--format=tar", *options, f"--aptopt={proxies}", release, str(target), str(sources)]
     _run_mmdebstrap(command, workshop)
 
 
 def _run_mmdebstrap(command: list[str], workshop: Workshop) -> None:
-    """Run mmdebstrap, on a tmpfs if there is enough memory: it spends most of its time creating and deleting files."""
+    """Run mmdebstrap, on a tmpfs if there is enough memory: it spends most of its time creating and deleting files.
+
+    apt downloads as another user, who must reach the trees. They have apt's URLs, so nobody else may. They are
+    therefore mounted outside the workshop's directory, in a namespace that only mmdebstrap's processes share.
+    """
     trees = workshop.directory / "trees"
     trees.mkdir(exist_ok=True)
-    environment = {**workshop.environment(), "TMPDIR": str(trees)}
-    in_memory = (trees, workshop.memory_mib) if workshop.memory_mib else None
-    run(command, workshop.progress, workshop.log, environment, workshop.secrets, in_memory)
+    trees.chmod(0o755)
+    in_memory = ("-t", "tmpfs", "-o", f"size={workshop.memory_mib}m,mode=755", "build")
+    source = in_memory if workshop.memory_mib else ("--bind", str(trees))
+    with tempfile.TemporaryDirectory(prefix="spare-trees-") as place:
+        environment = {**workshop.environment(), "TMPDIR": place}
+        run(command, workshop.progress, workshop.log, environment, workshop.secrets, (*source, place))

@@ -8,6 +8,7 @@ removes its mounts.
 import os
 import re
 import selectors
+import shlex
 import signal
 import subprocess
 from collections import deque
@@ -37,7 +38,7 @@ def run(
     log: Path,
     environment: Mapping[str, str],
     secrets: Sequence[str] = (),
-    in_memory: tuple[Path, int] | None = None,
+    mount: Sequence[str] = (),
 ) -> None:
     """Run a program to completion, and show its latest line of output as the detail of the current step.
 
@@ -48,7 +49,7 @@ def run(
             0600, because the output may contain passwords too.
         environment: the complete environment of the program.
         secrets: replaced by a placeholder in the log, the progress display and errors.
-        in_memory: a directory on which to mount an empty tmpfs for the program, and its size in MiB.
+        mount: the arguments of mount(8) for a mount that only the program sees.
 
     Raises:
         BuildFailed: the exit code is not 0.
@@ -58,7 +59,7 @@ def run(
         log_file.write("$ " + _USER_INFORMATION.sub("", _redacted(" ".join(command), secrets)) + "\n")
         log_file.flush()
         process = subprocess.Popen(
-            _contained(command if in_memory is None else _with_tmpfs(command, *in_memory)),
+            _contained(_with_mount(command, mount) if mount else command),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -80,9 +81,8 @@ def _contained(command: Sequence[str]) -> list[str]:
     return [*parent_watch, *namespaces, *command]
 
 
-def _with_tmpfs(command: Sequence[str], directory: Path, size_mib: int) -> list[str]:
-    script = f'mount -t tmpfs -o size={size_mib}m,mode=755 build "$0" && exec "$@"'
-    return ["sh", "-c", script, str(directory), *command]
+def _with_mount(command: Sequence[str], mount: Sequence[str]) -> list[str]:
+    return ["sh", "-c", f'mount {shlex.join(mount)} && exec "$@"', "sh", *command]
 
 
 def _follow(
