@@ -26,6 +26,7 @@ from images.manifest import file_digest
 from images.services.private_files import PrivateFiles
 from images.services.schema import DESCRIPTION_FILE, Container
 from images.services.secrets import SALT, SECRETS_DIRECTORY_NAME
+from images.services.variable_files import is_variable_file
 
 _SITE_FILES: Final = (DESCRIPTION_FILE, "spare.toml", "spare.state.json")
 _READABLE: Final = os.R_OK | os.X_OK
@@ -52,14 +53,19 @@ class Context:
         if (dockerfile := self._first(names)) is None:
             raise RecipeInvalid(f"There is no file {self.directory / names[0]}.", "Correct `build` or `dockerfile`.")
         self.dockerfile = dockerfile
-        self._ignored = IgnoreFile(self._first([f"{dockerfile}.dockerignore", ".dockerignore", ".containerignore"]))
+        ignored = self._first([f"{dockerfile}.dockerignore", ".dockerignore", ".containerignore"])
+        self._ignored, self._ignore_file = IgnoreFile(ignored), ignored or self.directory / ".dockerignore"
         private = (site, *(site / name for name in _SITE_FILES), *withheld, *credential_files())
         self._withheld = {path.resolve() for path in private} - {self.directory}
         if (site / "var/images").is_dir() or (site / "var/cell").is_dir():  # Otherwise it is the application's.
             self._withheld.add((site / "var").resolve())
 
     def fingerprint(self) -> str:
-        """Return a digest of all that the build reads, apart from base images and downloads."""
+        """Return a digest of all that the build reads, apart from base images and downloads.
+
+        Raises:
+            RecipeInvalid: the context has a file such as `.env`, which `.dockerignore` neither ignores nor names.
+        """
         digest = hashlib.sha256(repr(read_limited(self.dockerfile)).encode())
         for path in self._entries():
             content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
@@ -92,6 +98,13 @@ class Context:
         tools.run(command, f"build {self.dockerfile}", secrets=arguments, hint=_HINT)
         return f"dir:{work}/built"
 
+    def has_unasked(self, path: Path) -> bool:
+        """Return whether a file is in the context's directory, and `.dockerignore` neither ignores nor names it."""
+        if not path.is_relative_to(self.directory):
+            return False
+        parts = path.relative_to(self.directory).parts
+        return not (self._ignored.has(parts) or self._ignored.asks_for(parts))
+
     def _first(self, names: Sequence[str]) -> Path | None:
         return next((self.directory / name for name in names if (self.directory / name).is_file()), None)
 
@@ -100,7 +113,19 @@ class Context:
         private = PrivateFiles(self._site, self._cell_files)
         found = list(self._walk(self.directory, private))
         # A link is copied as a link, and leads nowhere if its target is left out.
-        return [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
+        entries = [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
+        self._refuse_variable_files(entries)
+        return entries
+
+    def _refuse_variable_files(self, entries: Sequence[Path]) -> None:
+        """To leave such a file out could break the application silently, so the operator must decide."""
+        names = filter(is_variable_file, (path.relative_to(self.directory) for path in entries if path.is_file()))
+        if name := next((name for name in names if self.has_unasked(self.directory / name)), None):
+            raise RecipeInvalid(
+                f"{self.directory / name} may have passwords, and would enter the build.",
+                f"Add the line `{name}` at the end of {self._ignore_file}. If the application reads the file when it"
+                f" runs, add a [[file]] for it. If the build needs it and may see it, write `!{name}` instead.",
+            )
 
     def _walk(self, directory: Path, private: PrivateFiles) -> Iterator[Path]:
         """Yield what is not ignored. `private` learns from each directory, so it knows all only at the end."""

@@ -50,6 +50,11 @@ class IgnoreFile:
         paths = list(accumulate(parts, posixpath.join))
         return next((not rule.is_exception for rule in self._rules if any(map(rule.pattern.fullmatch, paths))), False)
 
+    def asks_for(self, parts: Sequence[str]) -> bool:
+        """Return whether an exception spells out the path with these names."""
+        path = "/".join(parts)
+        return any(rule.is_exception and rule.start == path and rule.pattern.fullmatch(path) for rule in self._rules)
+
     def may_keep_below(self, parts: Sequence[str]) -> bool:
         """Return whether an exception may name something in an ignored directory."""
         paths = list(accumulate(parts, posixpath.join))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from images.catalog import Catalog
 from images.containers.cache import ContainerImage
 from images.containers.configuration import resolve
+from images.containers.dockerfile import Context
 from images.containers.fetch import open_container
 from images.errors import ImageError, RecipeInvalid
 from images.progress import Report
@@ -117,11 +118,26 @@ def create_compose_site(
             notes.add("refused" if finding.severity == "error" else "check", draft.application, finding.path, text)
         _require_no_refusal(project, notes)
         service = load_description(directory / DESCRIPTION_FILE)
+        _refuse_exposed_files(draft, service, directory)
+        _require_no_refusal(project, notes)
         verdict = judge(service, directory / SECRETS_DIRECTORY_NAME, image, _facts(draft, has_image=image is not None))
         undo.pop_all()
     add_file_imports(draft)
     report = _report(draft, origin) + f"{verdict.render()}\n\n"
     return NewSite(files, draft.description["url"], has_gateway="gateway" in settings), report
+
+
+def _refuse_exposed_files(draft: Draft, service: ServiceDescription, directory: Path) -> None:
+    """Refuse the project's secrets and variables in a build's context. Only the project knows all of their names."""
+    if service.container is None or service.container.build is None:
+        return
+    context = Context(service.container, directory)
+    secrets = [secret["file"] for secret in draft.project.resources["secrets"].values() if "file" in secret]
+    for path in (Path(name).resolve() for name in (*draft.project.variable_files, *secrets)):
+        if path.is_file() and context.has_unasked(path):
+            name = path.relative_to(context.directory)
+            advice = f"would get {name}; add it to .dockerignore, or write !{name} there if the build needs it"
+            draft.notes.add("refused", draft.application, "build", advice)
 
 
 def _set_url(draft: Draft, url: str) -> None:
@@ -132,9 +148,8 @@ def _set_url(draft: Draft, url: str) -> None:
 
 def _read(origin: Origin, name: str, notes: Notes) -> Project:
     if origin.image:
-        return Project(
-            name, os.getcwd(), {name: {"image": origin.image, "environment": {}}}, {}, [], [], set(), HostFiles()
-        )
+        services = {name: {"image": origin.image, "environment": {}}}
+        return Project(name, os.getcwd(), services, {}, [], [], set(), set(), [], HostFiles())
     paths, env_files = ([Path(os.path.abspath(path)) for path in given] for given in (origin.paths, origin.env_files))
     return read_project(paths, HostFiles(), origin.shell, notes, env_files, origin.profiles)
 

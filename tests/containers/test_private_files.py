@@ -134,3 +134,25 @@ def test_the_files_of_a_cell_beside_the_site_are_refused(site, tmp_path, name, i
     (other / "link").symlink_to(site / name)
     with pytest.raises(RecipeInvalid, match="must not enter the image"):
         define(other, "link" if is_linked else f"../site/{name}")
+
+
+@pytest.mark.parametrize("name", [".env", "app/.env.production", "app/db.env", ".envrc"])
+def test_a_file_of_variables_enters_a_context_only_by_its_name(site, name):
+    for other in ("app/.env.example", "app/node_modules/a/.env", "app/env/.env/pyvenv.cfg"):
+        write(site / other, "A=b\n")
+    write(site / name, "A=c\n")
+    write(site / ".dockerignore", "*\n!*\n")
+    with pytest.raises(RecipeInvalid, match=f"{name} may have passwords"):
+        Context(Container(build="."), site).fingerprint()
+    for line, is_given in ((name, False), (f"!{name}", True)):
+        write(site / ".dockerignore", f"*\n!*\n{line}\n")
+        assert (name in given(Context(Container(build="."), site))) == is_given
+
+
+def test_a_file_of_variables_enters_an_image_only_by_its_name(tmp_path):
+    write(tmp_path / "app/.env", "A=b\n")
+    with pytest.raises(RecipeInvalid, match=r"app/\.env may have passwords"):
+        define(tmp_path, "app")
+    files = [File("/srv/app", source="app"), File("/srv/app/.env", source="app/.env")]
+    service = ServiceDescription(name="shop", php=Php("/srv/app"), file=files)
+    assert "app/.env" in {file.source for file in define_service(service, tmp_path, tmp_path / "secrets").recipe.files}

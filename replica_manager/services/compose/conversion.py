@@ -177,7 +177,8 @@ def _convert_build(draft: Draft, build: dict[str, Any]) -> None:
             draft.notes.add("refused", name, f"build.{key}", f"is not supported; {prebuilt}")
     for key, value in build["args"].items():
         if draft.passwords.is_in(key, value):
-            draft.notes.add("refused", name, f"build.args.{key}", f"would put a password into service.toml; {prebuilt}")
+            advice = f"if it is none, write the value into the compose file; otherwise {prebuilt}"
+            draft.notes.add("refused", name, f"build.args.{key}", f"could put a password into service.toml; {advice}")
     dockerfile = dockerfile_of(draft.project, draft.project.services[name])
     container["build"] = draft.relative(build["context"])
     container |= {key: build[key] for key in ("dockerfile", "target") if build.get(key)}

@@ -1,7 +1,8 @@
 """Recognizes passwords, and moves them from variables and commands into secret files.
 
 A password is recognized by the name of its variable or option, by its place in a URL, by looking random, or because
-the project uses the same text as a password elsewhere. In doubt, a value becomes a secret, which does no harm.
+the project uses the same text as a password elsewhere. In doubt, a value becomes a secret, which does no harm. So does
+whatever the project keeps out of its compose files, in `.env` or the shell, unless it is plainly a setting.
 """
 
 import re
@@ -24,6 +25,11 @@ _CERTAIN_NAME: Final = re.compile(
 )
 """Unlike a name such as TOKEN_TYPE, these justify a refusal, and a search for their value in other places."""
 _SWITCH: Final = re.compile(r"(?i)|true|false|yes|no|on|off|none|null|[01]")
+_SETTING_NAME: Final = re.compile(
+    r"(?i)(.*_)?((python|class)?path|dir|directory|home|pwd|(pg)?(host|port|user|database)|(host|user|db)?name|db|env"
+    r"|environment|image|tag|version|module|app|queues?|level|tz|lang|locale|[ug]id|puid|pgid)|lc_.*"
+)
+"""The build and the checks read such variables, and their values occur in many other places."""
 _VALUE: Final = r"""(?:"([^"]*)"|'([^']*)'|([^\s;&|"',]+))"""
 _NAME: Final = re.compile(r"""(?<![\w./-])(?=(--[\w.-]++ ++(?!-)|[\w.-]++(?: ?= ?|["']: *|: +)))""")
 """Group 1 is what precedes the value in `--name VALUE`, `name=VALUE` and `name: VALUE`."""
@@ -51,6 +57,15 @@ def is_secret(name: str, value: str) -> bool:
     """Return whether a variable or an option is a password, to judge by its name."""
     is_path = _PATH_NAME.search(name) and "/" in value
     return bool(_SECRET_NAME.search(name)) and not is_path and not _SWITCH.fullmatch(value)
+
+
+def _is_setting(name: str, value: str) -> bool:
+    return bool(_SETTING_NAME.fullmatch(name) or _SWITCH.fullmatch(value) or re.fullmatch(r"[0-9]{1,3}|\s+", value))
+
+
+def _pattern(text: str) -> str:
+    """Return a regular expression for a text. A short one must not be part of a word, where it occurs by chance."""
+    return re.escape(text) if len(text) >= _DISTINCTIVE_CHARACTERS_MIN else rf"(?<![^\W_]){re.escape(text)}(?![^\W_])"
 
 
 def _embedded(text: str) -> Iterator[tuple[int, int]]:
@@ -95,19 +110,23 @@ class Passwords:
         public = " ".join([*names, "password secrets example"])
         known = {text for text in known if len(text) >= _DISTINCTIVE_CHARACTERS_MIN and text not in public}
         self._known = sorted(known, key=lambda password: (-len(password), password))
+        self._supplied = {pair for pair in project.supplied if not _is_setting(*pair)}
+        inserted = {value for _, value in self._supplied & project.substituted if value not in public}
+        self._searched = sorted(known | inserted)
 
     @property
     def count(self) -> int:
         """The number of passwords that are searched for in each value."""
-        return len(self._known)
+        return len(self._searched)
 
     def is_in(self, name: str, value: str) -> bool:
-        """Return whether a value has a password."""
-        return bool((_CERTAIN_NAME.match(name) and is_secret(name, value)) or self._spans(value))
+        """Return whether a value has a password, or a text that the project keeps out of its compose files."""
+        is_named = _CERTAIN_NAME.match(name) and is_secret(name, value)
+        return bool(is_named or (name, value) in self._supplied or self._spans(value))
 
     def should_hide(self, name: str, value: str) -> bool:
         """Return whether a value has a password, or looks like one."""
-        return is_secret(name, value) or bool(self._spans(value) or _RANDOM.search(value))
+        return is_secret(name, value) or self.is_in(name, value) or bool(_RANDOM.search(value))
 
     def redact(self, text: str) -> str:
         for password in self._known:
@@ -169,8 +188,8 @@ class Passwords:
 
     def _spans(self, text: str) -> list[tuple[int, int]]:
         """Return the places of the passwords in `text`, in order and without overlaps."""
-        present = [password for password in self._known if password in text]
-        known = [found.span() for password in present for found in re.finditer(re.escape(password), text)]
+        present = [password for password in self._searched if password in text]
+        known = [found.span() for password in present for found in re.finditer(_pattern(password), text)]
         spans: list[tuple[int, int]] = []
         for start, end in sorted([*known, *_embedded(text)]):
             if spans and start < spans[-1][1]:

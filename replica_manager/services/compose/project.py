@@ -66,6 +66,10 @@ class Project:
     """All compose files and `.env` files that were read."""
     substituted: set[tuple[str, str]]
     """The name and value of each variable that was used."""
+    supplied: set[tuple[str, str]]
+    """The name and value of each variable from a `.env` file, an `env_file` or the shell."""
+    variable_files: list[str]
+    """The `.env` files, and those of `env_file`."""
     files: Files
 
 
@@ -84,7 +88,7 @@ def read_project(
     except TooLarge as excess:
         problem = f"expands to more than {excess}; use fewer aliases, variables, `include` and `extends`"
         notes.refuse_alone("", str(paths[0]), problem)
-        return Project("", str(directory), {}, {}, [], [], set(), files)
+        return Project("", str(directory), {}, {}, [], [], set(), set(), [], files)
 
 
 def _read_project(
@@ -116,7 +120,8 @@ def _read_project(
         hint = "enable them with --profile" if len(offered) > 1 else "list them under `services`"
         notes.add("refused", "", chosen[0], f"has no services; {hint}")
     resources = {key: model.get(key, {}) for key in _RESOURCES}
-    return Project(name, str(directory), services, resources, chosen, list(reader.sources), reader.substituted, files)
+    found = list(reader.sources), reader.substituted, reader.supplied, list(reader.variable_files)
+    return Project(name, str(directory), services, resources, chosen, *found, files)
 
 
 def read_text(files: Files, path: str) -> str:
@@ -186,13 +191,17 @@ class _Reader:
         self._budget = Budget()
         self.sources: dict[str, None] = {}
         self.substituted: set[tuple[str, str]] = set()
+        self.variable_files: dict[str, None] = {}
+        self.supplied: set[tuple[str, str]] = set()
 
     def scope(self, place: Place, outer: Mapping[str, str], env_files: list[str]) -> _Scope:
         values: dict[str, str] = {}
         for path in env_files or filter(self._files.is_file, [place.resolve(".env")]):
             with self._notes.at("", ""), self._open(path) as content:
+                self.variable_files[path] = None
                 values = parse_variables(content, outer, values, partial(self._observe, "", path))
-        return _Scope(place, values | dict(outer))
+        self.supplied.update((variables := values | dict(outer)).items())
+        return _Scope(place, variables)
 
     def model(self, paths: list[str], scope: _Scope, chain: KeyPath) -> dict[str, Any]:
         """Merge the files `paths` in order, with those that they include. `chain` has the files that include these."""
@@ -221,10 +230,12 @@ class _Reader:
             if not is_true(options.get("required", True)) and not self._files.is_file(path):
                 continue
             with self._notes.at(name, "env_file"), self._open(path) as content:
+                self.variable_files[path] = None
                 if options.get("format") == "raw":
                     values |= dict(re.findall(r"(?m)^[ \t]*([^#=\s]+)=(.*)", content))
                 else:
                     values = parse_variables(content, own | scope.variables, values, partial(self._observe, name, path))
+        self.supplied.update(values.items())
         service["environment"] = {key: value for key, value in values.items() if key not in listed} | own
         self._budget.spend(own)
         if build := service.get("build"):

@@ -55,6 +55,7 @@ secrets: {signing-key: {file: key}}
 def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     files = {".env": f"SHOP_PASSWORD={PASSWORD}", "settings.ini": "", "first.sql": "", "key": "a\nb"}
+    files[".dockerignore"] = ".env"
     for name, text in files.items():
         Path(name).write_text(text)
 
@@ -368,3 +369,47 @@ def test_logs_that_the_application_only_reads_are_copied() -> None:
     Path("logs/access.log").touch()
     description, _ = convert(web(volumes=["./logs:/srv/logs:ro"]))
     assert [file["path"] for file in description["file"]] == ["/srv/logs"]
+
+
+@pytest.mark.parametrize("value", [PASSWORD, "q7z", "8642"])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"environment": {"A": "$PLAIN"}},
+        {"environment": {"A": "x:${PLAIN}:y"}},
+        {"environment": ["PLAIN"]},
+        {"env_file": "settings"},
+        {"command": "serve --with $PLAIN"},
+    ],
+)
+def test_what_a_project_keeps_out_of_its_compose_file_stays_out_of_the_description(keys, value):
+    Path(".env").write_text(f"PLAIN={value}\n")
+    Path("settings").write_text(f"OTHER={value}\n")
+    description, _ = convert(web(**keys))
+    (file,) = description["secret_environment"].values()
+    assert (value in str(description), value in Path("sites/shop/secrets", file).read_text()) == (False, True)
+
+
+def test_plain_settings_and_defaults_stay_in_the_description():
+    settings = {"PATH": "/app/bin:/usr/bin", "PORT": "8000", "DEBUG": "false", "THREADS": "4", "NODE_ENV": "production"}
+    Path(".env").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+    description, _ = convert(web(env_file=".env", environment={"THEME": "${THEME:-dark}"}))
+    assert description["environment"] == settings | {"THEME": "dark"}
+
+
+def test_a_value_from_the_env_file_is_no_argument_of_a_build():
+    Path(".env").write_text(f"PLAIN={PASSWORD}\n")
+    Path("Dockerfile").write_text("FROM shop\n")
+    assert "build.args.PLAIN" in refusal(web(build={"context": ".", "args": ["PLAIN"]}))
+
+
+@pytest.mark.parametrize("key", ["env_file: [private/a]", "secrets: [a]"])
+def test_the_files_with_a_projects_passwords_must_be_kept_from_its_build(key):
+    Path("private").mkdir()
+    Path("private/a").write_text(f"PLAIN={PASSWORD}\n")
+    Path("Dockerfile").write_text("FROM shop\n")
+    project = f"services:\n  web:\n    build: .\n    ports: [8000]\n    {key}\n"
+    project += "secrets: {a: {file: private/a}}" if "secrets" in key else ""
+    assert "would get private/a; add it to .dockerignore" in refusal(project)
+    Path(".dockerignore").write_text(".env\nprivate\n")
+    convert(project)
