@@ -91,6 +91,7 @@ nav:
           - reference/limits.md
       - Wrapped services:
           - reference/wrapping.md
+          - reference/htaccess.md
           - reference/rehearsals.md
           - reference/compose.md
           - reference/containers.md

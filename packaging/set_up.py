@@ -40,6 +40,7 @@ TESTS = (
     *("libvirt-clients", "libxml2-utils"),  # check the description of a virtual machine against libvirt's schema
     *("qemu-utils", "genext2fs", "e2fsprogs", "busybox", "kmod", "debian-archive-keyring"),  # parts of images
     *("mariadb-server", "postgresql", "nginx-light", "lighttpd"),  # the case study
+    "libnginx-mod-http-js",  # applies .htaccess files for [php]
     *("redis-server", "python3-redis"),  # the store of [redis], and a client of it
     "etcd-server",  # what `spare bench agreement` compares with
     "chromium",

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from urllib.parse import quote
 
-from exec_wrapper.protocol.description import Barrier, Directory, Process
+from exec_wrapper.protocol.description import Barrier, Directory, Process, Step
 from exec_wrapper.protocol.image_interface import PHP_SESSIONS
 from images.containers.guest_description import application
 from images.java_agent.installation import JAVA_SESSIONS
-from images.services import java_preset
+from images.services import htaccess, java_preset
 from images.services.schema import (
     SENDMAIL_PROGRAM,
     SERVICE_USER,
@@ -56,6 +56,8 @@ class WebTier:
     """Variables for steps, processes and commands, unless the description sets them."""
     dropped_headers: tuple[str, ...] = ()
     https_address: str = ""
+    checks: tuple[Step, ...] = ()
+    """Steps that follow those of the description."""
 
 
 def setting_text(value: Setting) -> str:
@@ -230,6 +232,7 @@ fastcgi_param HTTP_PROXY "" if_not_empty;
 _PHP_BARRIER_SERVER: Final = f"""\
   server {{
     listen unix:{BARRIER_SOCKET};
+    {htaccess.SURVEY}
     location / {{
       fastcgi_pass unix:{WORKER_SOCKET};
       fastcgi_param REQUEST_METHOD GET;
@@ -295,23 +298,27 @@ def php_tier(service: ServiceDescription, php: Php) -> WebTier:
         replace_workers=True,
         caches_only_files=True,
     )
+    nginx = nginx_configuration(service, _php_directives(php), htaccess.IMPORT + _PHP_BARRIER_SERVER)
     return WebTier(
         address=f"unix:{HTTP_SOCKET}",
         barrier=Barrier(f"unix:{BARRIER_SOCKET}", PING, accepts_when_idle=True),
-        packages=("nginx-light", "php-fpm", "php-cli"),
+        packages=("nginx-light", htaccess.PACKAGE, "php-fpm", "php-cli"),
         processes=(worker, nginx_process()),
         files={
-            "/etc/spare/nginx.conf": nginx_configuration(service, _php_directives(php), _PHP_BARRIER_SERVER),
+            "/etc/spare/nginx.conf": f"load_module {htaccess.MODULE};\n{nginx}",
+            **htaccess.files(php),
             "/etc/spare/fastcgi.conf": _FASTCGI,
             "/etc/spare/php-fpm.conf": _PHP_FPM,
             f"/etc/php/{version}/fpm/conf.d/90-spare.ini": ini,
             f"/etc/php/{version}/cli/conf.d/90-spare.ini": ini,
         },
         state=(PHP_SESSIONS,),
+        checks=(Step("checking the .htaccess files", htaccess.survey_script(BARRIER_SOCKET)),),
     )
 
 
 def _php_directives(php: Php) -> Iterator[str]:
+    yield from htaccess.GUARD
     yield f"root {php.root};"
     yield "index index.php index.html;"
     yield from denials([_HIDDEN_FILES, *php.deny])
@@ -612,6 +619,7 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
         processes=(process,),
         files={"/etc/spare/apache.conf": configuration, f"{_EMPTY_ROOT}/.htaccess": ""},
         https_address=f"tcp:{_HTTPS_ADDRESS}",
+        checks=(Step("checking the .htaccess files", script),) if (script := htaccess.apache_script(apache)) else (),
     )
 
 

@@ -51,7 +51,7 @@ def test_the_image_has_no_secret_of_the_gateway_and_ignores_its_settings(tmp_pat
 def test_a_site_without_rules_has_no_key_and_no_further_package(tmp_path: Path) -> None:
     site = open_site(written(tmp_path, TOP + PHP), Catalog(tmp_path))
     recipe = define_service(site.description, site.directory, site.secrets_directory).recipe
-    assert recipe.packages == ("busybox-static", "nginx-light", "php-cli", "php-fpm", "python3")
+    assert recipe.packages == ("busybox-static", "libnginx-mod-http-js", "nginx-light", "php-cli", "php-fpm", "python3")
     assert not (tmp_path / "secrets/gateway").exists()
     with pytest.raises(RecipeInvalid, match="has no rules"):
         site.gateway_settings()
