@@ -200,7 +200,7 @@ def _run_steps(
         kernel = read_kernel(layers.kernel(recipe, workshop), recipe.modules)
         (result / KERNEL_FILE).write_bytes(kernel.image)
     with progress.step("Debian packages"):
-        base = layers.base(recipe, workshop)
+        base = layers.base(definition, workshop)
         adapter = _adapter_files(definition, inputs, layers, workshop) + _java_agent(inputs, layers, workshop)
     npm_lock = definition.service.npm_lock if definition.service else ""
     with progress.step("libraries" if npm_lock else "Python libraries"):
@@ -208,8 +208,6 @@ def _run_steps(
         locks = [file.content for file in inputs.files if file.path == npm_lock]
         modules = fetch_packages(locks[-1], os.path.dirname(npm_lock)) if locks else ()
     with progress.step("root file system"):
-        if definition.service is not None:
-            workshop.directory.chmod(0o700)  # From here on the directory contains secrets.
         overlay = workshop.directory / "overlay.tar"
         write_overlay(overlay, (*wheels.files, *modules, *inputs.files, *adapter), recipe.source_date_epoch)
         with _named_step_errors() if definition.service else nullcontext():
@@ -303,7 +301,7 @@ def _intact_image(catalog: Catalog, directory: Path) -> Image | None:
 
 @contextmanager
 def _work_directory(catalog: Path, name: str) -> Iterator[Path]:
-    """Provide a temporary directory on the catalog's file system, after removing those of killed builds of `name`."""
+    """Provide a private directory on the catalog's file system, after removing those of killed builds of `name`."""
     prefix = f".building-{name}-"
     for found in catalog.glob(f"{prefix}*"):
         # `mkdtemp` adds no hyphen, so a directory with one belongs to a longer name: `shop-db` may be building at the
@@ -311,8 +309,6 @@ def _work_directory(catalog: Path, name: str) -> Iterator[Path]:
         if "-" not in found.name.removeprefix(prefix):
             _remove_tree(found)
     directory = Path(tempfile.mkdtemp(prefix=prefix, dir=catalog))
-    # Programs in the root file system run as various users, who must be able to traverse this directory.
-    directory.chmod(0o755)
     try:
         yield directory
     finally:

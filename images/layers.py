@@ -5,6 +5,8 @@ the project's own code therefore does not contact the Debian mirrors.
 
 The catalogs of one machine also share their layers through a cache. A catalog adopts only a recent layer from it, so
 that a new site does not start with packages that lack security updates.
+
+A layer in which a package has generated a key belongs to one site, or to one recipe in one catalog. It is never shared.
 """
 
 import fcntl
@@ -24,17 +26,17 @@ from exec_wrapper.adapters import supervisor
 from exec_wrapper.adapters.shim import portable
 from images.bootstrap import LAYER_FORMAT, Workshop, bootstrap_base, bootstrap_kernel, compile_shim, run_compiler
 from images.child_process import run
+from images.generated_secrets import UNUSED_BY_SERVICES, generated_secrets
 from images.java_agent import COMPILER_HOME, COMPILER_PACKAGES, COMPILER_RELEASE, javac_arguments, write_jar
 from images.manifest import file_digest
 from images.progress import ProgressLog
-from images.recipe import Recipe
+from images.recipe import ImageDefinition, Recipe
+from images.services.secrets import SALT
 
 CACHE_VARIABLE: Final = "SPARE_CACHE_DIR"
 SHARED_AGE_S_MAX: Final = 7 * 86400
 _KEY_CHARACTERS: Final = 16
 _COMPILER_PACKAGES: Final = ("gcc", "libc6-dev")
-_REPORTED_KINDS: Final = ("kernel", "base")
-"""The layers whose cache hits are shown. A cached shim is not, because its step may still install packages."""
 _DIGEST_SUFFIX: Final = ".sha256"
 
 
@@ -68,15 +70,34 @@ class LayerStore:
         make = partial(bootstrap_kernel, recipe.release, recipe.kernel_package, workshop=workshop)
         return self._get("kernel", (recipe.release, recipe.kernel_package), make, workshop)
 
-    def base(self, recipe: Recipe, workshop: Workshop) -> Path:
-        """Return the root file system with the packages of `recipe`.
+    def base(self, definition: ImageDefinition, workshop: Workshop) -> Path:
+        """Return the root file system with the packages of an image.
 
         Raises:
             BuildFailed: the layer cannot be built.
             DiskFull: no space left.
         """
-        make = partial(bootstrap_base, recipe.release, recipe.packages, workshop=workshop)
-        return self._get("base", (recipe.release, *recipe.packages), make, workshop)
+        recipe, service = definition.recipe, definition.service
+        made_of = (recipe.release, *recipe.packages)
+        owner = repr((recipe.name, service.secrets.get(SALT) if service else None))
+        common, own = (self._path("base", key, workshop) for key in (made_of, (*made_of, owner)))
+        find_secrets = partial(generated_secrets, deleted=UNUSED_BY_SERVICES if service else ())
+        with exclusive(common.with_suffix(".lock"), workshop.progress, "the base layer"):
+            if not self._is_refresh and _is_intact(own):
+                workshop.progress.note("from an earlier build")
+                return own
+            if not self._is_refresh and (_is_intact(common) or self._adopt(common)) and not find_secrets(common):
+                workshop.progress.note("from an earlier build")
+            else:
+                fresh = workshop.directory / common.name
+                bootstrap_base(recipe.release, recipe.packages, fresh, workshop)
+                if find_secrets(fresh):
+                    _publish(fresh, own)
+                    return own
+                own.unlink(missing_ok=True)
+                _publish(fresh, common)
+            self._share(common)
+        return common
 
     def shim(self, release: str, source: bytes, workshop: Workshop) -> Path:
         """Return the shim, compiled from `source` for the C library of `release`.
@@ -136,18 +157,21 @@ class LayerStore:
         suffix: str = ".tar",
     ) -> Path:
         """Return the layer of this kind that is made of these inputs. Call `make` to write it unless a cache has it."""
-        key_text = "\n".join((str(LAYER_FORMAT), str(workshop.source_date_epoch), kind, *made_of))
-        key = hashlib.sha256(key_text.encode()).hexdigest()[:_KEY_CHARACTERS]
-        layer = self._directory / f"{kind}-{key}{suffix}"
-        with exclusive(self._directory / f"{kind}-{key}.lock", workshop.progress, f"the {kind} layer"):
+        layer = self._path(kind, made_of, workshop, suffix)
+        with exclusive(layer.with_suffix(".lock"), workshop.progress, f"the {kind} layer"):
             if self._is_refresh or not (_is_intact(layer) or self._adopt(layer)):
                 fresh = workshop.directory / layer.name
                 make(fresh)
                 _publish(fresh, layer)
-            elif kind in _REPORTED_KINDS:
+            elif kind == "kernel":  # A cached shim is not shown, because its step may have installed packages.
                 workshop.progress.note("from an earlier build")
             self._share(layer)
         return layer
+
+    def _path(self, kind: str, made_of: tuple[str, ...], workshop: Workshop, suffix: str = ".tar") -> Path:
+        key_text = "\n".join((str(LAYER_FORMAT), str(workshop.source_date_epoch), kind, *made_of))
+        key = hashlib.sha256(key_text.encode()).hexdigest()[:_KEY_CHARACTERS]
+        return self._directory / f"{kind}-{key}{suffix}"
 
     def _adopt(self, layer: Path) -> bool:
         """Take a recent layer from the shared cache. Return whether the catalog has it intact afterwards."""

@@ -19,6 +19,7 @@ from exec_wrapper.stores.redis import server as redis
 from exec_wrapper.stores.sql_servers import locale_name, mariadb_server, postgresql_server
 from images.containers.guest_description import STAGED_FILES, in_container, with_container_defaults
 from images.errors import RecipeInvalid
+from images.generated_secrets import UNUSED_BY_SERVICES
 from images.java_agent.installation import with_agent
 from images.overlay import GUEST_ROOT, WHEELS_ROOT
 from images.recipe import ContainerLayer, ImageDefinition, Recipe, RecipeFile, RecipeStep, WrappedService
@@ -41,6 +42,7 @@ from images.services.schema import (
     Step,
 )
 from images.services.secrets import SALT, ensure_secrets
+from images.services.variable_files import is_variable_file
 from images.services.web_presets import setting_text, socket_address, web_tier
 from images.services.worker_presets import guest_daemons, guest_workers, runner_files
 
@@ -67,10 +69,8 @@ REDIS_COMMAND: Final = "redis-cli"
 _SKIPPED_SOURCES: Final = frozenset({".git", "__pycache__"})
 _ENTRY: Final = 'exec python3 -m exec_wrapper.adapters serve --link "$SPARE_LINK" --image "$SPARE_IMAGE"'
 
-# Some packages create their own databases and a key pair, which are unused, large and random.
 _CLEAN_UP: Final = f"""\
-rm -rf /var/lib/mysql /var/lib/postgresql/* /etc/postgresql/*
-rm -f /etc/ssl/private/ssl-cert-snakeoil.key /etc/ssl/certs/ssl-cert-snakeoil.pem
+rm -rf {" ".join(UNUSED_BY_SERVICES)}
 rm {SECRETS_DIRECTORY}/{SALT}
 chown -R root:{SERVICE_USER} {SECRETS_DIRECTORY}
 chmod -R u=rwX,g=rX,o= {SECRETS_DIRECTORY}
@@ -257,7 +257,7 @@ def _describe(service: ServiceDescription, gateway_keys: Sequence[str]) -> guest
         commands=[_command(command) for command in service.command],
         steps_before_start=[*own_steps, *steps_before, *own_steps],
         steps_before_application=list(script_steps(service)),
-        steps_after_start=[*steps_after, *own_steps],
+        steps_after_start=[*steps_after, *own_steps, *web.checks],
         read_prefixes=read_prefixes(service),
         lane_directories=_lane_directories(service) if service.reads else [],
         scratch_directories=[*_SCRATCH, *_DISPOSABLE],
@@ -371,7 +371,7 @@ def source_files(source: Path) -> Iterator[Path]:
 def _refuse_private_sources(
     service: ServiceDescription, directory: Path, secrets_directory: Path, cell_files: Sequence[Path]
 ) -> None:
-    """Raise `RecipeInvalid` if a checked description would copy one of the `PrivateFiles` into its image."""
+    """Raise `RecipeInvalid` if a checked description would copy one of the `PrivateFiles`, or a `.env` unasked."""
     private = PrivateFiles(directory, cell_files)
     names = [file.source for file in (*service.file, *script_files(service), _npm_lock(service)) if file]
     secrets = {*service.secrets, *service.secret_variables.values()} - {FRONT_KEY}  # Only its public half is copied.
@@ -385,6 +385,10 @@ def _refuse_private_sources(
         if found := next((file for file in files if private.has(file, is_named=file == source)), None):
             message = f"{found} has a key, a password or the data of a cell, and must not enter the image."
             raise RecipeInvalid(message, "Copy only the application's own files, or move this one away.")
+        unnamed = (file for file in files if file not in trees)
+        if found := next((file for file in unnamed if is_variable_file(file.relative_to(source))), None):
+            hint = "Move it away. If the application needs it, give it a [[file]] of its own."
+            raise RecipeInvalid(f"{found} may have passwords, and would enter the image with its directory.", hint)
 
 
 def empty_directories(source: Path) -> Iterator[Path]:

@@ -110,7 +110,7 @@ def test_a_cached_shim_does_not_make_new_packages_look_cached(tmp_path: Path) ->
     """Both layers belong to one step."""
     log, reports, _ = _log(step_count=3)
     layers, workshop = LayerStore(tmp_path / "layers", False), Workshop(tmp_path, tmp_path / "log", 0, log)
-    for kinds in (["shim"], ["base", "shim"], ["base", "shim"]):
+    for kinds in (["shim"], ["kernel", "shim"], ["kernel", "shim"]):
         with log.step("packages"):
             for kind in kinds:
                 layers._get(kind, (), Path.touch, workshop)
