@@ -551,9 +551,9 @@ class ByzantineCore:
         """Begin to replace the domain, optionally with another image. Return why not, or an empty string."""
         return self._recovery.begin("the operator has asked for it", image)
 
-    def resolve(self, sequence: int, *, skip: bool) -> str:
+    def resolve(self, sequence: int, *, skip: bool, accepts_loss: bool = False) -> str:
         """Allow a stuck operation to be skipped, or retry it now. Return why not, or an empty string."""
-        return self._skipping.resolve(self._domains.serving, sequence, skip=skip)
+        return self._skipping.resolve(self._domains.serving, sequence, skip=skip, accepts_loss=accepts_loss)
 
     def offer_for(self, client: str) -> tuple[int, Manifest] | None:
         """Return the number of the client's last `StateWanted` request and its manifest, once that is complete."""

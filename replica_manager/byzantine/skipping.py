@@ -16,8 +16,9 @@ The first correct server that skips thus has the promise of every correct one. N
 or ever will, so no reply, update or snapshot that `f + 1` servers vouch for contains its effect. A server that has
 promised in vain gets past the operation by a state transfer.
 
-If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped. That
-needs no promises, and gives up any answer that a client may have.
+If a server is silent, or has restarted since it delivered the operation, only the operator can have it skipped, by
+accepting the loss of any answer that a client may have. That needs no promises. Any other order to skip only lets the
+servers promise.
 
 See `docs/internals/rules.md`, B1. The model `tests/models/byzantine_skip.pml` checks this rule.
 """
@@ -55,8 +56,10 @@ class Skipping:
         """Since when the operation is held."""
         self._down_ms = 0
         """How long the domain has taken to start again since then."""
-        self._allowed = self._skipping = 0
-        """The operation that the operator has allowed to be skipped, and the one whose skip is being written."""
+        self._allowed = self._forced = 0
+        """The operation that the operator lets this server promise, and the one that is skipped without promises."""
+        self._skipping = 0
+        """The operation whose skip is being written."""
 
     def on_stuck(self, sender: int, stuck: Stuck) -> None:
         """Note a peer's message. If it is a claim, answer with this server's skip or promise."""
@@ -68,13 +71,16 @@ class Skipping:
         if not stuck.is_skipped and (sequence in self._skipped or sequence in self._promised):
             self._context.send([sender], Stuck(sequence, True, is_unanswered=sequence not in self._skipped))
 
-    def resolve(self, feed: Feed, sequence: int, *, skip: bool) -> str:
-        """See `ByzantineCore.resolve`."""
-        if not feed.deaths or feed.deadly != sequence:
+    def resolve(self, feed: Feed, sequence: int, *, skip: bool, accepts_loss: bool = False) -> str:
+        """See `ByzantineCore.resolve`. A server that has only joined the others' claims must promise too."""
+        has_joined = skip and not accepts_loss and self._may_join(sequence)
+        if not has_joined and (not feed.deaths or feed.deadly != sequence):
             return f"operation {sequence} does not stop the domain of server {self._context.own}"
         if skip and sequence <= self._context.agreement.history.ledger.copied_sequence:
             return "an update of the primary cannot be skipped; check that both cells run the same image"
-        if skip:
+        if skip and accepts_loss:
+            self._forced = sequence
+        elif skip:
             self._allowed = sequence
         elif sequence in self._barred:
             return f"server {self._context.own} has promised never to execute operation {sequence}; use --skip"
@@ -157,10 +163,13 @@ class Skipping:
         context = self._context
         for sequence in sorted(self._mentioned):
             is_unable = sequence > (context.journal.end.sequence if feed.has_state else executed)
-            stuck = self._claimants(sequence, lambda claim: not claim.is_skipped)
-            decided = self._claimants(sequence, lambda claim: claim.is_skipped)
-            if is_unable and stuck and context.agreement.membership.is_weak_certificate(stuck | decided):
+            if is_unable and self._may_join(sequence):
                 self._claim(sequence, feed, executed)
+
+    def _may_join(self, sequence: int) -> bool:
+        stuck = self._claimants(sequence, lambda claim: not claim.is_skipped)
+        decided = self._claimants(sequence, lambda claim: claim.is_skipped)
+        return bool(stuck) and self._context.agreement.membership.is_weak_certificate(stuck | decided)
 
     def _claim(self, sequence: int, feed: Feed, executed: int) -> None:
         """Tell the peers that this server is stuck, and promise if all of them are and none has a result."""
@@ -168,7 +177,8 @@ class Skipping:
         is_unanswered = sequence in self._barred or self._is_unanswered(sequence, feed, executed)
         context.send(peers, Stuck(sequence, is_unanswered=is_unanswered))
         willing = self._claimants(sequence, lambda claim: claim.is_unanswered or claim.is_skipped)
-        may_promise = is_unanswered and context.settings.skips_automatically and willing.issuperset(peers)
+        is_allowed = context.settings.skips_automatically or sequence == self._allowed
+        may_promise = is_unanswered and is_allowed and willing.issuperset(peers)
         if may_promise and sequence not in self._barred:
             self._barred.add(sequence)
             context.write(Put(PROMISED + sequence.to_bytes(8), b""), lambda: self._promise(sequence))
@@ -193,7 +203,7 @@ class Skipping:
     # -- skipping --------------------------------------------------------------------------------------------------
 
     def _may_skip(self, sequence: int) -> bool:
-        """Return whether `f + 1` servers have skipped it, all have promised, or the operator and a quorum consent."""
+        """Return whether `f + 1` servers have skipped it, all have promised, or a quorum is stuck and it is forced."""
         context, agreement = self._context, self._context.agreement
         skipped = self._claimants(sequence, lambda claim: claim.is_skipped and not claim.is_unanswered)
         if agreement.membership.is_weak_certificate(skipped):
@@ -203,7 +213,7 @@ class Skipping:
         promised = self._claimants(sequence, lambda claim: claim.is_skipped)
         if is_open and sequence in self._promised and promised.issuperset(agreement.peers):
             return True
-        return sequence == self._allowed and agreement.membership.is_quorum(self._claimants(sequence) | {context.own})
+        return sequence == self._forced and agreement.membership.is_quorum(self._claimants(sequence) | {context.own})
 
     def _skip(self, feed: Feed, sequence: int) -> None:
         self._skipped.add(sequence)

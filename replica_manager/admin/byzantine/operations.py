@@ -160,14 +160,18 @@ def resolve(config: Config, sequence: int, action: Resolution, *, accepts_loss: 
         earlier = _skips(config, sequence)
     told = ask_servers(config, Control.resolve(sequence=sequence, action=action))
     if action == "skip":
-        _await_skip(config, sequence, earlier)
+        if accepts_loss:  # A server of 0.5.0 refuses this call, and has taken the first one for it.
+            call = Control.resolve(sequence=sequence, action=action, accepts_loss=True)
+            ask_all(config, call, timeout_s=ASK_TIMEOUT_S, limit_s=ASK_LIMIT_S)
+        _await_skip(config, sequence, earlier, accepts_loss=accepts_loss)
     return {"sequence": sequence, "action": action, "servers": sorted(told)}
 
 
 def doubt_of_skip(config: Config, sequence: int) -> str:
     """Return why the open operation may have been answered; empty if no server can have had a result.
 
-    With `f` faulty servers, the result of a single correct one can be an answer.
+    With `f` faulty servers, the result of a single correct one can be an answer. A retry may still produce one, so only
+    the servers' promises make the skip safe.
     """
     call = Control.explain_operation(sequence=sequence)
     found, errors = ask_all(config, call, timeout_s=ASK_TIMEOUT_S, limit_s=ASK_LIMIT_S)
@@ -191,12 +195,14 @@ def _require_quorum(config: Config, sequence: int) -> None:
         raise ControlError(message, "start them, and repeat the command; if they are lost for good, restore a backup")
 
 
-def _await_skip(config: Config, sequence: int, earlier: Mapping[int, int]) -> None:
+def _await_skip(config: Config, sequence: int, earlier: Mapping[int, int], *, accepts_loss: bool) -> None:
     """Wait until `f + 1` servers are past the operation. Raises `ControlError` unless as many confirm the skip.
 
     `earlier` is the result of `_skips` from before the order.
     """
     hint = f"the servers keep the order, and may still skip it; see `spare status` and `spare explain {sequence}`"
+    if not accepts_loss:
+        hint += "; if a server cannot promise that it has no result, the skip needs --accept-loss"
     for _ in polls(config.timeouts.boot_ms / 1000 + SKIP_MARGIN_S, lambda: f"request {sequence} is not skipped", hint):
         verdict = look_at_servers(config).verdict
         if verdict and verdict.facts and verdict.facts.stable >= sequence:

@@ -256,9 +256,9 @@ class Methods:
     def resolve(self, sequence: int, action: str, accepts_loss: bool = False) -> Document:
         """Skip or retry the operation `sequence`, on which the domain keeps failing.
 
-        `accepts_loss` has no effect. Only the command, which asks all servers, can tell whether it is needed.
+        Without `accepts_loss`, the skip waits until all servers have promised that they have no result (B1).
         """
-        self._require(self._core.resolve(sequence, skip=action == "skip"))
+        self._require(self._core.resolve(sequence, skip=action == "skip", accepts_loss=accepts_loss))
         return {"action": action}
 
     def explain(self, sequence: int) -> reports.Explanation:

@@ -344,7 +344,7 @@ def test_a_stuck_quorum_skips_only_with_the_consent_of_the_operator(sequence):
     server, doubt = stuck_server(sequence), Stuck(sequence)
     server.hear(doubt, doubt)
     server.beat()
-    assert server.skipping.resolve(server.feed, sequence, skip=True) == ""
+    assert server.skipping.resolve(server.feed, sequence, skip=True, accepts_loss=True) == ""
     server.wait(ELECTION_MS + 1)
     server.hear(doubt)
     server.beat()

@@ -99,7 +99,7 @@ def test_a_server_that_comes_late_follows_the_skip_of_the_operator():
     cell[3].is_up = False
     request = cell.submit(b"die")
     cell.run(500)
-    assert [cell[number].core.resolve(1, skip=True) for number in range(3)] == [""] * 3
+    assert [cell[number].core.resolve(1, skip=True, accepts_loss=True) for number in range(3)] == [""] * 3
     cell.run_until(lambda: cell.is_answered(request))
     cell[3].start()
     cell.run_until(lambda: cell[3].seen("request_skipped"))
@@ -114,7 +114,7 @@ def test_without_automatic_skipping_the_operator_decides():
     assert len(cell[0].seen("domain_gone")) == 3, "it is retried meanwhile"
     assert "does not stop" in cell[0].core.resolve(2, skip=True)
     assert not cell.is_answered(request)
-    assert [cell[number].core.resolve(1, skip=True) for number in (0, 1)] == ["", ""]
+    assert [cell[number].core.resolve(1, skip=True, accepts_loss=True) for number in (0, 1)] == ["", ""]
     cell.run_until(lambda: len(cell.results(request)) == 4)
 
 
@@ -140,7 +140,7 @@ def test_after_a_restart_of_the_cell_only_the_operator_can_give_up_an_operation(
         server.start()
     cell.run(1000)
     assert all(server.seen("request_held") and not server.seen("request_skipped") for server in cell.servers)
-    assert [server.core.resolve(1, skip=True) for server in cell.servers] == [""] * 4
+    assert [server.core.resolve(1, skip=True, accepts_loss=True) for server in cell.servers] == [""] * 4
     assert cell.results(cell.call(b"get a"))[0].reply == b""
 
 
@@ -153,7 +153,7 @@ def test_a_server_without_state_counts_towards_a_skip(is_one_down):
     request = cell.submit(b"die", b"set a 1")
     cell.run(500)
     if is_one_down:
-        assert [cell[number].core.resolve(1, skip=True) for number in (0, 2)] == ["", ""]
+        assert [cell[number].core.resolve(1, skip=True, accepts_loss=True) for number in (0, 2)] == ["", ""]
     cell.run_until(lambda: cell.is_answered(request, 1) and cell[3].seen("domain_replaced"))
     assert cell.states(0, 2, 3) == [{b"a": b"1"}] * 3
 
@@ -227,6 +227,37 @@ def test_a_claim_that_arrives_after_a_successful_retry_skips_nothing():
     cell.network = lambda _sender, _receiver, message: message
     cell.run_until(lambda: all(cell[number].seen("domain_replaced") for number in (1, 2)))
     assert cell.states() == [{b"a": b"1"}] * 4
+
+
+@pytest.mark.parametrize("accepts_loss", [False, True])
+def test_a_retry_that_is_answered_before_the_order_to_skip_is_undone_only_if_that_is_accepted(accepts_loss):
+    cell = Cell(domain_type=dying_on(WRITE, 0, 1, 2), skips_automatically=False)
+    cell.network = lambda sender, to, message: (
+        None if isinstance(message, StateOffer) else without_claims_of_3(sender, to, message)
+    )
+    request = cell.submit(WRITE)
+    run_with_liar(cell, 500, CLAIM)
+    cell.domain_type = dying_on(WRITE, 1, 2)
+    cell[0].kill_domain(cell[0].domain.name)
+    cell.run_until(lambda: cell.is_answered(request))
+    for number in range(3):
+        cell[number].core.resolve(1, skip=True, accepts_loss=accepts_loss)
+    run_with_liar(cell, 2000, CLAIM, PROMISE)
+    assert skippers(cell) == [1, 2] * accepts_loss
+
+
+@pytest.mark.parametrize("mode", ["pbft", "rebft"])
+@pytest.mark.parametrize("has_state", [False, True])
+def test_an_order_to_skip_lets_every_server_promise(mode, has_state):
+    cell = Cell(mode, skips_automatically=False)
+    if not has_state:
+        cell[3].disks.clear()
+        cell[3].kill_domain("s3.g1")
+    request = cell.submit(b"die")
+    cell.run(3000)
+    assert not cell.results(request)
+    assert [server.core.resolve(1, skip=True) for server in cell.servers] == [""] * 4
+    cell.run_until(lambda: cell.is_answered(request))
 
 
 def test_a_promise_outlasts_a_restart():

@@ -46,7 +46,7 @@ REMOVALS: dict[str, Removal] = {
     "no_state_at_limit": edit(Donor.on_heartbeat, "self._serve_at_limit()", "pass"),
     "halted_floor_ignored": edit(halting.vouchers, " and floor <= slot", ""),
     "halted_servers_do_not_fetch": edit(Replica.on_halted, "= True", "= False"),
-    "skip_by_quorum": edit(Skipping._may_skip, "sequence == self._allowed and ", ""),
+    "skip_by_quorum": edit(Skipping._may_skip, "sequence == self._forced and ", ""),
     "promise_after_restart": edit(Skipping._is_unanswered, ", self._restart_floor)", ", 0)"),
     "promise_not_kept": together(
         edit(Feed.pump, "if self._journal.barred:", "if False:"),

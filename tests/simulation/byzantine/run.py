@@ -130,7 +130,7 @@ class Run:
                 cell.note("late operator")
                 continue
             for server in cell.correct:
-                server.core.resolve(sequence, skip=True)
+                server.core.resolve(sequence, skip=True, accepts_loss=True)
         self._world.after(1_000_000, self._resolve)
 
     def _await(self, unfinished: Callable[[], str]) -> None:
