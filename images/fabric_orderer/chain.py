@@ -14,7 +14,7 @@ from fabric_protos.common import common_pb2
 from exec_wrapper.records import Rows
 from images.fabric_orderer.blocks import Header, genesis_header
 from images.fabric_orderer.configuration import CREATOR_BYTES_MAX, Configuration
-from images.fabric_orderer.confirmations import CELL_ID_BYTES, Confirmation, awaited, envelope_digest
+from images.fabric_orderer.confirmations import CELL_ID_BYTES, PROXY_ID_BYTES, Confirmation, awaited, envelope_digest
 from images.fabric_orderer.identities import Identity
 from images.fabric_orderer.messages import (
     CONFIG,
@@ -190,21 +190,35 @@ class Chain:
             self._save()
         return []
 
-    def confirm(self, cell_id: bytes, has_moved: bytes, creator: bytes, signature: bytes) -> Fields:
-        """Store a confirmation, if it is signed. Return the height, the open block's digests, and who is awaited."""
-        if len(cell_id) != CELL_ID_BYTES:
+    def confirm(
+        self, cell_id: bytes, has_moved: bytes, proxy_id: bytes, replaced_id: bytes, creator: bytes, signature: bytes
+    ) -> Fields:
+        """Store a confirmation, if it is signed and the organization has no other proxy.
+
+        Return the height, the open block's digests, the id of that other proxy or nothing, and who is awaited.
+        """
+        if (len(cell_id), len(proxy_id)) != (CELL_ID_BYTES, PROXY_ID_BYTES):
             raise Refused("the request is malformed")
-        head, own = self._head, Confirmation(cell_id, any(has_moved))
+        head, own, rival_id = self._head, Confirmation(cell_id, any(has_moved), proxy_id, replaced_id), b""
         configuration = self._configuration(head.last_config)
         keys = {name: self._key(_CONFIRMATION) + sha256(name.encode()).digest() for name in configuration.block_signers}
         if signature:
             signer = configuration.signer(creator, own.signed_bytes(self._id), signature)
             if signer.msp_id in keys and configuration.signs_blocks(signer):
-                self._rows.put(keys[signer.msp_id], own.cell_id + bytes([own.has_moved]), is_exempt=True)
-        rows = {name: self._rows.get(key) for name, key in keys.items()}
-        given = {name: Confirmation(row[:-1], bool(row[-1])) for name, row in rows.items() if row}
+                rival_id = self._put_confirmation(keys[signer.msp_id], own)
+        given = {name: Confirmation.decode(row) for name, key in keys.items() if (row := self._rows.get(key))}
         names = awaited(configuration, own, given, is_new=head.height == 1 and not head.open_count)
-        return [head.height, b"".join(map(envelope_digest, unpack(self._data(head.height)))), *map(str.encode, names)]
+        digests = b"".join(map(envelope_digest, unpack(self._data(head.height))))
+        return [head.height, digests, rival_id, *map(str.encode, names)]
+
+    def _put_confirmation(self, key: bytes, own: Confirmation) -> bytes:
+        """Return the id of the proxy that keeps this one out, or nothing."""
+        former = Confirmation.decode(self._rows.get(key) or own.encode())
+        if former.proxy_id not in (own.proxy_id, own.replaced_id):
+            return former.proxy_id
+        has_moved = own.has_moved or (former.has_moved and former.cell_id == own.cell_id)
+        self._rows.put(key, own._replace(has_moved=has_moved).encode(), is_exempt=True)
+        return b""
 
     # -- reads -------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ _OPERATIONS: dict[bytes, tuple[Callable[..., Fields], int, int]] = {
     requests.CUT: (Chain.cut, 1, 1),
     requests.SIGN: (Chain.sign, 3, 1 + 2 * ITEMS_MAX),
     requests.CONFIGURE: (Chain.configure, 2, 2),
-    requests.CONFIRM: (Chain.confirm, 4, 4),
+    requests.CONFIRM: (Chain.confirm, 6, 6),
     requests.STATUS: (Chain.status, 1, 1),
     requests.BLOCK: (Chain.block, 2, 2),
 }

@@ -172,11 +172,12 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 )
 @click.option(
     "--fabric-accept-loss",
-    metavar="CELL_ID",
-    default="",
+    metavar="ID",
+    multiple=True,
     help=(
-        "In this cell, which the log names, do not wait for the other organizations to confirm a restore. What only "
-        "they have signed or accepted is lost, and the chain forks if a peer has such a block."
+        "With a cell's id from the log, do not wait for the other organizations to confirm its restore. With a "
+        "proxy's id, replace that proxy. A restore can then lose what only they have signed or accepted, and the chain "
+        "forks if a peer has such a block."
     ),
 )
 @click.option(
@@ -254,7 +255,7 @@ def proxy(
     fabric_listen: str | None = None,
     fabric_msp: Path | None = None,
     fabric_genesis: tuple[Path, ...] = (),
-    fabric_accept_loss: str = "",
+    fabric_accept_loss: tuple[str, ...] = (),
     **http_options: Any,
 ) -> None:
     """Serve HTTP, PostgreSQL, NFS or Fabric clients, and fail over between servers.
@@ -492,9 +493,13 @@ def _nfs_options(
 
 
 def _fabric_options(
-    config: Config, address: Address | None, msp: Path | None, genesis_blocks: Sequence[Path], accepted_cell: str
+    config: Config,
+    address: Address | None,
+    msp: Path | None,
+    genesis_blocks: Sequence[Path],
+    accepted_ids: Sequence[str],
 ) -> FabricOptions | None:
-    if address is None and msp is None and not genesis_blocks and not accepted_cell:
+    if address is None and msp is None and not genesis_blocks and not accepted_ids:
         return None
     if address is None or msp is None or not genesis_blocks:
         raise click.UsageError("use --fabric-listen, --fabric-msp and --fabric-genesis together")
@@ -507,7 +512,7 @@ def _fabric_options(
         raise click.UsageError(f'--fabric-listen needs mode = "pbft" or "rebft", not "{config.cell.mode}"')
     if not config.http.tls_certificate:
         raise click.UsageError("--fabric-listen needs --tls-certificate and --tls-key, from the organization's TLS CA")
-    return FabricOptions(address, msp, genesis_blocks, accepted_cell)
+    return FabricOptions(address, msp, genesis_blocks, accepted_ids)
 
 
 def _check_networks(networks: Sequence[str], option: str) -> None:

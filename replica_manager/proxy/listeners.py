@@ -99,12 +99,15 @@ class BaseProxy:
         context = Context(
             self.port, self.port, self._door, request_bytes_max, share, self._monitor, self._log_limited, self._fail
         )
-        context = replace(context, mark_for=mark_for, cell_id=self._cell_id)
+        context = replace(context, mark_for=mark_for, cell_id=self._cell_id, cell_run=self._cell_run)
         for kind, settings in chosen:
             self._parts.append(kind.create(settings, replace(context, entrance=self._entrance)))
 
     def _cell_id(self) -> bytes:
         return b""
+
+    def _cell_run(self) -> int:
+        return 0
 
     @property
     def listener(self) -> HttpListener:

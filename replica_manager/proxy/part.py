@@ -68,6 +68,8 @@ class Context:
     """For a part whose requests go to `port`, and that has the front key."""
     cell_id: Callable[[], bytes] = bytes
     """With untrusted hosts, returns the id of the cell that gets the requests now."""
+    cell_run: Callable[[], int] = int
+    """With untrusted hosts, returns a number that rises before the first reply of servers that have all restarted."""
 
     def on_rejected(self, reason: str) -> None:
         """Log that a client was refused."""

@@ -67,6 +67,9 @@ class VotingProxy(BaseProxy):
         """
         self._settings, config = settings, settings.config
         self._logged_obstacle = ""
+        self._run_count = 0
+        self._newly_linked: set[tuple[str, int]] = set()
+        """The servers that have connected since `_run_count` last rose. A reply needs `f + 1` of them."""
         super().__init__(FrontDoor.of(config), tell, settings.monitor)
         self._sender = self._create_client(settings_of(config, settings.deadline_ms, settings.requests_max))
         self.port = VotingPort(self._sender.submit, self._loop.call_soon, self._door.spool_bytes_max)
@@ -86,6 +89,18 @@ class VotingProxy(BaseProxy):
 
     def _cell_id(self) -> bytes:
         return self._client.membership.cell_id
+
+    def _cell_run(self) -> int:
+        return self._run_count
+
+    def _on_note(self, note: tuple[str, int, str], cell: str = "") -> None:
+        kind, server, _ = note
+        if kind == "connected":
+            self._newly_linked.add((cell, server))
+        if len(self._newly_linked) > self._client.membership.f:
+            self._run_count += 1
+            self._newly_linked.clear()
+        super()._on_note(note, cell)
 
     def _read_counts(self) -> dict[str, int]:
         reads = self._client.core.reads

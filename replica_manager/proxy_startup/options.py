@@ -37,7 +37,7 @@ class FabricOptions(NamedTuple):
     address: Address
     msp: Path
     genesis_blocks: Sequence[Path]
-    accepted_cell: str = ""
+    accepted_ids: Sequence[str] = ()
 
 
 class StandbyOptions(NamedTuple):

@@ -111,6 +111,7 @@ class Run:
             await asyncio.sleep(self.random.uniform(0, 0.5))
             fault = self.random.choice(["restart", "quota", "clock", "junk"])
             self.events[fault] += 1
+            world.run += 1  # Links are renewed at any time.
             if fault == "restart":
                 world.restart(self.random.randrange(3), forgets=self.random.random() < 0.2)
             elif fault == "quota":
@@ -164,6 +165,20 @@ class Run:
         assert world.ledger.envelopes[-1] == lost
         self.events["restore refused"] += 1
 
+    async def _put_back(self) -> None:
+        """Lose an accepted envelope in a cell that keeps its id. Its proxy must not go on."""
+        world = self.world
+        older, lost = world.backup(), ORG1.client.envelope(CHANNEL, b"put back")
+        assert (await world.proxies[0].broadcast(lost))[0].status == 200
+        newer = world.backup()
+        world.put_back(older)
+        if self.random.random() < 0.5:
+            world.restart(0)
+        assert (await world.proxies[0].broadcast(ORG1.client.envelope(CHANNEL, b"other")))[0].status == 503
+        world.put_back(newer)
+        await world.settle()
+        assert world.ledger.envelopes[-1] == lost
+
     async def go(self, *, forgets: bool = False) -> dict:
         world = self.world
         await world.settle()
@@ -184,6 +199,7 @@ class Run:
         if self.options.restores or forgets:
             world.set_quota(1 << 30)
             await self._restore(forgets=forgets)
+            await self._put_back()
         return {"events": dict(+self.events)}
 
 

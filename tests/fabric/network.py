@@ -18,7 +18,7 @@ from tests.operations.live_cell import UNSUPERVISED, LiveCell
 
 
 class Network:
-    def __init__(self, directory: Path, mode: str) -> None:
+    def __init__(self, directory: Path, mode: str, batch_timeout: str) -> None:
         self.directory, self.member = directory, Organization("Org1")
         self.commands = LiveCell(
             directory / "0",
@@ -35,7 +35,8 @@ class Network:
             Orderer(one, name, directory / name) for one, name in zip(self.organizations, CLIENTS, strict=True)
         ]
         self.genesis = directory / "one.block"
-        self.genesis.write_bytes(genesis_block(channel_config(self.organizations, [self.member])).SerializeToString())
+        config = channel_config(self.organizations, [self.member], timeout=batch_timeout)
+        self.genesis.write_bytes(genesis_block(config).SerializeToString())
 
     def start(self) -> None:
         self.ledger = Ledger(common_pb2.Block.FromString(self.genesis.read_bytes()), self.organizations)
@@ -60,10 +61,10 @@ class Network:
 
 
 @contextmanager
-def network(mode: str = "pbft"):
+def network(mode: str = "pbft", batch_timeout: str = "200ms"):
     """Yield a `Network` that is not started yet."""
     with tempfile.TemporaryDirectory(prefix="spare-") as directory:
-        one = Network(Path(directory), mode)
+        one = Network(Path(directory), mode, batch_timeout)
         try:
             yield one
         finally:

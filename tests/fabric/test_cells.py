@@ -1,5 +1,7 @@
 """The ordering service in cells of real processes, through gRPC and TLS."""
 
+import shutil
+import subprocess
 import urllib.error
 import urllib.request
 from itertools import pairwise
@@ -99,3 +101,23 @@ def test_a_renewed_tls_certificate_is_used_without_a_restart() -> None:
         own.write(orderer.directory, issue(own.authority, "unused"))
         wait_until(lambda: "a new certificate is in use" in orderer.log.read_text(), "the proxy has read the files")
         assert net.statuses(0, net.member.client.envelope(CHANNEL, b"")) == [200]
+
+
+@pytest.mark.long
+def test_a_running_proxy_notices_that_the_files_of_all_servers_were_put_back() -> None:
+    with network(batch_timeout="1h") as net:
+        net.start()
+        first, second, third = (net.member.client.envelope(CHANNEL, data) for data in (b"first", b"second", b"third"))
+        wait_until(lambda: "serving, with" in net.orderers[0].log.read_text(), "the channel")
+        assert net.statuses(0, first) == [200]
+        state, copy = net.commands.paths.state_dir, net.directory / "copy"
+        net.commands.ok("cell", "down")
+        subprocess.run(["cp", "-a", state, copy], check=True)
+        net.commands.ok("cell", "up")
+        wait_until(lambda: net.statuses(0, second) == [200], "the proxy has found its envelope")
+        net.commands.ok("cell", "down")
+        shutil.rmtree(state)
+        subprocess.run(["cp", "-a", copy, state], check=True)
+        net.commands.ok("cell", "up")
+        wait_until(lambda: "lost 1 of the accepted" in net.orderers[0].log.read_text(), "the proxy has looked")
+        assert net.statuses(0, third) == [503]

@@ -34,6 +34,7 @@ def test_a_fork_is_found_if_all_proxies_forget_their_last_block_at_a_restore() -
         (record.LastBlock, "_write", "replace_file(", "print("),
         (channel.Channel, "_require_envelopes", "if lost:", "if False:"),
         (channel.Channel, "_enter", "if awaited and", "if False and"),
+        (channel.Channel, "_may_have_restarted", "self._can_confirm and", "False and"),
         (chain.Chain, "append", "require_transaction(configuration, envelope)", "pass"),
         (chain.Chain, "sign", "configuration.signer(", "max(b'', "),
         (chain.Chain, "_put_block", "is_exempt=True", "is_exempt=False"),

@@ -8,7 +8,7 @@ from benchmarks.fabric.channels import CHANNEL, channel_config, out_of
 from images.fabric_orderer import requests, service
 from images.fabric_orderer.confirmations import Confirmation
 from images.fabric_orderer.messages import Refused
-from tests.fabric.world import ORDERERS, ORG1, organization, simulate
+from tests.fabric.world import ORDERERS, ORG1, Proxy, organization, simulate
 
 FIRST, SECOND = (ORG1.client.envelope(CHANNEL, data) for data in (b"first", b"second"))
 
@@ -103,12 +103,12 @@ def test_an_envelope_is_not_acknowledged_if_another_cell_takes_over_before_it_is
 def test_only_an_organization_can_confirm_for_itself() -> None:
     async def scenario(world) -> None:
         await world.settle()
-        channel, own = world.proxies[0].channel, Confirmation(bytes(32), True)
+        channel, own = world.proxies[0].channel, Confirmation(bytes(32), True, world.proxies[1].last.proxy_id)
         signed, victim = own.signed_bytes(world.proxies[0].last.anchor.channel_id), ORDERERS[1]
 
         async def awaited_count(named, signer) -> int:
             fields = [*own, named.signature_header().creator, signer.sign(signed)]
-            return len((await channel.call(requests.CONFIRM, fields))[2:])
+            return len((await channel.call(requests.CONFIRM, fields))[3:])
 
         with pytest.raises(Refused, match="invalid"):
             await awaited_count(victim.orderer, ORDERERS[0].orderer)
@@ -152,5 +152,78 @@ def test_a_proxy_does_not_return_to_a_cell_after_it_has_confirmed_another(has_se
         for accepts_loss in (True, False):
             world.restart(0, accepts_loss=accepts_loss)
             assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_proxy_notices_that_files_without_its_envelope_were_put_back(is_restarted) -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        copy = world.backup()
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        world.put_back(copy)
+        if is_restarted:
+            world.restart(0)
+        assert (await world.proxies[0].broadcast(SECOND))[0].status == 503
+        assert "lost 1 of the accepted envelopes" in world.proxies[0].channel.trouble
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("is_lost", "status"), [(False, 200), (True, 503)])
+def test_an_envelope_that_is_under_way_while_all_servers_restart_is_looked_for(is_lost, status) -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        copy = world.backup()
+        world.proxies[0].last.accept = lambda _: world.put_back(copy if is_lost else world.backup())
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == status
+
+    simulate(scenario)
+
+
+def test_a_restart_of_all_servers_waits_for_no_organization() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        world.proxies[2].stop()
+        assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+        world.put_back(world.backup())
+        assert (await world.proxies[0].broadcast(SECOND))[0].status == 200
+
+    simulate(scenario)
+
+
+def test_a_second_proxy_of_an_organization_does_not_confirm_in_place_of_the_first() -> None:
+    async def scenario(world) -> None:
+        empty = world.backup()
+        await world.settle()
+        world.proxies.append(Proxy(world, 0, name="second"))
+        assert await statuses(world, FIRST) == [200, 200, 200, 503]
+        assert f"--fabric-accept-loss {world.proxies[0].last.proxy_id.hex()}" in world.proxies[3].channel.trouble
+        for proxy in world.proxies:
+            proxy.stop()
+        world.proxies[3].kill()
+        world.restore(empty)
+        world.proxies[3] = Proxy(world, 0, name="second")
+        for index in (1, 2):
+            world.restart(index, forgets=True)
+        world.proxies[2].stop()
+        await asyncio.sleep(5)
+        assert "waiting for Orderer1, " in world.proxies[1].channel.trouble
+
+    simulate(scenario)
+
+
+def test_an_operator_can_replace_the_proxy_of_an_organization() -> None:
+    async def scenario(world) -> None:
+        await world.settle()
+        (former := world.proxies[0]).kill()
+        for accepted_ids in ([former.last.proxy_id.hex()], []):
+            world.proxies[0] = Proxy(world, 0, accepted_ids, "second")
+            await world.settle()
+            assert (await world.proxies[0].broadcast(FIRST))[0].status == 200
+            world.proxies[0].kill()
+        world.proxies[0] = Proxy(world, 0)
+        assert (await world.proxies[0].broadcast(SECOND))[0].status == 503
 
     simulate(scenario)

@@ -49,12 +49,12 @@ async def each(messages):
 class Proxy:
     """One run of an organization's proxy."""
 
-    def __init__(self, world: "World", index: int, accepted_id: str = "") -> None:
+    def __init__(self, world: "World", index: int, accepted_ids=(), name: str = "proxy") -> None:
         member, self.lines = world.orderers[index].orderer, []
         genesis = files.read_genesis(world.directory / "genesis", 1, REQUEST_BYTES_MAX)
-        self.last = LastBlock(world.directory / f"proxy{index}", genesis)
+        self.last = LastBlock(world.directory / f"{name}{index}", genesis)
         signer = files.Signer(member.certificate, member.key)
-        cell = Cell(world.send, lambda: world.cell_id, accepted_id)
+        cell = Cell(world.send, lambda: world.cell_id, accepted_ids, lambda: world.run)
         self.channel = Channel(genesis, signer, self.last, cell, lambda _, line: self.lines.append(line))
         broadcasts = Broadcasts(self.channel, REQUEST_BYTES_MAX)
         self.service = AtomicBroadcast({CHANNEL: broadcasts}, self.lines.append)
@@ -98,7 +98,7 @@ class World:
         self._sequences, self.clock_offset_s = itertools.count(1), 0
         genesis = genesis_block(config)
         (directory / "genesis").write_bytes(genesis.SerializeToString())
-        self.cell_id = self.random.randbytes(32)
+        self.cell_id, self.run = self.random.randbytes(32), 0
         self.orderers = [organization(name) for name in sorted(config.channel_group.groups["Orderer"].groups)]
         self.ledger = Ledger(genesis, self.orderers)
         self.proxies = [Proxy(self, index) for index in range(len(self.orderers))]
@@ -131,6 +131,11 @@ class World:
 
     def restore(self, backup: list[bytes]) -> None:
         self.cell_id = self.random.randbytes(32)
+        self.put_back(backup)
+
+    def put_back(self, backup: list[bytes]) -> None:
+        """Stop all servers, and start them with copies of their files."""
+        self.run += 1
         for adapter in (self.active, self.passive):
             adapter.set_state(self.active.cursor(), 1, iter(backup))
 
@@ -138,7 +143,7 @@ class World:
         self.proxies[index].kill()
         if forgets:
             self.proxies[index].last.path.unlink(missing_ok=True)
-        self.proxies[index] = Proxy(self, index, self.cell_id.hex()[:16] * accepts_loss)
+        self.proxies[index] = Proxy(self, index, [self.cell_id.hex()[:16]] * accepts_loss)
 
     async def fetch(self, index: int = 0, start: int = 0) -> int:
         """Add the blocks that a proxy has now to the ledger, and return the status."""

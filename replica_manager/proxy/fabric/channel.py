@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from images.fabric_orderer import requests
@@ -33,8 +33,10 @@ class Cell(NamedTuple):
     send: Callable[[bytes], Awaitable[tuple[Outcome, bytes]]]
     id: Callable[[], bytes]
     """A restore changes it, and so does the promotion of a standby."""
-    accepted_id: str = ""
-    """From `--fabric-accept-loss`: the cell in which this proxy waits for no other organization."""
+    accepted_ids: Collection[str] = ()
+    """From `--fabric-accept-loss`: cells in which this proxy waits for nobody, and proxies that it replaces."""
+    run: Callable[[], int] = int
+    """See `Context.cell_run`. If the servers' files were put back, the id is the same, and only this has changed."""
 
 
 class Channel:
@@ -59,9 +61,12 @@ class Channel:
         self._recording: asyncio.Future[None] | None = None
         """The write of the record, until its result has been seen."""
         self._recorder = asyncio.Lock()
-        self._complete_id = b""
-        """The cell that was found to have all envelopes in the record."""
-        self._creator = b""
+        self._complete = b"", 0
+        """The cell and its run that were found to have all envelopes in the record."""
+        self._entered_run: int | None = None
+        self._can_confirm = True
+        """False if the cell's image is of 0.5.0."""
+        self._creator, self.signing_problem = b"", ""
         self._adopt(0, genesis.configuration)
 
     async def call(self, kind: bytes, fields: Iterable[bytes | int]) -> list[bytes]:
@@ -148,7 +153,7 @@ class Channel:
         if newest.last_config != self.config_number:
             _, _, data = await self._read(newest.last_config, must_be_sealed=False)
             self._adopt(newest.last_config, Configuration.of(open_envelope(unpack(data)[0])))
-        if cell_id != self._last.cell_id or self._last.confirmed[-1:] != [cell_id]:
+        if not self._has_entered(cell_id) or self._may_have_restarted(self._entered_run):
             await self._enter(cell_id)
         self._require_cell(cell_id)
         if newest.number > self._last.anchor.number:
@@ -164,50 +169,75 @@ class Channel:
 
     async def _enter(self, cell_id: bytes) -> None:
         """Confirm a cell that has everything in the record. Raises `Refused` until the others have done so too."""
-        own, name = Confirmation(cell_id, bool(self._last.cell_id)), cell_id.hex()[:16]
-        if cell_id in self._last.confirmed[:-1] and name != self._cell.accepted_id:
+        last, name, run = self._last, cell_id.hex()[:16], self._cell.run()
+        has_entered = self._has_entered(cell_id)
+        has_moved = bool(last.cell_id) and not has_entered
+        own = Confirmation(cell_id, has_moved, last.proxy_id, last.rival_id)
+        if cell_id in last.confirmed[:-1] and name not in self._cell.accepted_ids:
             raise Refused(
                 "this proxy has left this cell for another, in which the channel may continue; give it the keys of "
                 f"that cell, or, if that cell will never serve again, add --fabric-accept-loss {name}",
                 Status.SERVICE_UNAVAILABLE,
             )
+        self._require_no_rival()
         try:
-            if self._complete_id != cell_id:
-                height, digests, *_ = await self.call(requests.CONFIRM, [*own, b"", b""])
-                await self._require_envelopes(number_of(height), digests)
-                self._complete_id = cell_id
+            if self._complete != (cell_id, run):
+                await self._require_envelopes(last.batches)
+                self._complete = cell_id, run
             await self._leave_others(cell_id)
-            signature = (
-                b"" if self.signing_problem else self._signer.sign(own.signed_bytes(self._last.anchor.channel_id))
-            )
-            _, _, *awaited = await self.call(requests.CONFIRM, [*own, self._creator, signature])
+            signature = b"" if self.signing_problem else self._signer.sign(own.signed_bytes(last.anchor.channel_id))
+            _, _, rival_id, *awaited = await self.call(requests.CONFIRM, [*own, self._creator, signature])
+            self._can_confirm = True
         except Refused as error:
             if error.status is not Status.BAD_REQUEST:
                 raise
-            if own.has_moved and name != self._cell.accepted_id:
+            if has_moved and name not in self._cell.accepted_ids:
                 reason = "the cell's image is too old to check that a restore has lost nothing; restore with a new one"
                 raise Refused(f"{reason}, or add --fabric-accept-loss {name}", Status.SERVICE_UNAVAILABLE) from None
             await self._leave_others(cell_id)
-            awaited = []
-        if awaited and name != self._cell.accepted_id:
+            rival_id, awaited, self._can_confirm = b"", [], False
+        if rival_id != last.rival_id:
+            await self._record(last.yield_to, rival_id)
+        if rival_id:
+            self._require_no_rival()
+            raise Refused("this proxy is replacing the organization's former one", Status.SERVICE_UNAVAILABLE)
+        if awaited and not has_entered and name not in self._cell.accepted_ids:
             raise Refused(
                 f"waiting for {b', '.join(awaited).decode()} to confirm that the cell has lost nothing; start their "
                 f"proxies and read their logs, or go on without them with --fabric-accept-loss {name}",
                 Status.SERVICE_UNAVAILABLE,
             )
         self._require_cell(cell_id)
-        await self._record(self._last.enter, cell_id)
+        await self._record(last.enter, cell_id)
+        self._entered_run = run
+
+    def _has_entered(self, cell_id: bytes) -> bool:
+        return cell_id == self._last.cell_id and self._last.confirmed[-1:] == [cell_id]
+
+    def _may_have_restarted(self, run: int | None) -> bool:
+        """An image of 0.5.0 is not asked again, because its domains and new ones would differ during a roll-out."""
+        return self._can_confirm and run != self._cell.run()
+
+    def _require_no_rival(self) -> None:
+        if (name := self._last.rival_id.hex()) and name not in self._cell.accepted_ids:
+            raise Refused(
+                "this organization has another proxy, and a restore would wait for only one; use that proxy or its "
+                f"--state-dir, or, if it will never serve again, add --fabric-accept-loss {name}",
+                Status.SERVICE_UNAVAILABLE,
+            )
 
     async def _leave_others(self, cell_id: bytes) -> None:
         """A confirmation stays valid in its cell, so the proxy must add nothing to its record in an earlier one."""
         if self._last.confirmed[-1:] != [cell_id]:
             await self._record(self._last.confirm, cell_id)
 
-    async def _require_envelopes(self, height: int, open_digests: bytes) -> None:
-        """Raise `Refused` unless each envelope in the record is in a block, or in the open one."""
-        batches = self._last.batches
+    async def _require_envelopes(self, batches: Sequence[Batch]) -> None:
+        """Raise `Refused` unless each of these envelopes is in a block, or in the open one."""
+        unsigned = Confirmation(self._cell.id(), False, self._last.proxy_id)
+        height, open_digests, *_ = await self.call(requests.CONFIRM, [*unsigned, b"", b""])
         lost = _split(b"".join(batch.digests for batch in batches)) - _split(open_digests)
-        for number in sorted({one for batch in batches for one in range(batch.first, min(batch.last + 1, height))}):
+        numbers = {one for batch in batches for one in range(batch.first, min(batch.last + 1, number_of(height)))}
+        for number in sorted(numbers):
             _, _, data = await self._read(number, must_be_sealed=False)
             lost.difference_update(map(envelope_digest, unpack(data)))
         if lost:
@@ -248,6 +278,8 @@ class Channel:
 
     def _adopt(self, number: int, configuration: Configuration) -> None:
         self.config_number, self.configuration = number, configuration
+        if self.signing_problem:  # A proxy that begins to sign has not confirmed yet.
+            self._entered_run = None
         self.signing_problem = ""
         try:
             self._creator = self._signer.creator_in(configuration)
@@ -280,18 +312,24 @@ class Channel:
 
     async def append(self, envelopes: Sequence[bytes]) -> int:
         """Have envelopes stored and recorded. Return the number of unsealed blocks. Raises `Refused`."""
-        self._require_signer()  # After a restore, the others wait only for the confirmations of signers.
+        config_number, run = self.config_number, await self._begin_write()
         cell_id, first = self._last.cell_id, self._last.anchor.number + 1
         self._require_cell(cell_id)
-        height, sealed = map(number_of, await self.call(requests.APPEND, [self.config_number, *envelopes]))
+        height, sealed = map(number_of, await self.call(requests.APPEND, [config_number, *envelopes]))
         if height > self.sealed:
             self.wake()
-        await self._accept(cell_id, Batch(first, height, b"".join(map(envelope_digest, envelopes))))
+        await self._accept(cell_id, batch := Batch(first, height, b"".join(map(envelope_digest, envelopes))))
+        if self._may_have_restarted(run):  # The new run may have been checked without this batch.
+            await self._require_envelopes([*self._last.batches, batch])
         return height - sealed
 
-    def _require_signer(self) -> None:
-        if self.signing_problem:
+    async def _begin_write(self) -> int | None:
+        """Return the cell's run, once this proxy has found its record there. Raises `Refused`."""
+        if self._may_have_restarted(self._entered_run):
+            await self.refresh()
+        if self.signing_problem:  # After a restore, the others wait only for the confirmations of signers.
             raise Refused(self.signing_problem, Status.SERVICE_UNAVAILABLE)
+        return self._entered_run
 
     async def _accept(self, cell_id: bytes, batch: Batch) -> None:
         try:
@@ -304,13 +342,15 @@ class Channel:
     async def configure(self, request: Envelope) -> None:
         """Apply an update to the configuration that this proxy knows. Raises `Refused`."""
         number, result = self.config_number, updated(self.configuration, request)
-        self._require_signer()
+        run = await self._begin_write()
         payload = encode(config_payload(result, request, signature_header(self._creator), int(time.time())))
         envelope = request._replace(payload=payload, signature=self._signer.sign(payload))
         cell_id = self._last.cell_id
         await self.call(requests.CONFIGURE, [number, envelope.encode()])
         await self.refresh()  # It records the new block.
         self._require_cell(cell_id)
+        if self._may_have_restarted(run):
+            raise Refused("the servers have restarted; the request may have been executed", Status.SERVICE_UNAVAILABLE)
 
 
 def _split(digests: bytes) -> set[bytes]:

@@ -20,7 +20,7 @@ class FabricSettings:
     listening: socket.socket
     msp: Path
     genesis_blocks: Sequence[Path]
-    accepted_cell: str
+    accepted_ids: Sequence[str]
     state_dir: Path
     f: int
 
@@ -40,7 +40,7 @@ class FabricPart(Part):
 
         assert context.door.certificate is not None, "the options demand TLS"
         signer = Signer.read(settings.msp)
-        cell = Cell(ClientPool(context.port).send, context.cell_id, settings.accepted_cell)
+        cell = Cell(ClientPool(context.port).send, context.cell_id, settings.accepted_ids, context.cell_run)
         if signer.certificate.not_valid_after_utc < datetime.now(UTC):
             context.log("fabric-signer", f"warning: the certificate in {settings.msp} has expired; renew it")
         self._channels: dict[str, Broadcasts] = {}

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from images.fabric_orderer.blocks import Header, genesis_header
+from images.fabric_orderer.confirmations import PROXY_ID_BYTES
 from images.fabric_orderer.requests import Anchor
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.proxy.fabric.files import Genesis, read_file
@@ -16,6 +17,7 @@ from replica_manager.system.durable_files import replace_file, sync_directory
 _BATCH = rb"([0-9]{1,19}) ([0-9]{1,19}) ((?:[0-9a-f]{16})+)\n"
 _HEAD = rb"([0-9]{1,19}) ([0-9a-f]{64}) ([0-9a-f]{64})(?: ([0-9a-f]{64}))?\n"
 _RECORD = re.compile(rb"%s(?:confirmed((?: [0-9a-f]{64})+)\n)?((?:%s)*)" % (_HEAD, _BATCH))
+_IDS = re.compile(rb"([0-9a-f]{16})(?: ([0-9a-f]{16}))?")
 
 
 class Batch(NamedTuple):
@@ -45,6 +47,8 @@ class LastBlock:
         self.confirmed: list[bytes] = []
         """The cells that this proxy may have confirmed, the latest last."""
         self.batches: list[Batch] = []
+        self._ids_path = self.path.with_name(f"{self.path.name}.proxy")
+        """It stays if the operator deletes the record to accept a loss."""
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_directory(directory)
@@ -57,6 +61,18 @@ class LastBlock:
             ) from error
         if os.path.lexists(self.path):
             self._read(name)
+        self.proxy_id, self.rival_id = self._read_ids()
+        """Its own, and that of the organization's other proxy, if one has kept this one out."""
+
+    def _read_ids(self) -> tuple[bytes, bytes]:
+        try:
+            if not os.path.lexists(self._ids_path):
+                replace_file(self._ids_path, os.urandom(PROXY_ID_BYTES).hex().encode())
+        except OSError as error:
+            raise ProcessError(f"{self._ids_path} cannot be written: {error.strerror}", "check its disk") from error
+        if (found := _IDS.fullmatch(read_file(self._ids_path))) is None:
+            raise ProcessError(f"{self._ids_path} is damaged", "remove it, and follow the proxy's log")
+        return _unhex(found[1]), _unhex(found[2] or b"")
 
     def _read(self, name: str) -> None:
         if (found := _RECORD.fullmatch(read_file(self.path))) is None:
@@ -73,6 +89,11 @@ class LastBlock:
                 f"this proxy has served the channel {name} from another genesis block, and would fork it",
                 f"name the block with which the peers have joined; if it is this one, delete {self.path}",
             )
+
+    def yield_to(self, rival_id: bytes) -> None:
+        """Record the organization's other proxy, because a restored cell may not know it. Raises `OSError`."""
+        replace_file(self._ids_path, f"{self.proxy_id.hex()} {rival_id.hex()}".rstrip().encode())
+        self.rival_id = rival_id
 
     def confirm(self, cell_id: bytes) -> None:
         """Record that the proxy leaves all other cells for this one. Raises `OSError`."""
