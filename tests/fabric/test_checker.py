@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("count", [4, long(500)])
+@pytest.mark.parametrize("count", [5, long(500)])
 def test_all_proxies_deliver_one_chain_with_every_accepted_envelope(count: int) -> None:
     seen = Counter(event for seed in range(count) for event in run_seed(seed)["events"])
     assert set(EVENTS) <= set(seen)
