@@ -1,5 +1,6 @@
 """Locks and listeners with two proxies; see docs/internals/rules/postgresql-concurrency.md, C12."""
 
+import select
 from contextlib import ExitStack, closing
 
 import psycopg
@@ -22,8 +23,9 @@ def proxy(replicas, db, request):
     db.execute("CREATE TABLE t AS SELECT 1 n; CREATE TABLE u (x text)")
     with ExitStack() as stack:
 
-        def connect(owner_check_s=3600):
-            port = replicas.add_front(30, request.param, limits=Limits(owner_check_s=owner_check_s))
+        def connect(owner_check_s=3600, handover_checks=0):
+            limits = Limits(owner_check_s=owner_check_s, handover_checks=handover_checks)
+            port = replicas.add_front(30, request.param, limits=limits)
             return [stack.enter_context(closing(replicas.connect(port=port))) for _ in range(2)]
 
         yield connect
@@ -58,6 +60,16 @@ def test_a_holder_ends_instead_of_overwriting_what_another_has_written_under_its
         run(holder, "UPDATE t SET n = 2", "COMMIT")
     assert value(listener, "TABLE t") == 11
     run(listener, SESSION, ADD)
+
+
+@long
+def test_a_holder_has_ended_before_another_proxy_grants_its_lock(proxy):
+    (holder, _), (other, _) = (proxy(owner_check_s=1, handover_checks=3) for _ in range(2))
+    run(holder, SESSION)
+    run(other, SESSION)
+    assert select.select([holder], [], [], 0)[0]
+    with pytest.raises(AdminShutdown, match="has taken a lock"):
+        run(holder, "SELECT")
 
 
 def test_a_writer_does_not_commit_under_a_table_lock_that_another_proxy_has_granted_since(proxy):

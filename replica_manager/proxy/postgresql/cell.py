@@ -57,6 +57,8 @@ class Cell:
         self.ownership, self._name = Ownership(), os.urandom(8)
         self._has_owners = self._is_watching = False
         """A state has owners from revision 2 on. Until a reply has shown that, requests suit an older image."""
+        self._sole_term = 1
+        """A term of the locks in which no former owner has sessions left. The first has no former owner."""
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
@@ -165,6 +167,16 @@ class Cell:
         if not self._is_watching and self.ownership.terms != NO_TERMS:
             self._is_watching = True
             self._loop.call_later(self.limits.owner_check_s, lambda: self.in_background(check()))
+
+    async def outlast_former_owner(self) -> None:
+        """Wait until a former owner of the locks has ended their holders, unless it does not reach the cell (C12)."""
+        term = self.ownership.terms[LOCKS]
+        for _ in range(self.limits.handover_checks):
+            if term in (0, self._sole_term) or term != self.ownership.terms[LOCKS]:
+                return
+            await asyncio.sleep(self.limits.owner_check_s)
+            await self.ask(Request(requests.CHECK_TERMS))
+        self._sole_term = term
 
     async def _send(self, request: Request, *, may_commit: bool) -> Reply:
         """Send a request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""

@@ -106,6 +106,10 @@ class Client:
         rest = self._publish(output) if "extras" in reply.facts else None
         if self._is_dependent or "uses" in reply.facts:
             self._note_dependence(reply)
+            if LOCKS in reply.facts.get("uses", ()) and self._may_hold_lock:
+                await self._cell.outlast_former_owner()
+                if self._fatal:  # The client must not hear that it has the lock.
+                    raise self._fatal
         if rest is not None:
             output = await self._complete(rest)
         if "setup" in reply.facts or "is_stateful" in reply.facts or self._reported is not self._committed:
@@ -135,13 +139,15 @@ class Client:
         self._reported = self._committed if reported == self._committed else reported
         self.steps.syntax = syntax_of(reported)
 
-    def _note_dependence(self, reply: Reply) -> None:
-        """Tell `Ownership` whether the session relies on locks or channels (C12).
+    @property
+    def _may_hold_lock(self) -> bool:
+        """The proxy does not know the table locks of a writer, so any lock counts until its transaction ends."""
+        own = self._session.transaction
+        return (own.status != IDLE and not own.is_over) or self._process_id in own.shared.locks.all_holders()
 
-        The proxy does not know the table locks of a writer, so any lock counts until its transaction ends.
-        """
-        ownership, own = self._cell.ownership, self._session.transaction
-        may_hold = (own.status != IDLE and not own.is_over) or self._process_id in own.shared.locks.all_holders()
+    def _note_dependence(self, reply: Reply) -> None:
+        """Tell `Ownership` whether the session relies on locks or channels (C12)."""
+        ownership, may_hold = self._cell.ownership, self._may_hold_lock
         self._is_dependent = may_hold or bool(self._inbox.channels)
         for subject, depends in ((LOCKS, may_hold), (CHANNELS, bool(self._inbox.channels))):
             if not depends:

@@ -29,6 +29,8 @@ class Limits:
     """How often a request is repeated while such a hold exists."""
     owner_check_s: float = 1.0
     """How often a proxy with locks or listeners asks whether it is still their owner."""
+    handover_checks: int = 3
+    """A new owner of the locks asks this often before it grants one, so that the former owner has asked too."""
     clean_up_pause_s: float = 1.0
     """After the removal of a temporary schema has found no gap, it leaves the turn alone for this long."""
     clean_up_schemas_max: int = 4

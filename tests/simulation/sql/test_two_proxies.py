@@ -8,6 +8,7 @@ import pytest
 
 from exec_wrapper.protocol.sql import owners
 from replica_manager.proxy.postgresql.database import Database
+from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.ownership import Ownership
 from tests.simulation.sql.model_cell import TICK_S, ModelCell, Replicas
 from tests.simulation.sql.statements import Statement
@@ -24,7 +25,8 @@ LOCKINGS = [
 
 async def contend(seed: int) -> None:
     cell, numbers = ModelCell(chance := random.Random(seed), Replicas()), itertools.count(1)
-    proxies = [Database(cell, b"key", 2, concurrent_writers=bool(seed % 2)) for _ in range(2)]
+    limits = Limits(handover_checks=0)  # The data must be safe however slow the former owner is.
+    proxies = [Database(cell, b"key", 2, concurrent_writers=bool(seed % 2), limits=limits) for _ in range(2)]
     (lock, unlock), seen = LOCKINGS[seed % len(LOCKINGS)], {}
 
     async def transact(proxy: Database, texts: list[str]) -> list:
@@ -63,6 +65,38 @@ def test_two_holders_write_without_either_check(monkeypatch, rule):
     monkeypatch.setattr(*rule, lambda *_: None)
     with pytest.raises(AssertionError, match="has come between"):
         test_no_two_holders_of_a_lock_both_write(range(100))
+
+
+async def hold_in_turns(seed: int) -> None:
+    cell, holders = ModelCell(chance := random.Random(seed), Replicas()), []
+    cell.delays_s = [TICK_S]
+    proxies = [Database(cell, b"key", 60, concurrent_writers=bool(seed % 2)) for _ in range(2)]
+
+    async def hold(proxy: Database, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        connection = await Connection.open(proxy)
+        for text in LOCKINGS[seed % len(LOCKINGS)][0]:
+            if (await connection.ask(text)).error or connection.fatal():
+                return
+        assert all(one.fatal() for one in holders), "two clients hold one lock"
+        holders.append(connection)
+
+    await asyncio.gather(*(hold(proxy, chance.uniform(0, 4)) for proxy in proxies))
+    survivor = next(index for index, one in enumerate(proxies) if one._cell.ownership.terms[owners.LOCKS])
+    await hold(proxies[1 - survivor], chance.uniform(0, 2))
+    assert not holders[-1].fatal()
+    holders[-1].close()
+
+
+def test_a_holder_has_ended_before_another_proxy_grants_its_lock():
+    for seed in range(24):
+        simulate(hold_in_turns(seed))
+
+
+def test_two_clients_hold_one_lock_if_a_new_owner_does_not_wait(monkeypatch):
+    monkeypatch.setattr(DEFAULT_LIMITS, "handover_checks", 0)
+    with pytest.raises(AssertionError, match="two clients hold"):
+        test_a_holder_has_ended_before_another_proxy_grants_its_lock()
 
 
 @pytest.mark.parametrize("ticks", range(8))
