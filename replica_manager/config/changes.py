@@ -29,7 +29,8 @@ MEMBERSHIP_KEYS = frozenset(
 WHOLE_CELL = ("cell.network", "cell.state_disk_mib")
 """`spare deploy` prepares the machine according to these, so they cannot change while a one-machine cell runs."""
 _PROXY_ONLY = ("service.concurrent_writers", "service.readers_keep_turn")
-_UNREAD = ("service.image", "recovery.host_limit_s", *_PROXY_ONLY, "image", "second_image", "host", "ssh", "rack")
+_COMMANDS_ONLY = ("recovery.host_limit_s", "hypervisor.mixed_processors")
+_UNREAD = ("service.image", *_COMMANDS_ONLY, *_PROXY_ONLY, "image", "second_image", "host", "ssh", "rack")
 _UNREAD_SECTIONS = ("resources.", "backup.", "gateway.", "front.", "standby.")
 _ARCHIVE = ("backup.repository", "backup.archive_interval_s", "backup.archive_bytes_max")
 """Servers decide at their start whether they keep updates for the archive."""

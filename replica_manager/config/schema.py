@@ -287,6 +287,9 @@ class HypervisorSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     """`release` moves the memory that a suspended replica does not use to the host's swap space, if it has any; needs
     root. `keep` leaves it in place, so that an activated replica never waits for that disk. See
     docs/install.md#size-the-hosts."""
+    mixed_processors: bool = False
+    """Deploy a server on a new host even if its domains would see another processor than the others. Correct replicas
+    disagree if their results depend on it; see docs/reference/hosts.md#processors."""
 
 
 class ApprovalSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

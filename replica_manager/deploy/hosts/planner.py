@@ -24,6 +24,7 @@ from replica_manager.config.key_files import member_name
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import title
 from replica_manager.deploy.hosts.facts import Copy, Supplies, Survey
+from replica_manager.deploy.hosts.processors import compare_processors
 from replica_manager.deploy.hosts.safety import (
     check,
     is_live_move,
@@ -34,7 +35,6 @@ from replica_manager.deploy.hosts.safety import (
 from replica_manager.deploy.hosts.settings import is_fencing
 from replica_manager.protocol.applying import STANDBY
 from replica_manager.protocol.image_sets import images_in
-from replica_manager.system.processor import differences, visible_features
 
 
 class Work(msgspec.Struct):
@@ -166,7 +166,7 @@ def _plan_supplies(survey: Survey, supplies: Supplies, plan: Plan, member: Membe
     if member.is_server:
         _plan_server_files(survey, supplies, plan, member)
     _plan_swap(survey, plan)
-    _compare_processors(survey, plan)
+    plan.notes += compare_processors(survey)
     return work
 
 
@@ -184,7 +184,7 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         if server.is_server:
             _plan_server_files(survey, supplies, plan, server)
     _plan_swap(survey, plan)
-    _compare_processors(survey, plan)
+    plan.notes += compare_processors(survey)
     waiting = [member for member in survey.members if _plan_member(survey, plan, member)]
     _plan_turns(survey, plan, waiting)
     missing = [name for name in survey.hosts if name not in plan.hosts]
@@ -213,18 +213,6 @@ def _plan_deployment(survey: Survey, supplies: Supplies, plan: Plan) -> None:
         plan.notes += [f"{name} was left out, and may be faulty: {reason}" for name, reason in reasons.items()]
     else:
         plan.notes += [f"{name} cannot be reached and was left out" for name in missing]
-
-
-def _compare_processors(survey: Survey, plan: Plan) -> None:
-    """Name what the servers' domains see differently of their processors."""
-    driver, names = survey.config.hypervisor.driver, sorted({server.host for server in survey.config.server})
-    features = {name: visible_features(driver, survey.hosts[name].cpu_info) for name in names}
-    if found := differences(*features.values()):
-        hosts = ", ".join(name for name in names if features[name])
-        named = ", ".join(filter(str.isidentifier, found))[:ERROR_LENGTH_MAX]  # A host may lie.
-        plan.notes.append(
-            f"the processors of {hosts} differ in {named}; correct replicas disagree if their results depend on that"
-        )
 
 
 def _plan_swap(survey: Survey, plan: Plan) -> None:
