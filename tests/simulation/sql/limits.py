@@ -13,6 +13,7 @@ PROXY = {
     "lease_s": [0.05, 1],
     "poll_s": [0.01, 0.05],
     "owner_check_s": [0.2, 0.5],
+    "handover_checks": [1, 2],
     "step_bytes": [60, 200],
     "tail_bytes": [1, 300, 700],
     "part_bytes": [150, 400, 1000],
