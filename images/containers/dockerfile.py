@@ -67,7 +67,8 @@ class Context:
             RecipeInvalid: the context has a file such as `.env`, which `.dockerignore` neither ignores nor names.
         """
         digest = hashlib.sha256(repr(read_limited(self.dockerfile)).encode())
-        for path in self._entries():
+        self._refuse_variable_files(entries := self._entries())
+        for path in entries:
             content = os.readlink(path) if path.is_symlink() else file_digest(path) if path.is_file() else ""
             digest.update(ascii((str(path.relative_to(self.directory)), path.lstat().st_mode, content)).encode())
         return digest.hexdigest()
@@ -113,9 +114,7 @@ class Context:
         private = PrivateFiles(self._site, self._cell_files)
         found = list(self._walk(self.directory, private))
         # A link is copied as a link, and leads nowhere if its target is left out.
-        entries = [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
-        self._refuse_variable_files(entries)
-        return entries
+        return [path for path in found if not private.has(path.parent if path.is_symlink() else path)]
 
     def _refuse_variable_files(self, entries: Sequence[Path]) -> None:
         """To leave such a file out could break the application silently, so the operator must decide."""

@@ -146,7 +146,9 @@ def test_a_file_of_variables_enters_a_context_only_by_its_name(site, name):
         Context(Container(build="."), site).fingerprint()
     for line, is_given in ((name, False), (f"!{name}", True)):
         write(site / ".dockerignore", f"*\n!*\n{line}\n")
-        assert (name in given(Context(Container(build="."), site))) == is_given
+        context = Context(Container(build="."), site)
+        assert context.fingerprint()
+        assert (name in given(context)) == is_given
 
 
 def test_a_file_of_variables_enters_an_image_only_by_its_name(tmp_path):
