@@ -17,7 +17,9 @@ def main() -> NoReturn:
     """Run this process's command line and exit."""
     from replica_manager.cli.root import spare
     from replica_manager.cli.streams import prepare_streams, start_heartbeat
+    from replica_manager.system.signals import reset_inherited
 
+    reset_inherited()
     prepare_streams()
     try:
         start_heartbeat()

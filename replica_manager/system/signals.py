@@ -4,6 +4,16 @@ import signal
 from collections.abc import Callable, Sequence
 
 
+def reset_inherited() -> None:
+    """Undo the parent's settings that would break this process and its children.
+
+    While SIGCHLD is ignored, the kernel discards exit codes, and `subprocess` reports 0 for a program that has failed.
+    A blocked signal would keep a member from stopping or reloading.
+    """
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
 def end_signals() -> Sequence[signal.Signals]:
     """Return SIGTERM, and SIGHUP unless it is ignored: under `nohup` a process must outlive its terminal."""
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
