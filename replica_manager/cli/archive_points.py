@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from replica_manager.cli.options import not_empty
+
 if TYPE_CHECKING:
     from replica_manager.state.backups.catalog import Target
 
@@ -16,7 +18,10 @@ _TIME = re.compile(
 )
 """`fromisoformat` alone reads `14.35` as a fraction of a second, and `14-05` as an hour with an offset."""
 timeline_option = click.option(
-    "--timeline", default="", metavar="NAME", help="The history that is meant, as `spare backup --list` names it."
+    "--timeline",
+    callback=not_empty,
+    metavar="NAME",
+    help="The history that is meant, as `spare backup --list` names it.",
 )
 
 

@@ -11,7 +11,7 @@ import click
 from replica_manager.cli.apply import apply
 from replica_manager.cli.deploy import require_restart_options, restart_options
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options
+from replica_manager.cli.options import Settings, config_option, not_empty, output_option, plan_options
 from replica_manager.cli.output import check_summary, console, print_json, table
 from replica_manager.cli.reconfigure import reconfigure
 from replica_manager.cli.streams import stop_heartbeat
@@ -90,7 +90,7 @@ def check(settings: Settings, output: str) -> int:
     metavar="FILE",
     help="Start a new cell from a file written by `spare state export`.",
 )
-@click.option("--digest", metavar="HEX", default="", help="With --import: the expected digest of the state.")
+@click.option("--digest", metavar="HEX", callback=not_empty, help="With --import: the expected digest of the state.")
 @plan_options
 @click.pass_obj
 def up(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, output_option, plan_options, require_servers
+from replica_manager.cli.options import Settings, config_option, not_empty, output_option, plan_options, require_servers
 from replica_manager.cli.output import console, inert, print_json, progress, state_text, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.protocol.reasons import display_reason
@@ -23,7 +23,10 @@ MARGIN_S = 600.0
 
 @click.command()
 @click.option(
-    "--image", "wanted", default="", help="Image to deploy: NAME or NAME-DIGEST.  [default: the configured image]"
+    "--image",
+    "wanted",
+    callback=not_empty,
+    help="Image to deploy: NAME or NAME-DIGEST.  [default: the configured image]",
 )
 @click.option("-s", "--server", "servers", type=int, multiple=True, help="Update only this server. May be repeated.")
 @click.option("--halt", is_flag=True, help="Halt the current roll-out and restore the previous images.")

@@ -71,6 +71,26 @@ class Settings:
         return config
 
 
+class DataPath(click.Path):
+    """A place of the service's data. It must be named, and its file system must be mounted."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path, or fail before the command does anything."""
+        from replica_manager.system.mounts import require_mounted
+
+        if value == "":
+            self.fail("the name is empty", param, ctx)
+        require_mounted(Path(value))
+        return super().convert(value, param, ctx)
+
+
+def not_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str:
+    """Return an option's text, or "" if it is omitted. A script's unset variable must not select the default."""
+    if value == "":
+        raise click.BadParameter("the value is empty; to use the default, omit the option")
+    return value or ""
+
+
 def _installed_file() -> Path | None:
     from replica_manager.deploy.hosts.installed import installed_cells
     from replica_manager.deploy.hosts.names import CELL_VARIABLE

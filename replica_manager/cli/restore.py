@@ -7,7 +7,7 @@ import click
 from replica_manager.cli.archive_points import Point, timeline_option
 from replica_manager.cli.deploy import host_options
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import config_option, plan_options
+from replica_manager.cli.options import DataPath, config_option, not_empty, plan_options
 from replica_manager.cli.terminal import Terminal, exit_code
 from replica_manager.deploy.interface import Options
 from replica_manager.deploy.restore import Source, restore_to_file
@@ -16,14 +16,14 @@ from replica_manager.state.backups.catalog import Target
 
 
 @click.command()
-@click.argument("source", metavar="[FILE|DIRECTORY]", type=click.Path(path_type=Path, exists=True), required=False)
+@click.argument("source", metavar="[FILE|DIRECTORY]", type=DataPath(path_type=Path, exists=True), required=False)
 @click.option("--until", type=Point(), help="Restore what came before this time or request.  [default: everything]")
 @timeline_option
 @click.option(
-    "--to-file", type=click.Path(path_type=Path, dir_okay=False), help="Only write the repository's state to this file."
+    "--to-file", type=DataPath(path_type=Path, dir_okay=False), help="Only write the repository's state to this file."
 )
 @click.option("--accept-loss", is_flag=True, help="Leave out the archived NFS requests that the image refuses.")
-@click.option("--digest", metavar="HEX", default="", help="Expected digest of the state.")
+@click.option("--digest", metavar="HEX", callback=not_empty, help="Expected digest of the state.")
 @click.option("--fresh", is_flag=True, help="Stop an existing cell and replace its state.")
 @host_options
 @config_option

@@ -9,15 +9,15 @@ import click
 
 from replica_manager.cli.deploy import host_options
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, plan_options
+from replica_manager.cli.options import DataPath, Settings, config_option, not_empty, plan_options
 from replica_manager.cli.terminal import Terminal, exit_code
 
 if TYPE_CHECKING:
     from replica_manager.deploy.interface import Options
     from replica_manager.state.moving import Commands
 
-_FILE = click.Path(path_type=Path, dir_okay=False)
-_DIRECTORY = click.Path(path_type=Path, file_okay=False)
+_FILE = DataPath(path_type=Path, dir_okay=False)
+_DIRECTORY = DataPath(path_type=Path, file_okay=False)
 
 
 def _split_commands(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> "Commands":
@@ -38,11 +38,11 @@ _run_option = click.option(
     callback=_split_commands,
     help="Management command to run once on the data. May be repeated.",
 )
-_image_option = click.option("--image", metavar="NAME", default="", help="Image to use instead of the cell's.")
+_image_option = click.option("--image", metavar="NAME", callback=not_empty, help="Image to use instead of the cell's.")
 
 
 @click.command("import")
-@click.argument("directory", type=click.Path(path_type=Path, file_okay=False, exists=True), required=False)
+@click.argument("directory", type=DataPath(path_type=Path, file_okay=False, exists=True), required=False)
 @click.option("--sql", multiple=True, metavar="FILE", help="SQL dump to import. It may be compressed or archived.")
 @click.option(
     "--files", multiple=True, metavar="[PATH=]DIR", help="Import DIR as the state directory or state file PATH."
@@ -93,7 +93,7 @@ def import_command(
     "--disk",
     "disks",
     multiple=True,
-    type=click.Path(path_type=Path, exists=True),
+    type=DataPath(path_type=Path, exists=True),
     help="Disk of a domain to read instead of the running cell. May be repeated.",
 )
 @click.option(

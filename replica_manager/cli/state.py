@@ -6,7 +6,15 @@ from pathlib import Path
 import click
 
 from replica_manager.cli.exit_codes import ExitCode
-from replica_manager.cli.options import Settings, config_option, load_option, output_option, plan_options
+from replica_manager.cli.options import (
+    DataPath,
+    Settings,
+    config_option,
+    load_option,
+    not_empty,
+    output_option,
+    plan_options,
+)
 from replica_manager.cli.output import bytes_text, inert, print_json, progress, time_text
 from replica_manager.cli.terminal import Terminal, exit_code
 from replica_manager.records.events.wording import counted
@@ -21,7 +29,7 @@ def state() -> None:
 
 
 @state.command("export")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=DataPath(path_type=Path, dir_okay=False))
 @click.option(
     "--server",
     "server_id",
@@ -81,8 +89,10 @@ def export_command(
 
 
 @state.command("import")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--digest", metavar="HEX", default="", help="Expected digest of the state, as printed by `export`.")
+@click.argument("file", type=DataPath(path_type=Path, dir_okay=False))
+@click.option(
+    "--digest", metavar="HEX", callback=not_empty, help="Expected digest of the state, as printed by `export`."
+)
 @click.option("--fresh", is_flag=True, help="Replace the cell's existing state.")
 @config_option
 @plan_options
@@ -100,7 +110,7 @@ def import_command(settings: Settings, file: Path, digest: str, fresh: bool, yes
 
 
 @state.command("show")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=DataPath(path_type=Path, dir_okay=False))
 @output_option
 def show_command(file: Path, output: str) -> int:
     """Check the checksums of a state file, and describe its contents.

@@ -200,9 +200,9 @@ def _with_home(path: str) -> str:
 
 def _volatile_root() -> str:
     """Return a directory on tmpfs if possible: libvirt syncs a file there whenever it suspends or resumes a domain."""
-    mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
-    in_memory = {fields[1] for fields in mounts if fields[2] == "tmpfs"}
-    return "/dev/shm" if "/run" not in in_memory and "/dev/shm" in in_memory else "/run"  # noqa: S108
+    mounts = (line.split(b" ") for line in Path("/proc/mounts").read_bytes().split(b"\n"))
+    in_memory = {fields[1] for fields in mounts if fields[2:3] == [b"tmpfs"]}
+    return "/dev/shm" if b"/run" not in in_memory and b"/dev/shm" in in_memory else "/run"  # noqa: S108
 
 
 def _complete_backup(rules: BackupSection, directory: Path) -> BackupSection:

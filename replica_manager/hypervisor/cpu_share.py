@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from replica_manager.hypervisor.domain_process import niceness_of, set_niceness
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import Hierarchy, read_hierarchies
+from replica_manager.system.mounts import mount_table
 
 NO_EFFECT: Final = "cpu_weight_background has no effect"
 PRIORITY_IS_FINAL: Final = (
@@ -35,7 +36,7 @@ def set_cpu_share(pid: int, weight: float) -> str:
     Raises:
         OSError: the process has exited.
     """
-    file = weight_file(Path(f"/proc/{pid}/cgroup").read_text(), read_hierarchies(MOUNT_TABLE.read_text()))
+    file = weight_file(Path(f"/proc/{pid}/cgroup").read_text(), read_hierarchies(mount_table()))
     if file is not None:
         try:
             file.write_text(str(max(2, round(_NORMAL[file.name] * weight))))

@@ -39,6 +39,7 @@ from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.instance import Instance
 from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.state.loading import require_loads
+from replica_manager.system.mounts import require_mounted
 
 DEFAULT_MIGRATION: Final = "migrate"
 CONTAINER_MIGRATION: Final = "the container's migrations and entry point"
@@ -353,7 +354,15 @@ def _assign(option: str, value: str, stores: Sequence[StoreSpec]) -> tuple[Store
         choices = ", ".join(f"{option} {label(store)}={path}" for store in stores)
         hint = f"Use one of: {choices}" if stores else f"The service has no store that takes {option}."
         raise ServiceError(f"{option} {value} does not name exactly one store.", hint)
-    return matches[0], Path(path)
+    return matches[0], named_source(option, path)
+
+
+def named_source(option: str, path: str) -> Path:
+    """Return the path in an option's value. An empty one would mean the working directory, which has the keys."""
+    if not path:
+        raise ServiceError(f"The path in {option} is empty.", "For the working directory, write a dot.")
+    require_mounted(Path(path))
+    return Path(path)
 
 
 def _holds_files(store: StoreSpec) -> bool:

@@ -1,6 +1,7 @@
 """An event loop in a thread, for tests whose client blocks like a command does; a cell of fake members."""
 
 import asyncio
+import os
 import tempfile
 import threading
 from collections.abc import Coroutine, Iterator
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from replica_manager.system import mounts
 from tests.replica_manager.deploy.machine.fake_members import Cell
 
 
@@ -57,3 +59,18 @@ def cell() -> Iterator[Cell]:
 def own_data_directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the images in the machine's data directory from changing the defaults of a configuration."""
     monkeypatch.setenv("SPARE_DATA_DIR", str(tmp_path_factory.getbasetemp() / "data"))
+
+
+@pytest.fixture
+def mount_table(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """The mount points of a machine besides its root. It has no `mounts.FSTAB` yet, and an empty home."""
+    points, home = list[Path](), tmp_path_factory.mktemp("home")
+
+    def table() -> str:
+        names = (os.fspath(point).replace(" ", r"\040") for point in (Path("/"), *points))
+        return "".join(f"2 1 8:1 / {name} rw - ext4 /dev/sda1 rw\n" for name in names)
+
+    monkeypatch.setattr(mounts, "mount_table", table)
+    monkeypatch.setattr(mounts, "FSTAB", home / "fstab")
+    monkeypatch.setenv("XDG_STATE_HOME", str(home))
+    return points

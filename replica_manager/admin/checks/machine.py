@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from images.catalog import Catalog
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import missing_controllers, read_hierarchies
 from replica_manager.hypervisor.qemu.acceleration import boot_probe, kvm_obstacle
 from replica_manager.system.abilities import Ability, lacking
 from replica_manager.system.directories import DATA_VARIABLE, data_directory
+from replica_manager.system.mounts import mount_table
 from replica_manager.system.release import EXTRAS, install_command
 
 FREE_GIB_MIN = 5
@@ -110,7 +111,7 @@ def _kvm() -> Check:
 
 
 def _control_groups() -> Check:
-    missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))
+    missing = missing_controllers(read_hierarchies(mount_table()))
     if not missing:
         return Check("control groups")
     problem = f"containers need these controllers: {', '.join(missing)}"

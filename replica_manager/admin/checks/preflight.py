@@ -19,12 +19,13 @@ from replica_manager.config.schema import Config, ServerSection
 from replica_manager.config.value_rules import CERTIFICATE, KEY
 from replica_manager.hypervisor.cpu_share import PRIORITY_IS_FINAL, can_raise_priority
 from replica_manager.hypervisor.interface import DomainRefused
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, missing_controllers, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import missing_controllers, read_hierarchies
 from replica_manager.hypervisor.qemu.confinement import Privileges, choose_account, exposure, is_system_daemon
 from replica_manager.intake.site_certificate import SiteCertificate
 from replica_manager.system.abilities import Ability, how_to_get, lacking
 from replica_manager.system.errors import CertificateUnusable
 from replica_manager.system.manual import locate_pages
+from replica_manager.system.mounts import mount_table
 
 ImageProblem = Callable[[Config, ServerSection], tuple[str, str] | None]
 """Returns why a server's image cannot be used, with a hint, or `None` if the image is usable."""
@@ -135,7 +136,7 @@ def _check_containers(report: Report) -> None:
         report.error(
             _DRIVER, f"{obstacle.problem}, which containers need", f'{obstacle.remedy}, or set driver = "libvirt"'
         )
-    missing = missing_controllers(read_hierarchies(MOUNT_TABLE.read_text()))
+    missing = missing_controllers(read_hierarchies(mount_table()))
     if missing:
         report.error(
             _DRIVER,

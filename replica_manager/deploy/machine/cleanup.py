@@ -13,13 +13,14 @@ from pathlib import Path
 
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths
 from replica_manager.deploy.machine.network.cell_network import CELL_MARK, CellNetwork
-from replica_manager.deploy.machine.state_disks import detach_state_disks, find_state_disks, mount_points
+from replica_manager.deploy.machine.state_disks import detach_state_disks, find_state_disks
 from replica_manager.hypervisor.domain_process import QEMU_NAMES
 from replica_manager.hypervisor.interface import HypervisorError
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import read_hierarchies
 from replica_manager.hypervisor.lxc.control_groups import Partition, thaw_container_of
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.events.wording import counted
+from replica_manager.system.mounts import mount_points, mount_table
 from replica_manager.system.processes import ProcessIdentity, end_all, find_processes, identify, send
 
 _RUNTIME_DIRECTORIES = ("s[0-9]*", "w[0-9]*", "p0", "processes", "tpms")
@@ -43,7 +44,7 @@ def find_machines(paths: CellPaths, server: int | None = None) -> Sequence[Proce
 def find_containers(paths: CellPaths, server: int | None = None) -> Sequence[Partition]:
     """Return the cgroup partitions that hold the containers of the cell or of one server. A server has at most one."""
     roots = paths.runtime_dir.glob("s[0-9]*") if server is None else [paths.runtime("server", server)]
-    hierarchies = read_hierarchies(MOUNT_TABLE.read_text())
+    hierarchies = read_hierarchies(mount_table())
     partitions = (Partition(root / HYPERVISOR_DIRECTORY, hierarchies) for root in sorted(roots))
     return [partition for partition in partitions if partition.exists()]
 

@@ -16,7 +16,7 @@ from replica_manager.deploy.machine.directories import LOST_AND_FOUND, require_o
 from replica_manager.deploy.machine.follower_process import stop_with_cell
 from replica_manager.deploy.machine.network.cell_network import CellNetwork
 from replica_manager.deploy.machine.software_tpms import stop_tpms
-from replica_manager.deploy.machine.state_disks import find_state_disks, mount_points
+from replica_manager.deploy.machine.state_disks import find_state_disks
 from replica_manager.deploy.machine.supervisor.process import stop_supervisor
 from replica_manager.deploy.member_files import ASIDE, DISK, MEMBER_ENTRY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
@@ -27,6 +27,7 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.server.domains.disks import foreign_owner, mark_of
 from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.state.presence import record_presence, recorded_presence, remove_needless_record
+from replica_manager.system.mounts import mount_points
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
 TIMEOUT_S = 30.0

@@ -10,7 +10,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from replica_manager.config.paths import CellPaths, MemberKind
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.records.processes import Reporter
+from replica_manager.system.mounts import mount_points
 
 STATE_DISK_SUFFIX: Final = ".ext4"
 COMMAND_TIMEOUT_S: Final = 60.0
@@ -62,14 +63,6 @@ def mount_state_disk(image: Path, directory: Path) -> None:
     # `-o loop` ties the loop device to the mount. A device from `losetup` would outlive it.
     _run("mount", "-t", "ext4", "-o", "loop,noatime", str(image), str(directory))
     directory.chmod(0o700)
-
-
-def mount_points() -> Iterator[tuple[str, Path]]:
-    """Yield the device and the mount point of every mounted file system."""
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        # Source: proc(5). The device is the third field and the mount point the fifth, with spaces escaped in octal.
-        _, _, device, _, point, *_ = line.split(" ")
-        yield device, Path(point.encode().decode("unicode_escape").encode("latin-1").decode())
 
 
 def find_state_disks(paths: CellPaths) -> Sequence[Path]:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _NEEDED: Final = ("cpu", "cpuacct", "memory", "devices", "freezer")
 """The required controllers. Without any one of them, libvirt cannot start a container or SPARE cannot suspend it."""
 _USED: Final = frozenset((*_NEEDED, "cpuset", "blkio", "net_cls", "perf_event"))
@@ -29,7 +28,7 @@ class Hierarchy:
 def read_hierarchies(mount_table: str) -> list[Hierarchy]:
     """Return the cgroup hierarchies in the content of a `mountinfo` file."""
     found = []
-    for line in mount_table.splitlines():
+    for line in filter(None, mount_table.split("\n")):
         place, _, kind = line.partition(" - ")
         file_system, _, options = kind.split(" ", 2)
         if file_system in ("cgroup", "cgroup2"):

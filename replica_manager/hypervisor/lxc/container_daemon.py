@@ -22,9 +22,10 @@ from replica_manager.hypervisor.channel import SOCKET_PATH_BYTES_MAX, is_listeni
 from replica_manager.hypervisor.console import last_words
 from replica_manager.hypervisor.domain_process import find_process
 from replica_manager.hypervisor.interface import DomainRefused, HypervisorError, HypervisorUnavailable
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, read_hierarchies, unused_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import read_hierarchies, unused_hierarchies
 from replica_manager.hypervisor.lxc.container_disk import COPY, copy_instead, overlay_options
 from replica_manager.hypervisor.lxc.control_groups import Partition
+from replica_manager.system.mounts import mount_table, unescaped
 
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 10.0
@@ -146,7 +147,7 @@ class ContainerDaemon:
         if self._process is None:
             return False
         with contextlib.suppress(OSError):
-            table = Path(f"/proc/{self._process.pid}/mountinfo").read_text()
+            table = mount_table(self._process.pid)
             return any(line.split(" ")[4] == str(point) for line in table.splitlines())
         return False
 
@@ -203,7 +204,7 @@ class ContainerDaemon:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _launch(self, output: IO[Any]) -> "subprocess.Popen[bytes]":
-        table = MOUNT_TABLE.read_text()
+        table = mount_table()
         dropped = [*unused_hierarchies(read_hierarchies(table)), *foreign_mounts(table, self._used)]
         script = daemon_script(self.root, dropped, self.partition.pids_group)
         environment = {
@@ -244,9 +245,9 @@ def foreign_mounts(mount_table: str, used: Iterable[Path]) -> list[Path]:
     """
     wanted = [*used]
     found = []
-    for line in mount_table.splitlines():
+    for line in filter(None, mount_table.split("\n")):
         place, _, kind = line.partition(" - ")
-        point = Path(place.split(" ")[4].encode().decode("unicode_escape"))
+        point = unescaped(os.fsencode(place.split(" ")[4]))
         file_system, device, _ = kind.split(" ", 2)
         is_used = any(path.is_relative_to(point) for path in wanted)
         if not is_used and (file_system == "nsfs" or device.startswith("/dev/loop")):

@@ -23,13 +23,13 @@ from typing import Final
 from replica_manager.hypervisor.domain_process import namespace_pids
 from replica_manager.hypervisor.interface import HypervisorError, HypervisorUnavailable
 from replica_manager.hypervisor.lxc.cgroup_hierarchies import (
-    MOUNT_TABLE,
     Hierarchy,
     missing_controllers,
     read_hierarchies,
     used_hierarchies,
 )
 from replica_manager.system.abilities import how_to_get
+from replica_manager.system.mounts import mount_table
 from replica_manager.system.processes import wait_for
 
 PIDS_MAX: Final = 4096
@@ -65,7 +65,7 @@ class Partition:
         """
         place = re.sub("[^a-z0-9-]", "-", "-".join(root.parts[-3:-1]).lower())
         self.name = f"spare-{place}-{hashlib.sha256(os.fsencode(root)).hexdigest()[:8]}"
-        all_of_them = read_hierarchies(MOUNT_TABLE.read_text()) if hierarchies is None else hierarchies
+        all_of_them = read_hierarchies(mount_table()) if hierarchies is None else hierarchies
         self._missing = missing_controllers(all_of_them)
         self._hierarchies = used_hierarchies(all_of_them)
         is_unified = bool(self._hierarchies) and self._hierarchies[0].is_unified
@@ -263,7 +263,7 @@ def thaw_container_of(pid: int) -> None:
     Source: cgroups(7), `/proc/PID/cgroup`.
     """
     paths = {line.split(":", 2)[2].removeprefix("/") for line in text_of(Path(f"/proc/{pid}/cgroup")).splitlines()}
-    for hierarchy in read_hierarchies(MOUNT_TABLE.read_text()):
+    for hierarchy in read_hierarchies(mount_table()):
         for path in paths:
             group = hierarchy.directory / path
             freezer = freezer_of(group) if group.name.endswith(".libvirt-lxc") else None

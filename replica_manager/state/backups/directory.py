@@ -25,6 +25,7 @@ from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import read_summary
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.mounts import NotMounted, remember_mount, require_mounted
 
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?P<cell>[a-z0-9-]+)-(?P<number>[0-9]{6,18})-(?P<time>[0-9]{8}T[0-9]{6}Z)\.state")
@@ -71,12 +72,22 @@ def backup_name(cell: str, number: int, taken: datetime) -> str:
     return f"{cell}-{number:06}-{taken.astimezone(UTC):{_TIME_FORMAT}}.state"
 
 
+def require_place(directory: Path) -> None:
+    """Raise `BackupError` if the file system of a directory of backups is not mounted."""
+    try:
+        require_mounted(directory)
+    except NotMounted as error:
+        raise BackupError(str(error), error.hint) from error
+
+
 def list_backups(directory: Path, cell: str | None = None) -> list[Backup]:
     """Return the backups of `cell`, or of all cells, oldest first. Only the two ends of each file are read.
 
     Raises:
         OSError: the directory exists but cannot be read.
+        BackupError: its file system is not mounted.
     """
+    require_place(directory)
     if not os.path.lexists(directory):
         return []
     found = []
@@ -201,8 +212,9 @@ def locked(directory: Path, cell: str) -> Iterator[None]:
 
     Raises:
         BackupRunning: another process holds the lock.
-        BackupError: the directory cannot be created or written.
+        BackupError: the directory cannot be created or written, or its file system is not mounted.
     """
+    require_place(directory)
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         # NFS grants an exclusive lock only on a file that is open for writing.
@@ -216,6 +228,7 @@ def locked(directory: Path, cell: str) -> Iterator[None]:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise BackupRunning(f"another backup to {directory} is running", "wait until it has finished") from None
+        remember_mount(directory)
         yield
 
 

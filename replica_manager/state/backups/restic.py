@@ -18,9 +18,10 @@ from typing import IO, Any, Self
 from urllib.parse import unquote, urlsplit
 
 from replica_manager.config.schema import Config
-from replica_manager.state.backups.directory import BackupError
+from replica_manager.state.backups.directory import BackupError, require_place
 from replica_manager.state.backups.time_limits import Ended, run_limited
 from replica_manager.system.durable_files import replace_file
+from replica_manager.system.mounts import remember_mount
 from replica_manager.system.scratch import locks_around
 
 KEYS_DIRECTORY = "backup-keys"
@@ -94,6 +95,8 @@ class Restic:
             BackupError: it can be neither opened nor created.
         """
         self._variables()
+        if is_local := os.path.isabs(self.location):
+            require_place(Path(self.location))
         is_new = not (self.keys / PASSWORD).exists()
         if is_new:
             self.keys.mkdir(mode=0o700, exist_ok=True)
@@ -110,6 +113,8 @@ class Restic:
             self.run("cat", "config", "--no-lock")
             return False
         self.run("cat", "config", "--no-lock")
+        if is_local:
+            remember_mount(Path(self.location))
         return True
 
     def snapshots(self, tags: Sequence[str]) -> list[dict[str, Any]]:

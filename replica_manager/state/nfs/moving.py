@@ -22,7 +22,7 @@ from replica_manager.records.state_files.fitting import require_service
 from replica_manager.records.state_files.state_disk import OpenStateFile, StateFileWriter
 from replica_manager.records.state_files.state_file import IMPORT_POINT, StateHead
 from replica_manager.services.errors import ServiceError
-from replica_manager.state.moving import Commands, Target, require_absent, scratch_directory
+from replica_manager.state.moving import Commands, Target, named_source, require_absent, scratch_directory
 from replica_manager.state.nfs.packing import pack_tree
 from replica_manager.state.nfs.table import Table
 from replica_manager.state.nfs.unpacking import unpack_tree
@@ -121,7 +121,7 @@ class NfsMover:
 
 def find_tree(dump: Path | None, files: Sequence[str]) -> Path:
     """Return the tree that the operator has named, either as a dump or with `--files`."""
-    trees = [*map(Path, files), *([dump / TREE] if dump else [])]
+    trees = [*(named_source("--files", path) for path in files), *([dump / TREE] if dump else [])]
     if len(trees) != 1:
         raise ServiceError("An NFS site has exactly one tree.", "Specify either a dump or one --files DIR.")
     if dump and (dump / INCOMPLETE).exists():

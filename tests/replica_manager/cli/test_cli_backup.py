@@ -22,6 +22,7 @@ from replica_manager.records.state_files.state_disk import StateFileWriter, copy
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.state.backups.directory import BackupError, backup_name, list_backups, newest_backup
 from replica_manager.state.backups.writing import take_backup
+from replica_manager.system import mounts
 from tests.replica_manager import fake_cell
 from tests.replica_manager.conftest import LoopThread
 from tests.replica_manager.fake_cell import FakeCell, FakeServer
@@ -264,3 +265,52 @@ def test_a_copy_of_a_state_appears_whole_or_not_at_all(directory: Path, monkeypa
     assert (raised.value.filename, files(directory)) == (str(copy), {source})
     copy_state_file(source, copy)
     assert (copy.read_bytes(), copy.stat().st_mode & 0o777) == (source.read_bytes(), 0o600)
+
+
+def test_a_directory_whose_disk_is_no_longer_mounted_is_neither_written_nor_restored(
+    cell: FakeCell, directory: Path, mount_table: list[Path]
+) -> None:
+    mount_table.append(directory.parent)
+    assert cell.run("backup", str(directory)).exit_code == 0
+    mount_table.clear()
+    before = files(directory)
+    for words in (("backup",), ("backup", "--verify"), ("restore", "--dry-run")):
+        result = cell.run(*words, str(directory))
+        assert (result.exit_code, "which is not mounted" in result.stderr) == (1, True)
+    assert files(directory) == before
+    Path(result.stderr.split()[-1]).unlink()
+    assert cell.run("backup", str(directory)).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("backup",),
+        ("state", "export"),
+        ("restore", "--to-file"),
+        ("service", "dump"),
+        ("service", "import", "--sql", "dump.sql", "--to"),
+    ],
+)
+@pytest.mark.usefixtures("mount_table")
+def test_no_data_is_written_below_an_empty_mount_point(cell: FakeCell, directory: Path, words: tuple[str, ...]) -> None:
+    mounts.FSTAB.write_text(f"nas:/backups {directory} nfs nofail 0 0\n")
+    result = cell.run(*words, str(directory / "shop"))
+    assert (result.exit_code, "which is not mounted" in result.stderr, files(directory)) == (1, True, set())
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("restore", "--digest"),
+        ("restore", "--timeline"),
+        ("state", "import", "file", "--digest"),
+        ("cell", "up", "--digest"),
+        ("image", "roll", "--image"),
+        ("service", "dump", "out", "--image"),
+        ("service", "dump"),
+    ],
+)
+def test_an_empty_value_does_not_select_the_default(cell: FakeCell, words: tuple[str, ...]) -> None:
+    result = cell.run(*words, "")
+    assert (result.exit_code, "is empty" in result.stderr) == (2, True)

@@ -8,7 +8,8 @@ import pytest
 
 from replica_manager.hypervisor import cpu_share
 from replica_manager.hypervisor.cpu_share import set_cpu_share, weight_file
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import Hierarchy, read_hierarchies
+from replica_manager.system.mounts import mount_table
 
 SCOPE = r"machine.slice/machine-qemu\x2d1\x2ds0.g1.scope"
 
@@ -39,7 +40,7 @@ def test_only_a_group_of_the_machine_alone_is_weighed(tmp_path: Path, groups: st
 @pytest.mark.vm
 def test_a_process_in_a_scope_gets_its_share_from_the_kernels_group() -> None:
     """The group is named as systemd-machined names it.  The nice level, which would not count, stays."""
-    hierarchies = read_hierarchies(MOUNT_TABLE.read_text())
+    hierarchies = read_hierarchies(mount_table())
     first = [one for one in hierarchies if "cpu" in one.controllers]
     top = (first or [one for one in hierarchies if one.is_unified])[0].directory
     name, normal = ("cpu.shares", 1024) if first else ("cpu.weight", 100)

@@ -36,11 +36,12 @@ from replica_manager.hypervisor.interface import (
 from replica_manager.hypervisor.libvirt_driver import LibvirtConnection
 from replica_manager.hypervisor.libvirt_hypervisor import LibvirtHypervisor
 from replica_manager.hypervisor.libvirt_session import LibvirtOptions
-from replica_manager.hypervisor.lxc.cgroup_hierarchies import MOUNT_TABLE, Hierarchy, read_hierarchies
+from replica_manager.hypervisor.lxc.cgroup_hierarchies import Hierarchy, read_hierarchies
 from replica_manager.hypervisor.lxc.container_daemon import ContainerDaemon
 from replica_manager.hypervisor.lxc.containers import Containers
 from replica_manager.hypervisor.lxc.control_groups import PIDS_MAX, Partition, freezer_of, thaw_container_of
 from replica_manager.protocol.identifiers import DomainId
+from replica_manager.system.mounts import mount_table
 from replica_manager.system.processes import is_alive, wait_for, wait_until_ended
 from tests.replica_manager.hypervisor.tiny_container import FIRST_USER, MARK, container_spec
 
@@ -214,7 +215,7 @@ def test_the_number_of_processes_is_bounded_for_each_container(directory: Path) 
 
 def freezing_hierarchies() -> list[Hierarchy]:
     """Return what this machine can freeze in: the first version, the second, or both."""
-    mounted = read_hierarchies(MOUNT_TABLE.read_text())
+    mounted = read_hierarchies(mount_table())
     return [one for one in mounted if one.is_unified or "freezer" in one.controllers]
 
 
