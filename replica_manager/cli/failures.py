@@ -124,6 +124,9 @@ def system_failure(error: BaseException) -> tuple[str, str] | None:
         return _of_system_call(error)
     if isinstance(error, UnicodeEncodeError) and error.encoding == sys.getfilesystemencoding() != "utf-8":
         return f"{error.object} cannot be written in this locale's encoding, {error.encoding}", "set LANG=C.UTF-8"
+    if isinstance(error, UnicodeEncodeError) and "\udc80" <= error.object[error.start] <= "\udcff":
+        # The text is not shown, because it may be a whole document with secrets.
+        return "a path or an argument is not valid UTF-8", "rename the file or directory, such as that of the cell file"
     if isinstance(error, MemoryError):
         return "out of memory", ""
     if isinstance(error, RuntimeError) and str(error).startswith(("Symlink loop", "can't start new thread")):

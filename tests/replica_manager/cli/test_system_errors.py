@@ -76,3 +76,9 @@ def test_an_error_of_the_system_is_not_called_a_bug(error: Exception, words: str
     failure = failure_of(error)
     assert failure.lines[0].startswith("error: ")
     assert (words in failure.lines[0], failure.code) == (True, 1)
+
+
+def test_a_name_that_is_not_utf_8_is_not_reported_as_a_bug() -> None:
+    with pytest.raises(UnicodeEncodeError) as raised:
+        "/srv/cl\udce9/state".encode()
+    assert failure_of(raised.value).lines[0] == "error: a path or an argument is not valid UTF-8"
