@@ -174,7 +174,7 @@ class Catalog:
     def table(self, name: bytes) -> Table:
         """Read the definition of a table."""
         shown = self._connection.query(b"SHOW CREATE TABLE " + quote(name))[0][1]
-        end = _closing_parenthesis(shown, len(b"CREATE TABLE " + quote(name)))
+        end = closing_parenthesis(shown, len(b"CREATE TABLE " + quote(name)))
         definition = shown[:end] + re.sub(rb"^(\) ENGINE=\w+) AUTO_INCREMENT=\d+", rb"\1", shown[end:])
         known = self._known.get(name)
         # Equal text proves nothing if it has a `?` or the default of a FLOAT, which the server may print with loss.
@@ -295,12 +295,12 @@ class Catalog:
             start = after_type = definition.index(heading, start) + len(heading)
             if kind in _LISTS:
                 definition = self._restore_members(name, described, column, definition, start)
-                full_type = definition[start : _closing_parenthesis(definition, start) + 1]
+                full_type = definition[start : closing_parenthesis(definition, start) + 1]
                 after_type += len(full_type)
             expression = long_default = b""
             if b"GENERATED" in extra:  # The expression in information_schema lacks characters beyond U+FFFF.
                 begin = definition.index(b" GENERATED ALWAYS AS (", after_type) + len(b" GENERATED ALWAYS AS ")
-                expression = definition[begin : _closing_parenthesis(definition, begin) + 1]
+                expression = definition[begin : closing_parenthesis(definition, begin) + 1]
             elif default and _may_be_inexact(kind, default):
                 found = _DEFAULT.search(definition, after_type)
                 assert found is not None
@@ -321,7 +321,7 @@ class Catalog:
 
         `SHOW CREATE TABLE` prints `?` for a character beyond U+FFFF in a member.
         """
-        end = _closing_parenthesis(definition, at)
+        end = closing_parenthesis(definition, at)
         shown = re.findall(_STRING, definition[at:end], re.DOTALL)
         if b"?" not in definition[at:end]:
             return definition
@@ -386,7 +386,7 @@ def _exact_string(shown: bytes, value: Row) -> bytes:
     return shown if shown.count(b"?") == value[1].count(b"?") else b"x'%s'" % value[0].hex().encode()
 
 
-def _closing_parenthesis(sql: bytes, start: int) -> int:
+def closing_parenthesis(sql: bytes, start: int) -> int:
     """Return the position of the parenthesis that closes the first one from `start` on, in the server's own output."""
     depth = 0
     for token in _TOKEN.finditer(sql, start):

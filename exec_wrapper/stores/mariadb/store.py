@@ -42,7 +42,7 @@ from exec_wrapper.stores.mariadb.content import Content
 from exec_wrapper.stores.mariadb.dump import load_dump
 from exec_wrapper.stores.mariadb.dump_script import portable
 from exec_wrapper.stores.mariadb.events import Applier, may_cascade, net_changes
-from exec_wrapper.stores.mariadb.exact_rows import with_exact_rows
+from exec_wrapper.stores.mariadb.exact_tables import with_exact_tables
 from exec_wrapper.stores.mariadb.generated import completed, recomputed_columns
 from exec_wrapper.stores.mariadb.history import History, row_versions
 from exec_wrapper.stores.mariadb.watch import TableWatch
@@ -196,7 +196,7 @@ class MariaDbStore:
                 *("--order-by-primary", "--single-transaction", "--skip-ssl"),
                 *("--ignore-table=%s.%s" % (self._database, name) for name in omitted),
             ]
-            file.writelines(with_exact_rows(portable(output_of([*command, self._database])), connection))
+            file.writelines(with_exact_tables(portable(output_of([*command, self._database])), connection))
             file.writelines(b"-- Omitted: the view %a, which refers to something missing.\n" % name for name in omitted)
 
     def load(self, path: Path) -> None:

@@ -73,6 +73,26 @@ def test_a_dump_keeps_every_digit_of_a_float(pair: Pair, tmp_path: Path) -> None
     assert content(pair[1]) == content(pair[0])
 
 
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [
+        ("varchar(9) CHARSET cp1250", "(x'c381'), ('é'), (NULL)"),
+        ("text CHARSET sjis", "(x'5c'), (x'815f')"),
+        ("char(1) CHARSET cp932", "(x'ed40'), (x'fa5c')"),
+        ("varchar(9) CHARSET utf8mb4 DEFAULT '👍)'", "(DEFAULT)"),
+        ("enum('👍', '👎', '?') COLLATE utf8mb4_bin", "(1), (2), (3)"),
+        ("set(x'ff', x'fe') CHARSET binary", "(1), (3)"),
+        ("float DEFAULT 1.2345678", "(1)"),
+    ],
+)
+def test_a_dump_keeps_what_the_server_prints_with_loss(pair: Pair, tmp_path: Path, column: str, values: str) -> None:
+    create = f"CREATE TABLE `t ``(` (id int AUTO_INCREMENT KEY, v {column}) AUTO_INCREMENT = 7"
+    replicate(*pair, create, f"INSERT INTO `t ``(` (v) VALUES {values}")
+    pair[0].store.dump(tmp_path / "dump.sql")
+    pair[1].store.load(tmp_path / "dump.sql")
+    assert content(pair[1]) == content(pair[0])
+
+
 @pytest.mark.parametrize("key", ["", " PRIMARY KEY"])
 def test_a_virtual_column_that_changes_its_value_does_not_hide_a_row(pair: Pair, key: str) -> None:
     trigger = "CREATE TRIGGER note AFTER DELETE ON t FOR EACH ROW INSERT INTO log VALUES (OLD.a)"
