@@ -13,6 +13,7 @@ from replica_manager.admin.cell_view import look
 from replica_manager.client.failover_client import FailoverClient
 from replica_manager.config.loader import load
 from replica_manager.config.signing_files import read_secrets
+from replica_manager.deploy.last_writes import paused
 from replica_manager.deploy.machine.cell import LocalCell, loopback_members
 from replica_manager.protocol.requests import Outcome
 from replica_manager.records.processes import ProcessRecords
@@ -156,6 +157,18 @@ def test_an_image_is_rolled_out_and_survives_a_restart(make_cell: Callable[..., 
     cell.ok("cell", "down")
     cell.ok("cell", "up")
     assert [row["image"] for row in cell.json("replicas")["domains"]] == [patched] * 4
+
+
+@pytest.mark.long
+def test_a_paused_cell_changes_nothing_for_the_operator(make_cell: Callable[..., LiveCell]) -> None:
+    cell = make_cell(mode="pbft", service="exec_wrapper.examples.slow_records")
+    cell.ok("cell", "up")
+    cell.ok("service", "quota", "5000000")
+    with paused(cell.config):
+        code, _, error = cell.spare("service", "quota", "7000000")
+        assert (code != 0, "is paused" in error) == (True, True), error
+    cell.wait_whole()
+    assert "of 5000000 bytes" in cell.ok("service", "quota")
 
 
 @pytest.mark.long

@@ -28,6 +28,7 @@ from replica_manager.protocol.health import span_text
 from replica_manager.protocol.identifiers import DomainId
 from replica_manager.protocol.maintenance import Maintenance
 from replica_manager.protocol.requests import Outcome
+from replica_manager.protocol.restart_job import RESTART_PAYLOAD
 from replica_manager.protocol.status import Status
 from replica_manager.server.byzantine.shell import ByzantineServer
 from replica_manager.server.byzantine.status import LOOK_S, StatusSource
@@ -123,6 +124,8 @@ class Methods:
 
     def __init__(self, server: ByzantineServer, source: StatusSource, lifecycle: Lifecycle) -> None:
         self._server, self._core, self._source, self._lifecycle = server, server.core, source, lifecycle
+        self._restart_digest = b""
+        """Of the latest `RESTART_JOB`, the only request for the service that a pause lets through."""
 
     def handlers(self) -> dict[str, Handler]:
         """Return them by name."""
@@ -185,6 +188,11 @@ class Methods:
     def submit(self, request: bytes) -> Document:
         """Have the encoded `request` ordered. A new membership may come without its retired keys."""
         order = _request(request)
+        if order.operations == (RESTART_PAYLOAD,):
+            self._restart_digest = order.digest
+        elif order.command is None and self._server.pause.is_paused:
+            message = f"server {self._server.id} is paused, as for an upgrade or a restore"
+            raise RequestRefused("not_ready", message, "repeat the command when the cell serves; see `spare status`")
         if isinstance(order.command, Reconfigure) and not order.command.membership.retired:
             new = order.command.membership
             retired = self._core.membership.retired_in(new)
@@ -208,6 +216,8 @@ class Methods:
 
     def result(self, request: bytes) -> tuple[Outcome, bytes] | None:
         """Return the outcome and reply of the `request` with this digest; None unless this server has executed it."""
+        if self._server.pause.is_drained and request != self._restart_digest:
+            return None  # A faulty server may have had it ordered after the export.
         found = self._core.first_result(request)
         return None if found is None or found.reply is None else (found.outcome, bytes(found.reply))
 
