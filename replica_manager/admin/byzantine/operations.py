@@ -110,11 +110,11 @@ def roll(
     """Change the image of one server after the other. Each has `limit_s`, whatever `is_fixed` says.
 
     The roll-out halts at the first server that fails. If its new domain has another state than the others or fails its
-    warm-up, that server goes back to its former image.
+    warm-up, that server goes back to its former image. It also halts if a finished server runs another image.
     """
     former = {row.server: row.image for row in require_service(config) if row.role != "starting"}
     _require_no_split(config, limit_s)
-    proved, halted = [], ""
+    proved, halted = list[int](), ""
     for server, image in images.items():
         try:
             replace_domain(config, server, tell, limit_s, image)
@@ -125,8 +125,18 @@ def roll(
             halted = f"server {server}: {shortened(error)}"
             break
         proved.append(server)
+        if strays := _other_images(config, {one: images[one] for one in proved}):
+            proved = [one for one in proved if one not in strays]
+            halted = "; ".join(f"server {one} runs {other} instead" for one, other in strays.items())
+            break
     wanted, outcome = {str(server): image for server, image in images.items()}, "halted" if halted else "complete"
     return RollOut.of(number=0, images=wanted, proved=proved, left_out={}, halted=halted, outcome=outcome)
+
+
+def _other_images(config: Config, wanted: Mapping[int, str]) -> dict[int, str]:
+    """Return the servers that report another image. Any other replacement of a domain may have caused that."""
+    rows = (row for row in look_at_servers(config).domains() if row.server in wanted and row.role != "starting")
+    return {row.server: row.image for row in rows if row.image not in ("", wanted[row.server])}
 
 
 def _roll_back(config: Config, server: int, image: str, tell: Reporter, limit_s: float) -> str:

@@ -189,6 +189,20 @@ def test_a_roll_out_claims_no_roll_back_to_an_unknown_image(
     assert booted == ["new", *filter(None, [former])]
 
 
+def test_a_roll_out_halts_if_a_finished_server_runs_another_image(
+    cell: FakeByzantineCell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace_domain(_config, server: int, _tell, _limit_s, image: str) -> None:
+        cell.servers[server].answers["status"]["domains"][0]["image"] = image
+        if server == 2:  # Another command is at work.
+            cell.servers[0].answers["status"]["domains"][0]["image"] = "other"
+
+    monkeypatch.setattr(operations, "replace_domain", replace_domain)
+    assert operations.roll(cell.config, dict.fromkeys((0, 1), "new"), print, 60).outcome == "complete"
+    ended = operations.roll(cell.config, dict.fromkeys(range(4), "newer"), print, 60)
+    assert (ended.outcome, ended.halted, list(ended.proved)) == ("halted", "server 0 runs other instead", [1, 2])
+
+
 def test_explain_names_the_server_whose_result_differs(cell: FakeByzantineCell) -> None:
     cell.servers[0].answers["explain"] |= {"digest": "00", "client": "mallory"}
     found = document(cell, "explain", "1")
