@@ -213,8 +213,9 @@ def hidden_state(config: Config) -> Sequence[Path]:
         return ()  # The disk of `state_dir` has failed, which must not prevent a rescue from the other disks.
 
 
-def require_settled(config: Config) -> None:
-    """Raise `ProcessError` if a search for the cell's disks would miss hidden ones."""
+def require_settled(config: Config, *, except_time: str = "") -> None:
+    """Raise `ProcessError` if a search for the cell's disks would miss hidden ones, or those not yet put back."""
+    require_none_returning(config, except_time=except_time)
     if hidden_state(config):
         raise unfinished_replacement(config)
 

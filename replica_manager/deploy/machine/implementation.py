@@ -24,7 +24,6 @@ from replica_manager.deploy.machine.former_state import (
     has_state,
     hidden_state,
     put_back,
-    require_none_returning,
     require_settled,
     settle,
 )
@@ -208,8 +207,7 @@ class OneMachine:
         require_own(config)  # before locking, as in `start_cell`
         with cell_lock(config, operator):
             require_unmoved(config)
-            require_settled(config)
-            require_none_returning(config, except_time=time)
+            require_settled(config, except_time=time)
             require_may_start(config, fresh=True)
             check_start(config, fresh=True, imports=True)
             kept = find_kept(config, time)

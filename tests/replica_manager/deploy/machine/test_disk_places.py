@@ -158,7 +158,8 @@ def test_no_other_command_splits_a_state_that_is_half_back(tmp_path: Path, monke
         put_back(site.cell.config, time, site.cell.lines.append)
     monkeypatch.setattr(former_state, "sync_directory", lambda _: None)
     (other,) = (mark.name.rpartition("-")[2] for mark in site.cell.paths.state_dir.glob(f"{SERVED_MARK}.*"))
-    for words in (("disks", "put-back", other, "--yes"), ("deploy", "--fresh", "--dry-run")):
+    changes = (("disks", "put-back", other, "--yes"), ("deploy", "--fresh", "--dry-run"), ("image", "prune", "--yes"))
+    for words in changes:
         result = command(site.cell, *words)
         assert (result.exit_code, f"spare disks put-back {time}" in result.stderr) == (1, True), result.stderr
     assert command(site.cell, "disks", "put-back", time, "--yes").exit_code == 0
