@@ -57,8 +57,8 @@ class Cell:
         self.ownership, self._name = Ownership(), os.urandom(8)
         self._has_owners = self._is_watching = False
         """A state has owners from revision 2 on. Until a reply has shown that, requests suit an older image."""
-        self._sole_term = 1
-        """A term of the locks in which no former owner has sessions left. The first has no former owner."""
+        self._handover_term, self._handed_over = 0, asyncio.Event()
+        """The latest term of the locks in which this proxy has waited for a former owner, and the end of that wait."""
         self._committing = asyncio.Lock()
         self._may_have_hold = False
         """Whether the last commit of this proxy may have left its hold behind."""
@@ -170,13 +170,23 @@ class Cell:
 
     async def outlast_former_owner(self) -> None:
         """Wait until a former owner of the locks has ended their holders, unless it does not reach the cell (C12)."""
-        term = self.ownership.terms[LOCKS]
-        for _ in range(self.limits.handover_checks):
-            if term in (0, self._sole_term) or term != self.ownership.terms[LOCKS]:
-                return
-            await asyncio.sleep(self.limits.owner_check_s)
-            await self.ask(Request(requests.CHECK_TERMS))
-        self._sole_term = term
+
+        async def check(done: asyncio.Event) -> None:
+            """It outlives the session that began it, whose own timeouts may be shorter."""
+            answered_count = 0
+            while answered_count < self.limits.handover_checks:
+                await asyncio.sleep(self.limits.owner_check_s)
+                with suppress(SqlError):
+                    await self.ask(Request(requests.CHECK_TERMS))
+                    answered_count += 1
+            done.set()
+
+        if (term := self.ownership.terms[LOCKS]) <= 1:  # The first term has no former owner.
+            return
+        if term != self._handover_term:
+            self._handover_term, self._handed_over = term, asyncio.Event()
+            self.in_background(check(self._handed_over))
+        await self._handed_over.wait()
 
     async def _send(self, request: Request, *, may_commit: bool) -> Reply:
         """Send a request. It is repeated if it has certainly had no effect, or if a second effect does no harm."""

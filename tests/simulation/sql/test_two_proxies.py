@@ -7,6 +7,7 @@ import random
 import pytest
 
 from exec_wrapper.protocol.sql import owners
+from exec_wrapper.protocol.sql.wire import SqlError
 from replica_manager.proxy.postgresql.database import Database
 from replica_manager.proxy.postgresql.limits import DEFAULT_LIMITS, Limits
 from replica_manager.proxy.postgresql.ownership import Ownership
@@ -91,6 +92,24 @@ async def hold_in_turns(seed: int) -> None:
 def test_a_holder_has_ended_before_another_proxy_grants_its_lock():
     for seed in range(24):
         simulate(hold_in_turns(seed))
+
+
+def test_a_session_that_is_ended_does_not_begin_the_wait_anew():
+    async def scenario():
+        cell, lock = ModelCell(random.Random(1), Replicas()), LOCKINGS[0][0][0]
+        cell.delays_s = [TICK_S]
+        former, proxy = (Database(cell, b"key", 60) for _ in range(2))
+        await (await Connection.open(former)).ask(lock)
+        first = asyncio.create_task((await Connection.open(proxy)).ask(lock))
+        await asyncio.sleep(2)
+        next(iter(proxy._clients.values())).end(SqlError("25P03", "idle"))
+        await first
+        later = await Connection.open(proxy)
+        assert not (await asyncio.wait_for(later.ask(lock), 2)).error
+        assert not later.fatal()
+        later.close()
+
+    simulate(scenario())
 
 
 def test_two_clients_hold_one_lock_if_a_new_owner_does_not_wait(monkeypatch):
