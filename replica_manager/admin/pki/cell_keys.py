@@ -9,7 +9,7 @@ from pathlib import Path
 from agreement.identifiers import MemberId
 from replica_manager.admin.connections import members_of
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.admin.pki import keys, operators
+from replica_manager.admin.pki import keys, made, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, CLOCK_SKEW, key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import load_certificate
@@ -51,6 +51,8 @@ def ensure_keys(config: Config, directory: Path, *, always: bool = False) -> Seq
     """
     _require_keys_in_use(config, directory, always=always)
     ensure_authorities(config, directory)
+    made.mark_all(directory)
+    operators.restore_revocations(directory, config.cell.name)
     operators.renew_operator(directory, config.cell.name)
     return [member_name(member) for member in members_of(config) if _issue(config, directory, member, always=always)]
 

@@ -17,7 +17,15 @@ from replica_manager.admin.members import ask_members, in_parallel
 from replica_manager.admin.pki.certificates import identity_of, is_due, key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import certificate_bytes, load_certificate, recertify, utc_now
-from replica_manager.config.key_files import MEMBER_SERVER_NAME, REVOKED, member_files, member_name, revoked_keys
+from replica_manager.admin.pki.operators import restore_revocations
+from replica_manager.config.key_files import (
+    MEMBER_SERVER_NAME,
+    REVOKED,
+    member_files,
+    member_name,
+    revoked_keys,
+    stored_revocations,
+)
 from replica_manager.config.paths import CellPaths
 from replica_manager.config.schema import Config
 from replica_manager.protocol.control_errors import ControlError
@@ -71,6 +79,7 @@ def expiry_in_use(config: Config) -> dict[MemberId, str | ControlError]:
 def _visit_all(config: Config, act: Callable[[MemberId, ControlClient], bool]) -> list[Delivery]:
     """Send each member its missing revocations, and then call `act`, which returns whether it has renewed."""
     directory = connections.key_directory(config)
+    restore_revocations(directory, config.cell.name)
 
     def visit(member: MemberId) -> Delivery:
         try:
@@ -99,7 +108,7 @@ def _connect(config: Config, member: MemberId) -> ControlClient:
 
 
 def _send_missing(directory: Path, client: ControlClient) -> None:
-    own = revoked_keys(directory)
+    own = stored_revocations(directory)
     theirs = client.call(Control.revocations(known=sorted(own)))
     for key in sorted(own - set(theirs["keys"])):
         file = directory / REVOKED / f"{key}.pem"

@@ -14,6 +14,7 @@ import msgspec
 from agreement.pbft.attested.pcrs import QUOTE_HEAD, read_quote
 from agreement.pbft.membership import Enrolment, Membership, client_name_of
 from replica_manager.byzantine.signing import ATTESTATION_KEY_BYTES, Ed25519Signer
+from replica_manager.config.key_files import TPMS, mark_file
 from replica_manager.config.signing_files import SigningFileError
 from replica_manager.protocol.control_errors import ControlError, InvalidAnswer
 from replica_manager.protocol.control_results import TpmProof
@@ -52,7 +53,7 @@ def known_enrolment(
 
 def installed_file(directory: Path, server: int) -> Path:
     """Return the file with what the server's TPM has shown on the freshly installed host."""
-    return directory / "tpms" / f"{client_name_of(server)}.json"
+    return directory / TPMS / f"{client_name_of(server)}.json"
 
 
 def installed(directory: Path, servers: Iterable[int]) -> dict[int, Enrolment]:
@@ -89,5 +90,6 @@ def install(directory: Path, server: int, enrolment: Enrolment) -> None:
         file.parent.mkdir(mode=0o700, exist_ok=True)
         sync_directory(directory)
         replace_file(file, msgspec.json.encode(enrolment) + b"\n")
+        mark_file(file)
     except OSError as error:
         raise SigningFileError(f"{file} cannot be written: {error.strerror}") from error

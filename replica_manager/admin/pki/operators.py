@@ -13,6 +13,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from replica_manager.admin.pki import made
 from replica_manager.admin.pki.certificates import (
     AUTHORITY_DAYS,
     NO_EXPIRY_DAYS,
@@ -35,7 +36,15 @@ from replica_manager.admin.pki.keys import (
     utc_now,
     write_private,
 )
-from replica_manager.config.key_files import DEFAULT_OPERATOR, OPERATORS, OPERATORS_AUTHORITY, REVOKED, revoked_keys
+from replica_manager.config.key_files import (
+    DEFAULT_OPERATOR,
+    MADE,
+    OPERATORS,
+    OPERATORS_AUTHORITY,
+    REVOKED,
+    revoked_keys,
+    stored_revocations,
+)
 from replica_manager.protocol.control_roles import ADMIN, FOLLOWER, VIEWER
 
 OPERATORS_KEY = "operator-authority.key"
@@ -100,6 +109,7 @@ def add_operator(
     if role not in (VIEWER, ADMIN):
         raise KeysError(f"{role!r} is not a role: use {VIEWER} or {ADMIN}")
     authority, file, key = _load_authority(directory, cell), directory / OPERATORS / f"{name}.pem", new_key()
+    made.require_unless_revoked(file, "operator")
     if file.exists() and (present := read_operator(file)).key_id not in revoked_keys(directory):
         if present.role != role:
             raise KeysError(f"{name} has the role {present.role}: run 'spare keys operator revoke {name}' first")
@@ -114,7 +124,7 @@ def follower_file(directory: Path, standby: str) -> Path:
 
 
 def ensure_follower(directory: Path, cell: str, standby: str) -> Path:
-    """Return the file of the follower's certificate. Issue one if it is missing, revoked or due.
+    """Return the file of the follower's certificate. Issue one if it is new, revoked or due.
 
     A follower cannot renew it, and its expiry would stop a cell whose replies wait. So it lasts as long as a proxy's.
 
@@ -122,6 +132,7 @@ def ensure_follower(directory: Path, cell: str, standby: str) -> Path:
         KeysError: the authority is missing, or a file cannot be read or written.
     """
     file, key = follower_file(directory, standby), new_key()
+    made.require_unless_revoked(file, "operator")
     if file.exists() and read_operator(file).key_id not in revoked_keys(directory):
         members = certificate_bytes(load_certificate(directory / "authority.crt"))
         if not is_due(load_certificate(file), utc_now()) and file.read_bytes().endswith(members):
@@ -133,9 +144,9 @@ def ensure_follower(directory: Path, cell: str, standby: str) -> Path:
 
 def revoke_follower(directory: Path, cell: str, standby: str) -> None:
     """Revoke the follower's certificate, if there is one. Raises as `revoke`."""
-    if (file := follower_file(directory, standby)).exists():
-        revoke(directory, cell, read_operator(file).key_id, file.stem)
-        file.unlink()
+    if key_id := made.last_key(file := follower_file(directory, standby)):
+        revoke(directory, cell, key_id, file.stem)
+        file.unlink(missing_ok=True)
 
 
 def read_operator(file: Path) -> Operator:
@@ -188,12 +199,13 @@ def revoke_operator(directory: Path, cell: str, name: str, *, in_use: Path) -> N
     Raises:
         KeysError: there is no such operator, the key is in use, or as for `revoke`.
     """
-    found = next((operator for operator in list_operators(directory) if operator.name == name), None)
-    if found is None:
+    listed = {operator.name: operator.key_id for operator in list_operators(directory)}
+    marked = {mark.stem: mark.read_text() for mark in directory.glob(f"{MADE}/{OPERATORS}/*.pem")}
+    if not (key_id := (marked | listed).get(name)):
         raise KeysError(f"there is no operator {name!r}: see 'spare keys operator list'")
-    if in_use.exists() and read_operator(in_use).key_id == found.key_id:
+    if in_use.exists() and read_operator(in_use).key_id == key_id:
         raise KeysError(f"this command acts as {name}: add another admin, and select it with SPARE_OPERATOR=NAME")
-    revoke(directory, cell, found.key_id, name)
+    revoke(directory, cell, key_id, name)
 
 
 def revoke(directory: Path, cell: str, key_id: str, holder: str) -> None:
@@ -202,7 +214,7 @@ def revoke(directory: Path, cell: str, key_id: str, holder: str) -> None:
     Raises:
         KeysError: the operators' authority is missing, or there are too many revocations.
     """
-    revoked = revoked_keys(directory)
+    revoked = stored_revocations(directory)
     if key_id in revoked:
         return
     if len(revoked) >= REVOCATIONS_MAX:
@@ -214,6 +226,24 @@ def revoke(directory: Path, cell: str, key_id: str, holder: str) -> None:
         "revocation", key.public_key(), names, *_load_authority(directory, cell), since, NO_EXPIRY_DAYS
     )
     write_private(directory / REVOKED / f"{key_id}.pem", certificate_bytes(signed) + key_bytes(key))
+    made.mark_revoked(directory)
+
+
+def restore_revocations(directory: Path, cell: str) -> None:
+    """Make the deleted revocations again, if the authority is here. A member fetches its own from the others.
+
+    Raises:
+        KeysError: a file cannot be read or written.
+    """
+    if not (directory / OPERATORS_KEY).exists():
+        return
+    for mark in directory.glob(f"{MADE}/{REVOKED}/[!.]*"):
+        if (file := directory / REVOKED / mark.name).exists():
+            continue
+        if file.suffix == ".pem":
+            revoke(directory, cell, file.stem, "unknown")
+        else:
+            write_private(file, b"")
 
 
 def _write_operator(
@@ -231,6 +261,8 @@ def _write_operator(
     directory = file.parent.parent if file.parent.name == OPERATORS else file.parent
     members = load_certificate(directory / "authority.crt")
     write_private(file, certificate_bytes(certificate) + key_bytes(key) + certificate_bytes(members))
+    if file.parent.name == OPERATORS:
+        made.mark_key(file)
 
 
 def _uri(identity: str) -> x509.SubjectAlternativeName:

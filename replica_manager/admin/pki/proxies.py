@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from replica_manager.admin.pki import keys, operators
+from replica_manager.admin.pki import keys, made, operators
 from replica_manager.admin.pki.certificates import AUTHORITY_DAYS, is_due, key_id_of, leaf_certificate
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.config.key_files import PROXIES, proxy_uri, revoked_keys
@@ -36,14 +36,16 @@ def ensure_proxy_key(directory: Path, cell: str, name: str, now: datetime.dateti
     A renewal keeps the key, so that one revocation covers all its certificates. A revoked key is replaced.
 
     Raises:
-        KeysError: the name is invalid, the authority is missing, or a file cannot be read or written.
+        KeysError: the name is invalid, the authority or a valid key is missing, or a file cannot be read or written.
     """
     file, authority = _file(directory, name), keys.load_authority(directory, cell)
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         # Of two proxies that start at once, one would otherwise keep a key that no file lists, and none can revoke.
         fcntl.flock(descriptor, fcntl.LOCK_EX)
+        made.require_unless_revoked(file, "proxy")
         _issue_if_due(file, cell, *authority, now or keys.utc_now())
+        made.mark_key(file)
     finally:
         os.close(descriptor)
     return file
@@ -75,9 +77,15 @@ def revoke_proxy_key(directory: Path, cell: str, name: str) -> None:
     Raises:
         KeysError: there is no such proxy, or as for `operators.revoke`.
     """
-    if not (file := _file(directory, name)).exists():
+    if not (key_id := key_of(directory, name)):
         raise KeysError(f"there is no proxy {name!r}: see 'spare keys proxy list'")
-    operators.revoke(directory, cell, key_id_of(keys.load_certificate(file)), f"proxy-{name}")
+    operators.init_operators(directory, cell, "admin")  # A one-machine cell has had no need of that authority.
+    operators.revoke(directory, cell, key_id, f"proxy-{name}")
+
+
+def key_of(directory: Path, name: str) -> str:
+    """Return the id of the proxy's key, even if its file is lost; empty if it never had one. Raises `KeysError`."""
+    return made.last_key(_file(directory, name))
 
 
 def list_proxies(directory: Path) -> list[operators.Operator]:

@@ -3,7 +3,7 @@
 | Host | Its key |
 | --- | --- |
 | of a server that is added, or replaced by `spare server replace` | is taken |
-| of a bootstrap | is taken if there is none yet. A restore reinstalls no host, so it must otherwise be the same |
+| of a bootstrap | is taken if there never was one. Otherwise it must be the same: a restore reinstalls no host |
 | any other | is ignored |
 """
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from agreement.identifiers import MemberId
 from agreement.pbft.membership import Enrolment
 from replica_manager.admin.pki import enrolments
+from replica_manager.config.key_files import mark_of
 from replica_manager.config.signing_files import trusted_membership
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.facts import Survey
@@ -32,11 +33,15 @@ def enrolments_to_install(survey: Survey, directory: Path) -> dict[int, Enrolmen
 def _new_enrolments(survey: Survey, directory: Path) -> dict[int, Enrolment]:
     if needs_bootstrap(survey):
         found = {member.number: _shown(survey, member) for member in survey.members if not survey.of(member).is_active}
-        for server, former in enrolments.installed(directory, found).items():
-            if found[server].key != former.key:
-                message = f"{survey.host_of(MemberId.server(server))} shows another TPM than server {server} has had"
-                file = enrolments.installed_file(directory, server)
-                raise DeployError(message, f"if that host is freshly installed, delete {file}, and repeat the command")
+        known = enrolments.installed(directory, found)
+        for server, shown in found.items():
+            file, host = enrolments.installed_file(directory, server), survey.host_of(MemberId.server(server))
+            anew = f"if {host} is freshly installed, run `rm -f {file} {mark_of(file)}`, and repeat the command"
+            if server in known and shown.key != known[server].key:
+                raise DeployError(f"{host} shows another TPM than server {server} has had", anew)
+            if server not in known and mark_of(file).exists():
+                message = f"{file} is missing, so the TPM of {host} cannot be checked"
+                raise DeployError(message, f"put it back from a backup; or, {anew}")
         return found
     if survey.request.action not in ("deploy", "replace"):
         return {}

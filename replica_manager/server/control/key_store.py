@@ -17,7 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from agreement.identifiers import MemberId
-from replica_manager.config.key_files import OPERATORS_AUTHORITY, REVOKED, identity_uri, member_files, revoked_keys
+from replica_manager.config.key_files import (
+    OPERATORS_AUTHORITY,
+    REVOKED,
+    identity_uri,
+    mark_revocations,
+    member_files,
+    stored_revocations,
+)
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.protocol.control_methods import Control
 from replica_manager.protocol.control_results import Certificates, Document, Revocations
@@ -37,7 +44,7 @@ class KeyStore:
         self._cell, self._member = cell, member
         self._files = member_files(directory, member)
         self._lock = asyncio.Lock()
-        self.applied = revoked_keys(directory)
+        self.applied = stored_revocations(directory)
         """The revoked keys that no open connection uses. Another process may add files to the directory."""
         self._on_revoked = on_revoked
 
@@ -56,8 +63,13 @@ class KeyStore:
 
     def revocations(self, known: Sequence[str] = ()) -> Revocations:
         """Return the ids of all revoked keys, and the revocations of those that are not in the list `known`."""
-        new = [(self.directory / REVOKED / f"{key}.pem").read_text() for key in self.applied.difference(known)]
-        return {"keys": sorted(self.applied), "new": new}
+        held = self.held()
+        new = [(self.directory / REVOKED / f"{key}.pem").read_text() for key in held.difference(known)]
+        return {"keys": sorted(held), "new": new}
+
+    def held(self) -> set[str]:
+        """Return the applied revocations whose files are there. A lost one stays in force, and is fetched again."""
+        return self.applied & stored_revocations(self.directory)
 
     async def install_certificate(self, certificate: str, authority: str) -> Document:
         """Replace the certificates with the renewed `certificate` and `authority`. The keys stay the same."""
@@ -67,6 +79,8 @@ class KeyStore:
     async def install_revocation(self, revocation: str, holder: str = "") -> Document:
         """Store `revocation`, and close the connections that use the revoked key. `holder` is for the audit log."""
         key, holder = await self._verified(self._store_revocation, revocation, holder)
+        with contextlib.suppress(OSError):  # `apply_files` tries again
+            mark_revocations(self.directory)
         return {"installed": self._apply(key, holder)}
 
     async def apply_files(self) -> None:
@@ -75,11 +89,12 @@ class KeyStore:
         Raises:
             OSError: the directory cannot be read.
         """
-        for key in sorted(revoked_keys(self.directory) - self.applied):
+        for key in sorted(stored_revocations(self.directory) - self.applied):
             holder, text = "unknown", (self.directory / REVOKED / f"{key}.pem").read_text(errors="replace")
             with contextlib.suppress(RequestRefused):  # the name of the file alone keeps new connections out too
                 _, holder = await self._verified(self._store_revocation, text, "")
             self._apply(key, holder)
+        mark_revocations(self.directory)
 
     def _apply(self, key: str, holder: str) -> bool:
         if is_new := key not in self.applied:

@@ -177,7 +177,7 @@ class ManagementPort:
         source, has_answer = RevocationSource(self._config, self._member), False
         while True:
             # Fetch before listening, so that a member that was down does not admit an operator revoked meanwhile.
-            fetched = await source.fetch(self._keys.applied)
+            fetched = await source.fetch(self._keys.held())
             has_answer |= fetched.answer_count > 0
             for revocation in fetched.revocations:
                 with contextlib.suppress(RequestRefused):

@@ -34,7 +34,7 @@ class LinkKeys:
     def revoke(self, host: Host) -> None:
         """Revoke the key of a host that no longer runs the unit, if it has one."""
         name, directory = proxies.proxy_name(host.name, self._kind), key_directory(self._config)
-        if not self._is_dry_run and any(proxy.name == name for proxy in proxies.list_proxies(directory)):
+        if not self._is_dry_run and proxies.key_of(directory, name):
             proxies.revoke_proxy_key(directory, self._config.cell.name, name)
             if distribute(self._config):
                 self._report(f"warning: not all members know that the key of {host.name} is revoked; deploy again")

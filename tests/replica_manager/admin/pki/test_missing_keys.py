@@ -5,10 +5,11 @@ import shutil
 import pytest
 
 from agreement.identifiers import MemberId
-from replica_manager.admin.pki import keys, operators
+from replica_manager.admin.pki import keys, operators, proxies
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.config.key_files import MADE, REVOKED, key_limits, limit_keys, revoked_keys
 from replica_manager.config.loader import load
 from replica_manager.config.paths import SERVED_MARK, CellPaths
 from replica_manager.config.signing_files import SigningFileError
@@ -88,4 +89,60 @@ def test_an_interrupted_creation_is_completed(tmp_path):
     assert keys.init(tmp_path, "shop")
     interrupt("operator-authority.pem", "operator-authority.key")
     assert operators.init_operators(tmp_path, "shop", "admin")
-    assert list(tmp_path.glob(".*")) == []
+    assert list(tmp_path.glob(".*")) == [tmp_path / MADE]
+
+
+def proxy(directory, name):
+    return proxies.ensure_proxy_key(directory, name, "web"), lambda: proxies.revoke_proxy_key(directory, name, "web")
+
+
+def operator(directory, name):
+    file = operators.add_operator(directory, name, "alice", "viewer")
+    return file, lambda: operators.revoke_operator(directory, name, "alice", in_use=directory / "none")
+
+
+def follower(directory, name):
+    file = operators.ensure_follower(directory, name, "b")
+    return file, lambda: operators.revoke_operator(directory, name, file.stem, in_use=directory / "none")
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+@pytest.mark.parametrize("issue", [proxy, operator, follower])
+def test_a_lost_key_gets_a_successor_only_after_its_revocation(tmp_path, issue, is_from_earlier_release):
+    config, directory = cell(tmp_path, HOSTS), tmp_path / "keys"
+    ensure_keys(config, directory)
+    file, revoke = issue(directory, config.cell.name)
+    former = keys.key_id_of(keys.load_certificate(file))
+    if is_from_earlier_release:
+        shutil.rmtree(directory / MADE)
+        ensure_keys(config, directory)
+    shutil.rmtree(file.parent)
+    with pytest.raises(
+        KeysError, match=f"{file.name} is missing, although its key is still valid.* revoke {file.stem}"
+    ):
+        issue(directory, config.cell.name)
+    revoke()
+    issue(directory, config.cell.name)
+    assert revoked_keys(directory) == {former} != {keys.key_id_of(keys.load_certificate(file))}
+
+
+def test_deleted_revocations_stay_in_force_and_are_made_again(tmp_path):
+    config, directory = cell(tmp_path, HOSTS), tmp_path / "keys"
+    ensure_keys(config, directory)
+    operators.revoke(directory, config.cell.name, "ab" * 16, "mallory")
+    for start_s in (5, 7):
+        limit_keys(directory, {"server-0": start_s})
+    shutil.rmtree(directory / REVOKED)
+    assert (revoked_keys(directory), key_limits(directory)) == ({"ab" * 16}, {"server-0": 7})
+    assert len(list((directory / MADE / REVOKED).iterdir())) == 2
+    ensure_keys(config, directory)
+    assert {path.name for path in (directory / REVOKED).iterdir()} == {f"{'ab' * 16}.pem", "server-0.before-7"}
+
+
+def test_the_lost_key_of_a_one_machine_cells_proxy_can_be_revoked(tmp_path):
+    config, directory = cell(tmp_path, SMALLEST), tmp_path / "keys"
+    ensure_keys(config, directory)
+    file, revoke = proxy(directory, config.cell.name)
+    file.unlink()
+    revoke()
+    assert (proxy(directory, config.cell.name)[0].exists(), len(revoked_keys(directory))) == (True, 1)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from replica_manager.admin.pki.enrolments import installed, installed_file
+from replica_manager.config.key_files import mark_of
 from replica_manager.config.signing_files import read_membership
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts.cell_file import Host
@@ -102,6 +103,9 @@ def test_a_new_bootstrap_needs_the_same_tpms(cell: Hosts) -> None:
     with pytest.raises(DeployError, match="b shows another TPM"):
         cell.deploy(discard_state=True)
     installed_file(cell.keys, 1).unlink()
+    with pytest.raises(DeployError, match=r"s1.json is missing, so the TPM of b cannot be checked"):
+        cell.deploy(discard_state=True)
+    mark_of(installed_file(cell.keys, 1)).unlink()
     cell.deploy(discard_state=True)
     assert read_membership(cell.keys).enrolments[1].key == shown
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys, operators
 from replica_manager.admin.pki.certificates import authority_certificate
 from replica_manager.admin.pki.keys import certificate_bytes, load_certificate, load_key, new_key, utc_now
-from replica_manager.config.key_files import revoked_keys
+from replica_manager.config.key_files import mark_of, revoked_keys
 from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.server.control.key_store import KeyStore
 
@@ -102,6 +103,7 @@ def test_only_the_operators_authority_can_revoke(tmp_path: Path) -> None:
     file = own / "revoked" / f"{KEY}.pem"
     genuine = file.read_text()
     file.unlink()
+    mark_of(file).unlink()
     for forged in ((other / "revoked" / file.name).read_text(), (own / "operator.pem").read_text(), "x"):
         with pytest.raises(RequestRefused, match="not accepted"):
             call(own, "install_revocation", revocation=forged)
@@ -111,3 +113,16 @@ def test_only_the_operators_authority_can_revoke(tmp_path: Path) -> None:
     assert call(own, "install_revocation", revocation=genuine) == {"installed": True}
     assert call(own, "install_revocation", revocation=genuine) == {"installed": False}
     assert revoked_keys(own) == {KEY}
+
+
+def test_a_deleted_revocation_stays_in_force_and_is_asked_for_again(tmp_path: Path) -> None:
+    own = make_keys(tmp_path)
+    operators.revoke(own, "c", KEY, "bob")
+    file = own / "revoked" / f"{KEY}.pem"
+    genuine, store = file.read_text(), KeyStore(own, "c", W0, lambda _holder: None)
+    mark_of(file).unlink()  # as if a deployment had copied the file
+    asyncio.run(store.apply_files())
+    shutil.rmtree(file.parent)
+    assert (revoked_keys(own), store.held(), store.revocations()) == ({KEY}, set(), {"keys": [], "new": []})
+    asyncio.run(store.install_revocation(genuine))
+    assert store.revocations() == {"keys": [KEY], "new": [genuine]}

@@ -106,6 +106,6 @@ def test_all_former_tls_keys_of_a_server_are_revoked_by_one_file(cell: Hosts) ->
     assert not is_superseded(cell.keys, "server-2", certificate(2))
     limits = key_limits(cell.keys)
     limit_keys(cell.keys, {"server-3": 1, "../server-2": 5})
-    assert (key_limits(cell.keys), len(list(cell.keys.rglob("*before*")))) == (limits, 1)
+    assert (key_limits(cell.keys), len(list(cell.keys.glob("revoked/*before*")))) == (limits, 1)
     cell.deploy()
     assert all(f"revoked/server-3.before-{limits['server-3']}" in host.keys for host in cell.hosts.values())
