@@ -96,14 +96,20 @@ def test_a_gateway_and_its_standby_deliver_mail(bed: Bed, tmp_path: Path, shim_l
 
     with site.editing() as document:
         document["gateway"]["hosts"] = [first.address]
-    assert "removed the gateway" in site.run("deploy")
+    output = site.run("deploy")
+    assert ("removed the gateway" in output, "replace the key of gateway-1" in output) == (True, mode == "rebft")
     assert (standby.run(search), standby.run(f"{SHOW} MainPID"), first.run(f"{SHOW} ActiveState")) == (
         "",
         "0",
         "active",
     )
+
+    with site.editing() as document:
+        document["gateway"]["hosts"] = [standby.address]
+    assert ("replace the key of gateway-0" in site.run("deploy")) == (mode == "rebft")
+    send_mail(standby, "carol@example.test")
     site.run("deploy", "--stop")
-    assert first.run(f"{SHOW} ActiveState") == "inactive"
+    assert standby.run(f"{SHOW} ActiveState") == "inactive"
 
 
 @pytest.mark.release

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from agreement.pbft.membership import FOLLOWER
+from replica_manager.admin.byzantine.reconfiguration import refresh_keys
 from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.pki.distribution import distribute
@@ -128,7 +129,10 @@ class Follower:
 
     def _deploy(self, primary: Config, host: Host) -> bool:
         name, former = self._standby.cell.name, self._installed()
-        has_moved = former is not None and former.name != host.name and self.remove()
+        if has_moved := former is not None and former.name != host.name:
+            if fault_model(self._standby.cell).has_membership and not self._request.dry_run:
+                refresh_keys(self._standby, [FOLLOWER], self._report)  # The former host could forge updates.
+            self.remove()
         if not self._request.dry_run:
             replace_file(self._mark, f"{host}\n".encode())
             for config in self._cells:

@@ -19,6 +19,7 @@ import tomlkit
 
 from images.errors import ImageNotApproved, ImageUnknown
 from images.services.gateway import SETTINGS_FILE, GatewaySettings
+from replica_manager.admin.byzantine.reconfiguration import refresh_keys
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.config.byzantine_rules import remote_client
 from replica_manager.config.key_files import HANDOVERS, MEMBERSHIP
@@ -106,6 +107,7 @@ class Gateways:
             return False
         hosts = gateway_hosts(self._config) if settings or has_front else []
         former = [known for known in self._installed() if known.name not in {host.name for host in hosts}]
+        self._refresh_moved_keys(hosts)
         self._remember([*hosts, *former])
         deploy = self._deploy_front if has_front else self._deploy_alone
         is_changed = deploy(settings, hosts, former)
@@ -122,6 +124,25 @@ class Gateways:
             self._report(f"warning: {error}")
             return True
         return any(were_running)
+
+    def _refresh_moved_keys(self, hosts: list[Host]) -> None:
+        """With a membership, a key belongs to a position in `hosts`. Replace each one whose host changes or leaves.
+
+        This comes before `INSTALLED_FILE` forgets the positions, so an interruption cannot leave a former key valid.
+        """
+        if not fault_model(self._config.cell).has_membership:
+            return
+        wanted = {number: host.name for number, host in enumerate(hosts)}
+        moved = [client_name(number) for number, had in enumerate(self._installed()) if wanted.get(number) != had.name]
+        if not moved:
+            return
+        cells = [(other, list(map(remote_client, moved)))] if (other := self._partner()) else []
+        for cell, clients in (*cells, (self._config, moved)):
+            known = trusted_membership(key_directory(cell)).client_keys
+            if names := [name for name in clients if name in known]:
+                self._report(f"cell {cell.cell.name} gets a new key for {', '.join(names)}, because the host changes")
+                if not self._request.dry_run:
+                    refresh_keys(cell, names, self._report)
 
     def _deploy_alone(self, settings: GatewaySettings | None, hosts: list[Host], former: list[Host]) -> bool:
         """Deploy gateways to which clients connect directly."""
@@ -258,18 +279,23 @@ class Gateways:
     def _other_cell(self, number: int) -> Config | None:
         """Return the other cell of a pair, if the `number`th proxy is to use whichever of the two serves."""
         config, client = self._config, remote_client(client_name(number))
+        if (other := self._partner()) is None or client in trusted_membership(key_directory(other)).client_keys:
+            return other
+        if (pair := as_primary(config)) and pair.phase == "following":
+            hint = f'add "{client}" to `clients` in {other.path}, and deploy that cell first'
+            raise DeployError(f"the proxy {client_name(number)} has no key in the standby {pair.standby}", hint)
+        return None
+
+    def _partner(self) -> Config | None:
+        """Return the other cell of a pair, if the proxies may have keys of it."""
+        config = self._config
         if not fault_model(config.cell).has_proxy:
             return None
         if (pair := as_primary(config)) and pair.phase == "following":
-            standby = other_cell(config, pair)
-            if client not in trusted_membership(key_directory(standby)).client_keys:
-                hint = f'add "{client}" to `clients` in {standby.path}, and deploy that cell first'
-                raise DeployError(f"the proxy {client_name(number)} has no key in the standby {pair.standby}", hint)
-            return standby
+            return other_cell(config, pair)
         if (pair := as_standby(config)) and pair.phase in ("creating", "following"):
             # After a switch, clients may still come through the proxies of the former primary.
-            primary = other_cell(config, pair)
-            return primary if client in trusted_membership(key_directory(primary)).client_keys else None
+            return other_cell(config, pair)
         return None
 
     def _has_keys(self, number: int) -> bool:

@@ -112,6 +112,9 @@ def test_with_pbft_it_runs_beside_no_server_and_has_only_its_own_keys(
         role = read_operator(tmp_path / "sent.pem").role
         asked = ("follow_poll", "follow_detach", "follow_resume", "send_state", "submit", "stop", "events", "unlisted")
         assert [method for method in asked if is_allowed(role, method)] == ["follow_poll"]
+    monkeypatch.setattr(followers, "refresh_keys", lambda cell, names, tell: tell(f"refresh {cell.cell.name} {names}"))
+    desk.set_host("y")
+    assert desk.deploy() == [f"refresh b ['{FOLLOWER}']", "remove x", "start y"]
 
 
 def test_a_half_created_standby_is_not_deployed_without_its_state(

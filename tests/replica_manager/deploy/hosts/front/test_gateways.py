@@ -1,6 +1,7 @@
 """Where `spare deploy` puts the gateways, and what it does when one of their hosts fails."""
 
 import base64
+import contextlib
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from images.services.gateway import GatewaySettings, write_gateway_settings
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.operators import state_of
 from replica_manager.admin.pki.proxies import list_proxies
+from replica_manager.admin.pki.signing_keys import ensure_membership
 from replica_manager.config.loader import load
 from replica_manager.deploy.errors import DeployError, HostsFailed, HostUnreachable
 from replica_manager.deploy.hosts.cell_file import Host
@@ -102,3 +104,28 @@ def test_a_server_that_may_lie_gets_no_gateway(
 ) -> None:
     with pytest.raises(DeployError, match=message):
         Desk(tmp_path, monkeypatch, "rebft").gateways(lines).check()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "names"),
+    [('"x", "y"', ""), ('"x", "z"', "1"), ('"x"', "1"), ('"y", "z"', "01"), ('"ops@x", "y"', "")],
+)
+def test_a_key_is_replaced_before_its_position_gets_another_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: str, names: str
+) -> None:
+    desk, refreshed = Desk(tmp_path, monkeypatch, "rebft"), []
+    first = desk.gateways(f'hosts = ["x", "y"]\n{CLIENTS}')
+    ensure_membership(load(desk.file), tmp_path / "keys")
+    first.deploy()
+
+    def refresh_keys(_cell: object, clients: list[str], _tell: object) -> None:
+        assert not desk.runs
+        refreshed.append(clients)
+        if len(refreshed) == 1:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(gateways, "refresh_keys", refresh_keys)
+    for _ in range(3):
+        with contextlib.suppress(KeyboardInterrupt):
+            desk.gateways(f"hosts = [{hosts}]\n{CLIENTS}").deploy()
+    assert refreshed == ([[f"gateway-{number}" for number in names]] * 2 if names else [])
