@@ -223,9 +223,9 @@ def replace_command(kind: str) -> click.Command:
             plan = [f"prepare {target.name}", f"stop {kind} {number} if it is running, and revoke its key for good"]
             plan += [f"start it on {target.name}", f"edit {config.path}"]
             confirm_plan(plan, yes=yes, dry_run=False)
-        is_reachable = replace_member(config, options, member, target, wrapped_progress(), dry_run=dry_run, **addresses)
+        is_well = replace_member(config, options, member, target, wrapped_progress(), dry_run=dry_run, **addresses)
         click.echo("dry run: nothing was changed" if dry_run else f"{kind} {number} runs on {target.name}")
-        return ExitCode.OK if is_reachable else ExitCode.DEGRADED
+        return ExitCode.OK if is_well else ExitCode.DEGRADED
 
     return replace
 

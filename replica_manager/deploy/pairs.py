@@ -18,6 +18,7 @@ from replica_manager.deploy.hosts.deployment import check_deployment, request_of
 from replica_manager.deploy.hosts.followers import Follower, follower_host, revoke
 from replica_manager.deploy.hosts.front.certificates import share_account
 from replica_manager.deploy.hosts.front.gateways import Gateways
+from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.pair_records import deploy_records
 from replica_manager.deploy.hosts.playbook import Report
 from replica_manager.deploy.hosts.sharing import claims_of, require_no_conflict
@@ -81,6 +82,9 @@ def create(
         plan += [f"make {own} answer only while {name} and the follower run"] * waits
         if not (operator if is_replaced else operator.confirmed()).confirm(plan):
             return True
+        for config in (cells.primary, cells.standby):
+            if config.cell.kind == "hosts":
+                cells.stack.enter_context(locking_hosts(config, options))
         with cells.creating() if is_new else nullcontext():
             result = decisions.create(cells, pair, waits=waits)
         pair = decisions.recorded(cells)

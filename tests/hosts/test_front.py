@@ -76,7 +76,7 @@ def test_a_fresh_host_replaces_the_holder(front: Front, shared_cell: SharedCell)
     number = site.hosts.index(former)
     former.cut_power()
     (site.hosts[number],) = site.bed.start("delta", layers=precompiled(site.version))
-    site.run("server", "replace", str(number), "--host", site.hosts[number].address, "--yes")
+    site.run("server", "replace", str(number), "--host", site.hosts[number].address, "--yes", code=3)
     assert front.holders() == [site.hosts[1 - number]]
     site.bed.power_on(former)
     time.sleep(20)

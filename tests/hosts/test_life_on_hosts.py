@@ -100,12 +100,14 @@ def test_the_cell_can_rely_on_replaced_members(bed: Bed, cell: Cell, tmp_path: P
 def replace_server_and_crash_the_other(bed: Bed, cell: Cell, load: Load) -> None:
     """Afterwards, only the new host serves, so the witness and the proxy must have learned its address."""
     others = cell.processes()[1:]
+    lost = cell.servers[0].address
     cell.servers[0].destroy()
     load.require_progress()
     cell.wait_for_status(3)
     (cell.servers[0],) = bed.start("delta")
     cell.servers[0].write("/etc/systemd/system/spare-server@.service.d/watchdog.conf", "[Service]\nWatchdogSec=30\n")
-    cell.spare(f"server replace 0 --host {cell.servers[0].address} --yes")
+    cell.spare(f"server replace 0 --host {cell.servers[0].address} --yes; test $? = 3")
+    cell.desk.run(f"rm {cell.name}/keys/member-hosts/s0,*{lost}")
     cell.spare("status")
     assert cell.processes()[1:] == others
 

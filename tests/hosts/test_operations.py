@@ -1,5 +1,7 @@
 """Upgrades, replacements and moves of one deployed cell, when something goes wrong."""
 
+import copy
+import itertools
 import shutil
 import time
 from collections.abc import Iterator
@@ -85,10 +87,11 @@ def test_lost_hosts_are_replaced_but_never_the_last_copy(site: Site) -> None:
     alpha.run(f"systemctl start {UNITS[0]}")
     delta.run(f"systemctl start {UNITS[2]}")
     wait_for_status(alpha, 3)
-    site.run(*replace)
+    assert f"{beta.address} keeps the authority's key" in site.run(*replace, code=3)
     site.hosts[1] = epsilon
     assert site.fetch(epsilon) == tokens
     assert "nothing to do" in site.run("deploy")
+    (site.directory / f"keys/member-hosts/s1,{beta.address}").unlink()
 
 
 def test_a_server_moves_only_after_its_new_host_is_prepared(site: Site) -> None:
@@ -106,7 +109,13 @@ def test_a_server_moves_only_after_its_new_host_is_prepared(site: Site) -> None:
     assert "cannot copy images" in site.run(*move, code=1)
     assert (site.processes(), site.file.read_text()) == (processes, text)
     target.run(f"rm {INCOMING}")
-    output = site.run(*move)
+    with site.start(*move) as first:
+        output = "".join(itertools.takewhile(lambda line: "plan:" not in line, first.stdout))
+        other = copy.copy(site)
+        other.directory = shutil.copytree(site.directory, site.directory.with_name("other"), symlinks=True)
+        other.refuse("another deployment is running on", "deploy")
+        print(output := output + first.stdout.read())
+    assert first.returncode == 0
     assert output.index("installed release") < output.index("stopped server 1") < output.index("started server 1")
     site.hosts[1] = target
     assert (site.fetch(target), site.processes()[::2]) == (tokens, processes[::2])
@@ -114,6 +123,7 @@ def test_a_server_moves_only_after_its_new_host_is_prepared(site: Site) -> None:
     assert {event["kind"] for event in events if event["at_us"] >= began_s * 1e6} <= {"host_overloaded"}
     beta.run(f"test -s {STATE}/s1/agreement.db; test -s {STATE}/s1/replaced")
     assert beta.attempt(f"systemctl is-enabled {UNITS[1]} spare-renew.timer").stdout.split() == ["disabled"] * 2
+    assert beta.run(f"find {STATE}/keys -name '*.key'") == ""
     assert beta.attempt("spare server run --id 1").returncode == 7
 
 

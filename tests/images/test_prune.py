@@ -1,7 +1,7 @@
 """`spare image prune` never deletes an image that the cell may need."""
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -59,6 +59,7 @@ def test_images_of_a_cell_of_hosts_stay_in_the_workstations_catalog(tmp_path: Pa
     (own := tmp_path / "spare.toml").write_text('[cell]\nname = "own"\n[service]\nimage = "shop"\n')
     (other := tmp_path / "other.toml").write_text(TEXT)
     monkeypatch.setattr(deployment, "check_deployment", lambda *_: None)
+    monkeypatch.setattr(deployment, "locking_hosts", MagicMock())
     monkeypatch.setattr(deployment, "run_role", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         deployment.deploy(load(other), Options(images=catalog.directory), print)

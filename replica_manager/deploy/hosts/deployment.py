@@ -27,8 +27,10 @@ from replica_manager.deploy.hosts.archivers import archiver_files, deploy_archiv
 from replica_manager.deploy.hosts.cell_file import Host, move_member, sections, title
 from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.followers import followers_of
+from replica_manager.deploy.hosts.former_hosts import clear_former_hosts, remember_hosts
 from replica_manager.deploy.hosts.front.gateways import Gateways
-from replica_manager.deploy.hosts.host_keys import erase_server_keys
+from replica_manager.deploy.hosts.host_keys import AUTHORITY_KEY, erase_server_keys
+from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.layout import host_config, require_deployable
 from replica_manager.deploy.hosts.pair_records import deploy_records
 from replica_manager.deploy.hosts.playbook import Report, run_role
@@ -82,32 +84,36 @@ def deploy(
         _warn_of_ssh_settings(config, options, report)
     request = request_of(config, options, dry_run=dry_run)
     followers = followers_of(config, request, options, report)
-    flags = {"discard_state": discard_state, "dry_run": dry_run, "prepares_upgrade": prepares_upgrade}
-    if not (dry_run or discard_state or imported):  # A bootstrap deletes the hosts' records.
-        deploy_records(config, options, report)
-        # No server is restarted while another one casts plain votes.
-        try_to_enrol_tpms(config, report, keeps_pcrs=True)
-    if not dry_run:
-        note_user(with_catalog(config, catalog_directory(request, config)))
-    has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
-    if discard_state and not (pause_id or dry_run):  # An unfinished upgrade must not bring its state back.
-        remove_mark(upgrade_record(config))
-    has_membership = fault_model(config.cell).has_membership
-    if has_membership and dry_run:
-        report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
-    elif has_membership:
-        erase_server_keys(config, key_directory(config))
-        has_steps |= _admit(config, options, report)
-        if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
-            _run(config, options, report, pause_id=pause_id)
-    for follower in followers:
-        has_steps |= follower.converge()
-    if pair and pair.phase == "detached" and (discard_state or imported) and not dry_run:
-        remove_mark(primary_record(config))  # it is an ordinary cell now
-    has_steps |= (gateways := Gateways(config, request, options, report)).deploy()
-    if gateways.needs_attention:
-        on_front_problem()
-    return deploy_archivers(config, request, options, report) or has_steps
+    with locking_hosts(config, options, dry_run=dry_run):
+        flags = {"discard_state": discard_state, "dry_run": dry_run, "prepares_upgrade": prepares_upgrade}
+        if not (dry_run or discard_state or imported):  # A bootstrap deletes the hosts' records.
+            deploy_records(config, options, report)
+            # No server is restarted while another one casts plain votes.
+            try_to_enrol_tpms(config, report, keeps_pcrs=True)
+        if not dry_run:
+            note_user(with_catalog(config, catalog_directory(request, config)))
+        has_steps = _run(config, options, report, pause_id=pause_id, **flags, **state)
+        if discard_state and not (pause_id or dry_run):  # An unfinished upgrade must not bring its state back.
+            remove_mark(upgrade_record(config))
+        has_membership = fault_model(config.cell).has_membership
+        if has_membership and dry_run:
+            report("`spare cell reconfigure --dry-run` shows the changes to the membership of a running cell")
+        elif has_membership:
+            erase_server_keys(config, key_directory(config))
+            has_steps |= _admit(config, options, report)
+            if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
+                _run(config, options, report, pause_id=pause_id)
+        for follower in followers:
+            has_steps |= follower.converge()
+        if pair and pair.phase == "detached" and (discard_state or imported) and not dry_run:
+            remove_mark(primary_record(config))  # it is an ordinary cell now
+        has_steps |= (gateways := Gateways(config, request, options, report)).deploy()
+        if gateways.needs_attention:
+            on_front_problem()
+        has_steps |= deploy_archivers(config, request, options, report)
+        if not dry_run:
+            clear_former_hosts(config, deployable_text(config), options, report)
+    return has_steps
 
 
 def check_deployment(config: Config, options: Options, report: Report) -> None:
@@ -143,10 +149,11 @@ def stop_cell(config: Config, options: Options, report: Report, *, dry_run: bool
     Raises:
         DeployError: a host cannot be reached. The members on the other hosts have stopped.
     """
-    if not dry_run:
-        prepare_stop(config, report)
-    had_gateway = Gateways(config, request_of(config, options, dry_run=dry_run), options, report).stop()
-    return _run(config, options, report, action="stop", dry_run=dry_run) or had_gateway
+    with locking_hosts(config, options, dry_run=dry_run):
+        if not dry_run:
+            prepare_stop(config, report)
+        had_gateway = Gateways(config, request_of(config, options, dry_run=dry_run), options, report).stop()
+        return _run(config, options, report, action="stop", dry_run=dry_run) or had_gateway
 
 
 def start_member(config: Config, options: Options, member: MemberId, report: Report) -> None:
@@ -155,7 +162,8 @@ def start_member(config: Config, options: Options, member: MemberId, report: Rep
     Raises:
         DeployError: it is not installed, or does not start.
     """
-    _run(config, options, report, action="start", member=member_name(member))
+    with locking_hosts(config, options):
+        _run(config, options, report, action="start", member=member_name(member))
 
 
 def replace_member(
@@ -171,8 +179,8 @@ def replace_member(
 ) -> bool:
     """Set a member up on `host`, with a new key, and record that in the cell file. See `move_member`.
 
-    A member that still runs is retired on its former host, but only after `host` has all its supplies. The result
-    is that of `deploy_companions`.
+    A member that still runs is retired on its former host, but only after `host` has all its supplies. Return False
+    if a former host keeps the authority's key, or as `deploy_companions` does.
 
     Raises:
         DeployError: the cell cannot do without the member, or a step failed.
@@ -185,16 +193,23 @@ def replace_member(
     assert moved is not None
     change = {"action": "replace", "member": member_name(member), "cell_text": "" if text == former else text}
     request = request_of(config, options, dry_run=dry_run, **change)
-    try:
-        _run_role(config, moved, replace(request, may_be_alive=True), options, report)
-    except StillAlive:
-        _retire(config, options, member, report, dry_run=dry_run)
-        if not dry_run:
-            _run_role(config, moved, request, options, report)
-    if fault_model(config.cell).has_membership and not dry_run:
-        _admit(load(config.path), options, report, str(member))
-    # Each has a copy of the cell file, and one may have run on the lost host.
-    return dry_run or deploy_companions(load(config.path), options, report)
+    with locking_hosts(config, options, dry_run=dry_run):
+        if not dry_run and (key_directory(config) / AUTHORITY_KEY).exists():  # Without it, the role refuses.
+            remember_hosts(config)
+        try:
+            _run_role(config, moved, replace(request, may_be_alive=True), options, report)
+        except StillAlive:
+            _retire(config, options, member, report, dry_run=dry_run)
+            if not dry_run:
+                _run_role(config, moved, request, options, report)
+        if dry_run:
+            return True
+        config = load(config.path)
+        if fault_model(config.cell).has_membership:
+            _admit(config, options, report, str(member))
+        is_clear = clear_former_hosts(config, text, options, report)
+        # Each has a copy of the cell file, and one may have run on the lost host.
+        return deploy_companions(config, options, report) and is_clear
 
 
 def deploy_companions(config: Config, options: Options, report: Report) -> bool:

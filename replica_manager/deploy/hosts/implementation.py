@@ -15,6 +15,7 @@ from replica_manager.config.schema import Config
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts import deployment, removal
 from replica_manager.deploy.hosts.facts import Request
+from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.journals import journals_of, read_journals
 from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.deploy.hosts.workstation import catalog_directory
@@ -48,7 +49,10 @@ class Hosts:
         if fresh and not dry_run:
             self.operator.confirm([f"stop cell {self._name}, set all its data aside, and start it empty"])
         problem = threading.Event()
-        with archived(self.config, self.operator) if fresh and not dry_run else nullcontext():
+        with (
+            self._locked(fresh=fresh),
+            archived(self.config, self.operator) if fresh and not dry_run else nullcontext(),
+        ):
             has_steps = deployment.deploy(
                 self.config,
                 self._options,
@@ -79,6 +83,10 @@ class Hosts:
             config, self._options, self.report, purge=purge, left_out=left_out, dry_run=dry_run
         )
         self._conclude(lambda: StartedRole("removed"), has_steps=has_steps)
+
+    def _locked(self, *, fresh: bool) -> AbstractContextManager[None]:
+        """A cell that is to be replaced is paused before its deployment begins, so the hosts are locked earlier."""
+        return locking_hosts(self.config, self._options, dry_run=self.operator.dry_run) if fresh else nullcontext()
 
     def _conclude(self, find_role: Callable[[], StartedRole], *, has_steps: bool) -> bool:
         """Tell the operator what the cell does now. Return False if that needs attention."""
@@ -111,19 +119,20 @@ class Hosts:
         self, state: ImportedState, prepare_stop: PrepareStop, *, fresh: bool, pause_id: str = ""
     ) -> bool:
         config, dry_run = self.config, self.operator.dry_run
-        if fresh and not dry_run:
-            prepare_stop([f"stop cell {self._name}, and set all its data aside"])
         problem = threading.Event()
-        deployment.deploy(
-            config,
-            self._options,
-            self.report,
-            imported=state,
-            discard_state=fresh,
-            dry_run=dry_run,
-            pause_id=pause_id,
-            on_front_problem=problem.set,
-        )
+        with self._locked(fresh=fresh):
+            if fresh and not dry_run:
+                prepare_stop([f"stop cell {self._name}, and set all its data aside"])
+            deployment.deploy(
+                config,
+                self._options,
+                self.report,
+                imported=state,
+                discard_state=fresh,
+                dry_run=dry_run,
+                pause_id=pause_id,
+                on_front_problem=problem.set,
+            )
         if not dry_run:
             confirm_import(config, state, self.report)
         return self._is_reachable(problem)

@@ -23,6 +23,7 @@ from replica_manager.deploy.errors import DeployError, HostsFailed, HostUnreacha
 from replica_manager.deploy.hosts.cell_file import Host, sections
 from replica_manager.deploy.hosts.controller import PREPARED, PROGRESS_VARIABLE
 from replica_manager.deploy.hosts.facts import Request
+from replica_manager.deploy.hosts.host_lock import lock_descriptors
 from replica_manager.deploy.interface import Options as Options
 
 ANSIBLE = Path(__file__).parent / "ansible"
@@ -107,6 +108,13 @@ def run_record_tasks(
     _play("records.yml", targets, {"role_file": str(file), "records": text}, request, options, report)
 
 
+def run_former_host_tasks(
+    host: Host, layout: Mapping[str, Any], request: Request, options: Options, report: Report
+) -> None:
+    """Take a member's keys from the `host` that it has left; raises as `run_role`."""
+    _play("former_host.yml", {"former": (host.name, host)}, {"former": dict(layout)}, request, options, report)
+
+
 def run_recovery_task(
     host: Host, task: Mapping[str, Any], request: Request, options: Options, report: Report
 ) -> object:
@@ -131,8 +139,9 @@ def _play(
         progress = _Progress({alias: name for alias, (name, _) in hosts.items()}, report, request.dry_run)
         (scratch / "progress").touch()
         with log.open("ab") as output, (scratch / "progress").open("rb") as events:
-            # Ansible inherits the lock, so it is held even if this process is killed.
-            streams: Any = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "pass_fds": [lock]}
+            # Ansible inherits the locks, so they are held even if this process is killed.
+            locks = [lock, *lock_descriptors()]
+            streams: Any = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "pass_fds": locks}
             process = subprocess.Popen(command, env=_environment(options, scratch), **streams)
             progress.follow(process, events)
         if process.returncode:

@@ -22,6 +22,7 @@ from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.followers import HOST_FILE
 from replica_manager.deploy.hosts.front.gateways import INSTALLED_FILE
 from replica_manager.deploy.hosts.host_keys import AUTHORITY_KEY
+from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.layout import host_config, referenced_files, require_deployable
 from replica_manager.deploy.hosts.names import CELL_UNITS, HostNames
 from replica_manager.deploy.hosts.playbook import Options, Report, run_removal
@@ -68,13 +69,14 @@ def undeploy(
     hosts = {name: host for name, host in _hosts(config).items() if name not in left_out}
     if not hosts:
         raise DeployError("every host is left out", "name only those that are lost")
-    if not (purge or dry_run):
-        prepare_stop(config, report)
-    try:
-        has_steps = run_removal(hosts, layouts, Request(str(config.path), dry_run=dry_run), options, report)
-    except HostUnreachable as error:
-        without = " ".join(f"--without {name}" for name in error.hosts)
-        raise DeployError(str(error), f"check that the host is up; if it is lost, add {without}") from error
+    with locking_hosts(config, options, dry_run=dry_run, left_out=left_out):
+        if not (purge or dry_run):
+            prepare_stop(config, report)
+        try:
+            has_steps = run_removal(hosts, layouts, Request(str(config.path), dry_run=dry_run), options, report)
+        except HostUnreachable as error:
+            without = " ".join(f"--without {name}" for name in error.hosts)
+            raise DeployError(str(error), f"check that the host is up; if it is lost, add {without}") from error
     if purge and not dry_run:
         record_presence(config, report, has_state=False)
         forget_user(with_catalog(config, catalog_directory(Request(str(config.path)), config)))

@@ -36,6 +36,7 @@ from replica_manager.deploy.hosts import deployment, workstation
 from replica_manager.deploy.hosts.cell_file import Host, sections
 from replica_manager.deploy.hosts.facts import HostFacts, Survey
 from replica_manager.deploy.hosts.host_keys import erase_server_keys
+from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.layout import host_config, layout_of
 from replica_manager.deploy.hosts.playbook import Report, run_recovery_task, run_role
 from replica_manager.deploy.hosts.recovery.host_command import run_host_command
@@ -64,7 +65,9 @@ def renew_host(config: Config, options: Options, candidates: Collection[int], re
     """Take one turn; see `take_turn`. `limit_s` applies to each wait for the servers."""
     load_authority(key_directory(config), config.cell.name)  # Only the workstation has its key.
     with _locked(config) as lock:
-        return take_turn(HostSite(config, options, report, limit_s, lock), candidates)
+        site = HostSite(config, options, report, limit_s, lock)  # It refuses unsafe settings of SSH.
+        with locking_hosts(config, options):
+            return take_turn(site, candidates)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """Supplies arrive before anything stops, and a live member moves only if the cell can do without it."""
 
 import itertools
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -127,6 +128,7 @@ def test_a_host_that_may_lie_is_retired_but_cannot_prevent_its_replacement(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(deployment, "run_role", run_role)
+    monkeypatch.setattr(deployment, "locking_hosts", lambda *_, **__: nullcontext())
     monkeypatch.setattr(deployment, "current_membership", lambda _: None)
     member = cell.survey(member="server-3").subject
     with pytest.raises(KeyboardInterrupt):

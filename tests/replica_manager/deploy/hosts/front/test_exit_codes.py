@@ -1,7 +1,7 @@
 """A command that deploys the front does not report success if clients may not reach the cell."""
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -20,8 +20,10 @@ pytestmark = pytest.mark.parametrize("is_broken", [False, True])
 def file(tmp_path: Path, monkeypatch, is_broken: bool) -> Path:
     front = Mock(needs_attention=is_broken, deploy=lambda: True)
     monkeypatch.setattr(deployment, "Gateways", lambda *_: front)
-    for name in ("run_role", "deploy_archivers", "note_user"):
+    for name in ("run_role", "deploy_archivers", "note_user", "clear_former_hosts"):
         monkeypatch.setattr(deployment, name, lambda *_: True)
+    for module in (deployment, implementation):
+        monkeypatch.setattr(module, "locking_hosts", MagicMock())
     monkeypatch.setattr(implementation, "confirm_import", lambda *_: None)
     (file := tmp_path / "spare.toml").write_text(TEXT)
     return file
@@ -36,3 +38,9 @@ def test_a_replacement_of_the_state_includes_the_front(file: Path, is_broken: bo
 def test_a_replacement_of_a_member_includes_the_front(file: Path, is_broken: bool) -> None:
     result = CliRunner().invoke(spare, ["server", "replace", "0", "--host", "new", "--yes", "-c", str(file)])
     assert result.exit_code == (3 if is_broken else 0), result.output
+
+
+def test_a_replacement_includes_the_former_host(file: Path, is_broken: bool, monkeypatch) -> None:
+    monkeypatch.setattr(deployment, "clear_former_hosts", lambda *_: False)
+    result = CliRunner().invoke(spare, ["server", "replace", "0", "--host", "new", "--yes", "-c", str(file)])
+    assert result.exit_code == 3, result.output

@@ -9,6 +9,7 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.spare_cell_file import check_cell_file, configure
 from ansible.module_utils.spare_common import respond
+from ansible.module_utils.spare_former_host import disown
 from ansible.module_utils.spare_gateway import change_gateway, inspect_gateway
 from ansible.module_utils.spare_inspection import inspect
 from ansible.module_utils.spare_members import prepare, reload, restart, retire, start, stop
@@ -31,7 +32,7 @@ def perform(operation: str, layout: Any, names: list[str], text: str) -> Any:
         return reload(layout, names)
     if operation == "bootstrap":
         return start(layout, names, is_bootstrap=True)
-    plain = (inspect, inspect_gateway, install, publish, change_swap, prepare, start, stop, restart)
+    plain = (inspect, inspect_gateway, install, publish, change_swap, prepare, start, stop, restart, disown)
     return {function.__name__: function for function in plain}[operation](layout, names)
 
 
