@@ -99,7 +99,7 @@ class DeadList:
         key = layouts.data_key(dead.key.encode(), content)
         if not key:
             return layouts.has_expired(content, self._now_us)
-        return self._call(b"HLEN", key) == 0 or self._call(b"HGET", key, b"status") == b"canceled"
+        return bool(self._call(b"HLEN", key) == 0 or self._call(b"HGET", key, b"status") == b"canceled")
 
     def retry(self, dead: DeadJob) -> None:
         """Move a job to the end of its queue. It gets all its attempts again."""
