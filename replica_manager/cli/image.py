@@ -320,10 +320,9 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     unless a build has used them in the last hour.
     """
     from images.containers import cache
-    from replica_manager.admin.cell_view import look_at_servers
+    from replica_manager.deploy.catalog_users import other_users, require_known_images
     from replica_manager.deploy.machine.former_state import require_settled
     from replica_manager.hypervisor.boot_image import open_catalog, runs_command
-    from replica_manager.records.catalog_users import other_users, silent_user
 
     config = settings.load()
     require_settled(config)
@@ -331,8 +330,7 @@ def prune(settings: Settings, keep: int, yes: bool, dry_run: bool) -> int:
     for other in other_users(config) if unused else ():
         if runs_command(other) == runs_command(config):
             require_settled(other)
-            if other.cell.kind == "hosts" and not look_at_servers(other).answers:
-                raise silent_user(config, other)
+            require_known_images(config, other)
             needless = _unused_programs(other, keep) if runs_command(other) else unused_images(other, keep)
             unused = [image for image in unused if image.image_id in {one.image_id for one in needless}]
     fetched = cache.unused(open_catalog(config), frozenset(image.image_id for image in unused))

@@ -10,10 +10,11 @@ from images.catalog import Catalog
 from replica_manager.admin import cell_view
 from replica_manager.cli.root import spare
 from replica_manager.config.loader import load
+from replica_manager.deploy import catalog_users
+from replica_manager.deploy.catalog_users import note_user
 from replica_manager.deploy.hosts import deployment
 from replica_manager.deploy.interface import Options
 from replica_manager.hypervisor.lxc.container_disk import BASE_FILE
-from replica_manager.records.catalog_users import note_user
 from tests.images.image_directories import put_image
 from tests.replica_manager.deploy.hosts.fake_hosts import TEXT
 
@@ -69,7 +70,8 @@ def test_images_of_a_cell_of_hosts_stay_in_the_workstations_catalog(tmp_path: Pa
         domains = [Mock(image=running.image_id)] * (config.path == other)
         return Mock(answers=answers, newest=Mock(images={}), domains=lambda: domains)
 
-    monkeypatch.setattr(cell_view, "look_at_servers", look)
+    for module in (cell_view, catalog_users):
+        monkeypatch.setattr(module, "look_at_servers", look)
     prune = ["image", "prune", "--keep", "1", "--yes", "-c", str(own)]
 
     assert "no server of it answers" in " ".join(CliRunner().invoke(spare, prune).output.split())

@@ -22,6 +22,7 @@ from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.paths import upgrade_record
 from replica_manager.config.schema import Config
+from replica_manager.deploy.catalog_users import note_user, with_catalog
 from replica_manager.deploy.errors import DeployError, HostsFailed, StillAlive
 from replica_manager.deploy.hosts.archivers import archiver_files, deploy_archivers
 from replica_manager.deploy.hosts.cell_file import Host, move_member, sections, title
@@ -37,7 +38,6 @@ from replica_manager.deploy.hosts.playbook import Report, run_role
 from replica_manager.deploy.hosts.workstation import catalog_directory
 from replica_manager.deploy.interface import Options
 from replica_manager.protocol.control_errors import ControlError
-from replica_manager.records.catalog_users import note_user, with_catalog
 from replica_manager.records.standby_pair import as_standby, primary_record
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.standby.roles import require_may_start, warn_of_lost_records

@@ -12,6 +12,7 @@ from replica_manager.admin.connections import is_local
 from replica_manager.admin.logs.entries import LogEntry, LogQuery
 from replica_manager.admin.maintenance import leave_from_afar, wait_until_joined
 from replica_manager.config.schema import Config
+from replica_manager.deploy.catalog_users import with_catalog
 from replica_manager.deploy.errors import DeployError
 from replica_manager.deploy.hosts import deployment, removal
 from replica_manager.deploy.hosts.facts import Request
@@ -23,7 +24,6 @@ from replica_manager.deploy.import_state import confirm_import
 from replica_manager.deploy.interface import Operator, Options, PrepareStop
 from replica_manager.deploy.last_writes import archived
 from replica_manager.protocol.control_errors import AccessDenied, ControlError, ProcessError
-from replica_manager.records.catalog_users import with_catalog
 from replica_manager.records.state_files.fitting import ImportedState
 from replica_manager.state.started_role import StartedRole, started_role
 from replica_manager.system.manual import locate_pages

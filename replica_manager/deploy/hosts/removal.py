@@ -15,6 +15,7 @@ from replica_manager.admin.pki.keys import load_certificate
 from replica_manager.config.loader import read_text
 from replica_manager.config.paths import CellPaths, key_directory
 from replica_manager.config.schema import Config
+from replica_manager.deploy.catalog_users import forget_user, with_catalog
 from replica_manager.deploy.errors import DeployError, HostUnreachable
 from replica_manager.deploy.hosts.archivers import host_keys_directory
 from replica_manager.deploy.hosts.cell_file import Host, sections, sections_on
@@ -29,7 +30,6 @@ from replica_manager.deploy.hosts.playbook import Options, Report, run_removal
 from replica_manager.deploy.hosts.sharing import SYSTEMD, claims_of
 from replica_manager.deploy.hosts.workstation import catalog_directory
 from replica_manager.deploy.member_files import MEMBER_ENTRY
-from replica_manager.records.catalog_users import forget_user, with_catalog
 from replica_manager.records.standby_pair import role_file
 from replica_manager.state.backups.restic import KEY_FILES, keys_directory
 from replica_manager.state.presence import record_presence

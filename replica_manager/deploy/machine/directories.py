@@ -15,10 +15,10 @@ import msgspec
 from replica_manager.config.applied import store_applied
 from replica_manager.config.paths import HYPERVISOR_DIRECTORY, OWNER_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
+from replica_manager.deploy.catalog_users import note_user
 from replica_manager.deploy.machine.cleanup import find_marked
 from replica_manager.deploy.machine.storage_record import record_storage
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
-from replica_manager.records.catalog_users import note_user
 from replica_manager.records.home import record_home, require_no_copy
 from replica_manager.system.durable_files import make_mark, replace_file
 

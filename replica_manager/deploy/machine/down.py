@@ -11,6 +11,7 @@ from pathlib import Path
 
 from replica_manager.config.paths import FORMER_PREFIX, OWNER_MARK, SERVED_MARK, CellPaths, is_marked
 from replica_manager.config.schema import Config
+from replica_manager.deploy.catalog_users import forget_user
 from replica_manager.deploy.machine.cleanup import end_leftovers, find_containers, find_machines, find_mounts
 from replica_manager.deploy.machine.directories import LOST_AND_FOUND, require_own
 from replica_manager.deploy.machine.follower_process import stop_with_cell
@@ -20,7 +21,6 @@ from replica_manager.deploy.machine.state_disks import find_state_disks
 from replica_manager.deploy.machine.supervisor.process import stop_supervisor
 from replica_manager.deploy.member_files import ASIDE, DISK, MEMBER_ENTRY
 from replica_manager.protocol.control_errors import ForeignDirectory, ProcessError
-from replica_manager.records.catalog_users import forget_user
 from replica_manager.records.events.wording import counted
 from replica_manager.records.home import require_no_copy
 from replica_manager.records.processes import ProcessRecord, ProcessRecords, Reporter, find_supervisor

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from replica_manager.admin.cell_view import look_at_servers
 from replica_manager.config.findings import ConfigError
 from replica_manager.config.loader import load
 from replica_manager.config.paths import image_directory
@@ -65,10 +66,11 @@ def other_users(config: Config) -> Iterator[Config]:
     yield from (other for other in others if image_directory(other).resolve() == catalog.resolve())
 
 
-def silent_user(config: Config, other: Config) -> ProcessError:
-    """Return the refusal for another cell of hosts, if only its servers know which images it runs."""
-    message = f"the cell of {other.path} uses this catalog too, but no server of it answers"
-    return ProcessError(message, f"start that cell; if it no longer exists, delete {_link(config, other.path)}")
+def require_known_images(config: Config, other: Config) -> None:
+    """Raise `ProcessError` if another cell's disks are on hosts, and no server says which images it runs."""
+    if other.cell.kind == "hosts" and not look_at_servers(other).answers:
+        message = f"the cell of {other.path} uses this catalog too, but no server of it answers"
+        raise ProcessError(message, f"start that cell; if it no longer exists, delete {_link(config, other.path)}")
 
 
 def _link(config: Config, file: Path) -> Path:
