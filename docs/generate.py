@@ -69,7 +69,7 @@ COMMANDS = """\
 `spare COMMAND --help` has the details. Data goes to standard output and messages to standard error; `NO_COLOR` \
 disables colour. The runbook lists the [exit codes](../operate/runbook.md#exit-codes).
 
-- `-c FILE` or `SPARE_CONFIG` names the cell file; the default is `spare.toml`.
+- `-c FILE` or `SPARE_CONFIG` names the cell file; the default is `spare.toml`. An empty name is an error.
 - `--debug` shows the traceback of an error.
 - A command that has written nothing for 12 seconds prints `still working` on standard error, unless it is waiting \
 for an answer, serving or streaming.

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 DEFAULT_FILE = "spare.toml"
+_FILE_VARIABLE = "SPARE_CONFIG"
 _READING = {
     *("events", "logs", "history", "doctor", "cell check", "disks list"),
     *("service dump", "keys show", "image list", "image show", "image verify", "image build"),
@@ -32,16 +33,22 @@ class Settings:
         """The configuration file: the named one, else that in the working directory, else that of this host.
 
         Raises:
-            UsageError: this host has several cells, or not the one that the environment names.
+            UsageError: this host has several cells, or not the one that the environment names; or as `_named`.
         """
-        if self.config_path is not None or os.path.lexists(DEFAULT_FILE):
+        if self._named() is not None or os.path.lexists(DEFAULT_FILE):
             return self.config_path or Path(DEFAULT_FILE)
         return _installed_file() or Path(DEFAULT_FILE)
 
     @property
     def cell_files(self) -> list[Path]:
         """The file that a build must consider besides those of its site. It need not exist."""
-        return [self.config_path or Path(DEFAULT_FILE)]
+        return [self._named() or Path(DEFAULT_FILE)]
+
+    def _named(self) -> Path | None:
+        """Raises `UsageError` for an empty variable: a script that has failed to set it must not get another cell."""
+        if self.config_path is None and os.environ.get(_FILE_VARIABLE) == "":
+            raise click.UsageError(f"{_FILE_VARIABLE} is empty; name a cell file, or unset it to use the default")
+        return self.config_path
 
     def load(self, *, suits_every_mode: bool = False) -> "Config":
         """Return the configuration. A member passes `suits_every_mode`, so that it does not load the check.
@@ -139,14 +146,15 @@ def config_option(function: FunctionT) -> FunctionT:
 
     def keep(ctx: click.Context, _option: click.Parameter, value: Path | None) -> None:
         settings = ctx.ensure_object(Settings)
-        if value is not None:
+        is_inherited = ctx.get_parameter_source("config") is click.core.ParameterSource.ENVIRONMENT
+        if value is not None and not (is_inherited and settings.config_path):  # `-c` may precede the command's name.
             settings.config_path = value
 
     return click.option(
         "-c",
         "--config",
         type=click.Path(path_type=Path, dir_okay=False),
-        envvar="SPARE_CONFIG",
+        envvar=_FILE_VARIABLE,
         expose_value=False,
         callback=keep,
         help=f"Configuration file of the cell.  [default: {DEFAULT_FILE}]",

@@ -153,5 +153,5 @@ class FakeCell:
 
     def run(self, *words: str, config: bool = True) -> Result:
         """Run `spare` with `words`."""
-        environment = {"SPARE_CONFIG": str(self.file) if config else "", "NO_COLOR": "1"}
+        environment = {"SPARE_CONFIG": str(self.file) if config else None, "NO_COLOR": "1"}
         return CliRunner().invoke(spare, words, env=environment)
