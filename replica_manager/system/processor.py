@@ -32,10 +32,17 @@ def flags_in(cpu_info: str) -> frozenset[str]:
     return frozenset(_field(cpu_info, "flags"))
 
 
+def vendor_in(cpu_info: str) -> str:
+    """Return the vendor in the text of `CPU_INFO`; empty unless it has the 12 letters that libvirt can pass on."""
+    vendor = "".join(_field(cpu_info, "vendor_id"))
+    return vendor if len(vendor) == 12 else ""
+
+
 def visible_features(driver: str, cpu_info: str) -> tuple[str, ...]:
     """Return what a domain sees of its host's processor, as far as results may depend on it.
 
-    KVM shows the vendor in any model. A guest's kernel needs the true one, to call the hypervisor.
+    KVM shows the vendor in any model. A guest's kernel needs the true one, to call the hypervisor. Emulation is told to
+    show it too, so that it does not matter which of the two a host uses.
     """
     flags = () if driver == "libvirt" else flags_in(cpu_info)
     relevant = sorted(flag for flag in flags if flag in MODEL_FLAGS or flag.startswith(_VECTOR_FLAGS))

@@ -54,6 +54,8 @@ class MachineSettings:
     disk_cache: DiskCache = "writeback"
     emulator: str = ""
     """The QEMU executable. If empty, libvirt uses the distribution's default."""
+    vendor: str = ""
+    """Of the host's processor, which KVM shows. If empty, emulation shows that of `BASE_MODEL`."""
 
 
 def disk_cache_of(durability: Literal["sync", "async", "none"]) -> DiskCache:
@@ -185,7 +187,9 @@ def _add_processor(domain: ElementTree.Element, spec: DomainSpec, settings: Mach
         processor = ElementTree.SubElement(domain, "cpu", mode="host-passthrough", check="none")
     else:
         processor = ElementTree.SubElement(domain, "cpu", mode="custom", match="exact", check="none")
-        _leaf(processor, "model", BASE_MODEL, fallback="forbid")
+        shows_vendor = settings.vendor and settings.domain_type == "qemu" and spec.has_common_processor
+        vendor = {"vendor_id": settings.vendor} if shows_vendor else {}
+        _leaf(processor, "model", BASE_MODEL, fallback="forbid", **vendor)
     for name in ADDED_FEATURES if spec.has_common_processor else ():
         ElementTree.SubElement(processor, "feature", policy="require", name=name)
     for name in HIDDEN_FEATURES:

@@ -39,6 +39,7 @@ from replica_manager.hypervisor.qemu.domain_xml import (
     with_descriptor_groups,
 )
 from replica_manager.hypervisor.qemu.saved_files import SavedFiles
+from replica_manager.system.processor import CPU_INFO, vendor_in
 
 
 class VirtualMachines:
@@ -59,6 +60,7 @@ class VirtualMachines:
         """
         self._choose_type = choose_type
         self._disk_cache: DiskCache = disk_cache
+        self._vendor = vendor_in(CPU_INFO.read_text())
         self._qemu_user = qemu_user
 
     async def reach(self) -> None:
@@ -78,7 +80,7 @@ class VirtualMachines:
         """This may be slow, because it can probe the host's acceleration."""
         assert spec.kernel is not None, "`check_spec` requires a kernel"
         domain_type = await self._choose_type(spec.kernel)
-        return domain_xml(spec, MachineSettings(name, life_uuid, domain_type, self._disk_cache))
+        return domain_xml(spec, MachineSettings(name, life_uuid, domain_type, self._disk_cache, vendor=self._vendor))
 
     def boot(self, connection: LibvirtConnection, spec: DomainSpec, name: str, xml: str) -> None:
         if spec.disk_base is not None:

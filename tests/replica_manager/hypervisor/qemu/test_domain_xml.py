@@ -212,3 +212,10 @@ def test_the_longest_command_line_that_reaches_the_kernel_is_accepted(spec: Doma
     """The limit itself is allowed."""
     free = KERNEL_CMDLINE_BYTES_MAX - len(kernel_cmdline(dataclasses.replace(spec, cmdline=""))) - 1
     check_spec(dataclasses.replace(spec, cmdline="x" * free))
+
+
+@pytest.mark.parametrize(("is_common", "shown"), [(True, "GenuineIntel"), (False, None)])
+def test_emulation_shows_the_vendor_that_kvm_would(spec: DomainSpec, is_common: bool, shown: str | None) -> None:
+    settings = MachineSettings("s0.g7", UUID, "qemu", vendor="GenuineIntel")
+    domain = ElementTree.fromstring(domain_xml(dataclasses.replace(spec, has_common_processor=is_common), settings))
+    assert domain.find("cpu/model").get("vendor_id") == shown
