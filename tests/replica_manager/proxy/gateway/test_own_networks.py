@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from replica_manager.proxy.gateway.guards import is_elsewhere
-from replica_manager.proxy.gateway.own_networks import ipv4_networks, ipv6_networks
+from replica_manager.proxy.gateway.own_networks import ipv4_neighbours, ipv4_networks, ipv6_networks
 
 TRIE = """Main:
   +-- 0.0.0.0/0 3 0 5
@@ -53,13 +53,22 @@ ROUTES_6 = "".join(
         ("2620:4f:8000:1::", 64, "fe80::1"),
     )
 )
-OWN = {*ipv4_networks(TRIE, ROUTES), *ipv6_networks(ADDRESSES_6, ROUTES_6)}
+THROW_6 = f"{digits('2620:4f:8000:1::')} 40 {digits('::')} 00 {digits('::')} 00000400 00000003 00000000 00200200 lo\n"
+NEIGHBOURS = """IP address HW type Flags HW address Mask Device
+192.175.48.130 0x1 0x2 02:00:00:00:00:01 * eth0
+192.175.48.8 0x1 0x2 02:00:00:00:00:02 * ppp0
+"""
+OWN = {
+    *ipv4_networks(TRIE, ROUTES),
+    *ipv4_neighbours(NEIGHBOURS, ROUTES),
+    *ipv6_networks(ADDRESSES_6, ROUTES_6 + THROW_6),
+}
 
 
 @pytest.mark.parametrize(
     "address",
     [
-        *("192.175.48.5", "192.175.48.64", "192.175.48.129", "192.175.48.170"),
+        *("192.175.48.5", "192.175.48.64", "192.175.48.129", "192.175.48.130", "192.175.48.170"),
         *("2620:4f:8000::2", "2620:4f:8000::77", "2620:4f:8000:9::1", "2620:4f:8000:1ff::1"),
         *(
             "::ffff:192.175.48.5",
