@@ -30,9 +30,9 @@ from replica_manager.deploy.hosts.cell_file import Host
 from replica_manager.deploy.hosts.facts import Package, Request
 from replica_manager.deploy.hosts.front.gateways import CREDENTIAL_BYTES_MAX, server_hosts, unit_tasks
 from replica_manager.deploy.hosts.front.installation import Unit
+from replica_manager.deploy.hosts.host_lists import read_hosts, write_hosts
 from replica_manager.deploy.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.records.standby_pair import StandbyError, as_primary, as_standby, other_cell
-from replica_manager.system.durable_files import remove_mark, replace_file
 
 HOST_FILE = "follower-host"
 """In the standby's key directory: the SSH destination of the host that may have the follower's keys."""
@@ -85,7 +85,7 @@ def followers_of(config: Config, request: Request, options: Options, report: Rep
     found = []
     if (pair := as_primary(config)) and pair.phase == "following":
         found.append(Follower(config, other_cell(config, pair), request, options, report))
-    if (pair := as_standby(config)) and (pair.phase == "following" or (key_directory(config) / HOST_FILE).exists()):
+    if (pair := as_standby(config)) and (pair.phase == "following" or read_hosts(key_directory(config) / HOST_FILE)):
         try:
             primary = other_cell(config, pair)
         except StandbyError:
@@ -134,7 +134,7 @@ class Follower:
                 refresh_keys(self._standby, [FOLLOWER], self._report)  # The former host could forge updates.
             self.remove()
         if not self._request.dry_run:
-            replace_file(self._mark, f"{host}\n".encode())
+            write_hosts(self._mark, [host])
             for config in self._cells:
                 ensure_follower(key_directory(config), config.cell.name, name)
         has_keys = all(follower_file(key_directory(cell), name).exists() for cell in self._cells)
@@ -155,11 +155,11 @@ class Follower:
         if not self._request.dry_run:
             for config in self._cells:
                 revoke(config, name, self._report)
-            remove_mark(self._mark)
+            write_hosts(self._mark, [])
         return True
 
     def _installed(self) -> Host | None:
-        return Host.parse(self._mark.read_text().strip()) if self._mark.exists() else None
+        return next(iter(read_hosts(self._mark)), None)
 
     def _run(self, host: Host, action: str, units: list[Unit], package: Package | None = None) -> bool:
         tasks = unit_tasks(self._standby, self._request, action, units, () if units else ("follower",), package)

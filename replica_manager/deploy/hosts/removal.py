@@ -23,6 +23,7 @@ from replica_manager.deploy.hosts.facts import Request
 from replica_manager.deploy.hosts.followers import HOST_FILE
 from replica_manager.deploy.hosts.front.gateways import INSTALLED_FILE
 from replica_manager.deploy.hosts.host_keys import AUTHORITY_KEY
+from replica_manager.deploy.hosts.host_lists import read_hosts
 from replica_manager.deploy.hosts.host_lock import locking_hosts
 from replica_manager.deploy.hosts.layout import host_config, referenced_files, require_deployable
 from replica_manager.deploy.hosts.names import CELL_UNITS, HostNames
@@ -90,7 +91,7 @@ def _hosts(config: Config) -> dict[str, Host]:
     hosts = {section.host: Host.of(section) for section in sections(config).values()}
     known = {*hosts, *(host.name for host in hosts.values())}
     files = [key_directory(config) / name for name in (INSTALLED_FILE, HOST_FILE)]
-    others = [Host.parse(line) for file in files if file.exists() for line in file.read_text().split()]
+    others = [host for file in files for host in read_hosts(file)]
     return hosts | {host.name: host for host in others if host.name not in known}
 
 

@@ -35,13 +35,13 @@ from replica_manager.deploy.hosts.facts import Package, Request
 from replica_manager.deploy.hosts.front.certificates import Certificates
 from replica_manager.deploy.hosts.front.installation import Front, Unit
 from replica_manager.deploy.hosts.front.link_keys import LinkKeys
+from replica_manager.deploy.hosts.host_lists import read_hosts, write_hosts
 from replica_manager.deploy.hosts.layout import host_config
 from replica_manager.deploy.hosts.names import HostNames
 from replica_manager.deploy.hosts.playbook import Options, Report, run_gateway_tasks
 from replica_manager.protocol.addresses import Address, parse_address
 from replica_manager.records.standby_pair import as_primary, as_standby, other_cell
 from replica_manager.services.cell_gateway import configured_gateway
-from replica_manager.system.durable_files import replace_file
 
 CREDENTIAL_BYTES_MAX = 1_000_000
 """With more, systemd does not start a unit."""
@@ -332,12 +332,11 @@ class Gateways:
 
     def _installed(self) -> list[Host]:
         """Return the hosts in `INSTALLED_FILE`."""
-        file = key_directory(self._config) / INSTALLED_FILE
-        return [Host.parse(line) for line in file.read_text().split()] if file.exists() else []
+        return read_hosts(key_directory(self._config) / INSTALLED_FILE)
 
     def _remember(self, hosts: Sequence[Host]) -> None:
-        if not self._request.dry_run and hosts != self._installed():
-            replace_file(key_directory(self._config) / INSTALLED_FILE, "".join(f"{host}\n" for host in hosts).encode())
+        if not self._request.dry_run:
+            write_hosts(key_directory(self._config) / INSTALLED_FILE, hosts)
 
 
 def unit_tasks(
