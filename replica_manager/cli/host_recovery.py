@@ -44,12 +44,13 @@ def recover_hosts(
         return ExitCode.OK
     if schedule:
         return _run_schedule(settings, config, options, limit_of, output)
-    report, turns = wrapped_progress(), []
+    report, turns, has_companions = wrapped_progress(), [], True
     while remaining:
-        turns.append(renew_host(config, options, remaining, report, limit_of(config)))
-        remaining.discard(turns[-1].server)
+        turn, has_companions = renew_host(config, options, remaining, report, limit_of(config))  # The last one counts.
+        turns.append(turn)
+        remaining.discard(turn.server)
     _show(config, turns, output, indent=2)
-    return ExitCode.DEGRADED if any(turn.is_rebooted for turn in turns) else ExitCode.OK
+    return ExitCode.DEGRADED if not has_companions or any(turn.is_rebooted for turn in turns) else ExitCode.OK
 
 
 def _require_settings(config: Config, *, schedule: bool) -> None:
@@ -74,7 +75,7 @@ def _run_schedule(settings: Settings, config: Config, options: Options, limit_of
                 if due_s > now_s:
                     time.sleep(min(CHECK_S, due_s - now_s))
                 else:
-                    turn = renew_host(config, options, hosts, wrapped_progress(), limit_of(config))
+                    turn, _ = renew_host(config, options, hosts, wrapped_progress(), limit_of(config))
                     _show(config, [turn], output, None)
             except Exception as error:  # noqa: BLE001  (an end could leave a host erased, and the others unrenewed)
                 click.echo("\n".join(failure_of(error).lines), err=True)

@@ -15,6 +15,7 @@ from replica_manager.admin.pki import operators, proxies
 from replica_manager.admin.pki.cell_keys import ensure_authorities, ensure_keys
 from replica_manager.admin.pki.distribution import Delivery, expiry_in_use, renew_members, send_revocations
 from replica_manager.admin.pki.errors import KeysError
+from replica_manager.admin.pki.former_keys import note_present_keys, revoke_former_keys
 from replica_manager.admin.pki.keys import renew as renew_files
 from replica_manager.admin.pki.keys import show as read_certificates
 from replica_manager.admin.pki.operators import renew_operator
@@ -101,11 +102,17 @@ def issue(settings: Settings, always: bool) -> int:
     """Issue keys and certificates to members that need them.
 
     A member needs them if it is new, or if its certificate is missing, invalid or due for renewal. A lost key is an
-    error: only --always replaces it.
+    error: only --always replaces it. The former keys are revoked; on hosts, by the next `spare deploy`.
     """
-    config = settings.load()
-    issued = ensure_keys(config, key_directory(config), always=always)
+    directory = key_directory(config := settings.load())
+    if always:
+        note_present_keys(config, directory)
+    issued = ensure_keys(config, directory, always=always)
     click.echo(f"issued: {', '.join(issued) or 'nothing, all certificates are valid'}")
+    if config.cell.kind == "one-machine":
+        revoke_former_keys(directory, config.cell.name)
+    elif always:
+        click.echo("The former keys stay valid until `spare deploy` has installed the new ones.")
     return ExitCode.OK
 
 

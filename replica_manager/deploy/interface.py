@@ -115,6 +115,9 @@ class Deployment(Protocol):
     def prepare_upgrade(self) -> None:
         """Do the slow part of `replace_state` while the cell still serves."""
 
+    def confirm_front(self) -> bool:
+        """Deploy the front of the running cell, if it has one. Return False if clients may not reach the cell."""
+
     def leave(self, server: int) -> None:
         """Make a server leave the cell, and stop it."""
 

@@ -198,6 +198,7 @@ def confirm_and_begin(deployment: Deployment, migration: Migration) -> Upgrade |
     # Whatever is slow or may be refused comes before the pause.
     deployment.prepare_upgrade()
     migration.archive()
+    require_unpaired(deployment.config)  # A standby may have been created meanwhile.
     migration.stop_daemons()
     return begin(deployment.config, migrate, deployment.report)
 
@@ -251,9 +252,9 @@ def complete(deployment: Deployment, upgrade: Upgrade, confirm: Callable[[Import
     Raises:
         ControlError: a step has failed.
     """
-    config = deployment.config
+    config, is_resumed = deployment.config, upgrade.is_restored
     try:
-        if upgrade.is_restored:
+        if is_resumed:
             is_healthy = all(condition.effect != Effect.DEGRADED for condition in look(config).conditions())
         else:
             _write(config, upgrade := replace(upgrade, may_be_restored=True))
@@ -269,7 +270,7 @@ def complete(deployment: Deployment, upgrade: Upgrade, confirm: Callable[[Import
         raise
     remove_mark(upgrade_record(config))
     deployment.report("requests are accepted again")
-    return is_healthy
+    return (not is_resumed or deployment.confirm_front()) and is_healthy
 
 
 def cancel(config: Config) -> bool:

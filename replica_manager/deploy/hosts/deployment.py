@@ -18,6 +18,8 @@ from replica_manager.admin.byzantine.reconfiguration import (
 from replica_manager.admin.connections import key_directory
 from replica_manager.admin.fault_model import fault_model
 from replica_manager.admin.operations import prepare_stop
+from replica_manager.admin.pki.distribution import distribute
+from replica_manager.admin.pki.former_keys import revoke_former_keys
 from replica_manager.config.key_files import member_name
 from replica_manager.config.loader import load, read_text
 from replica_manager.config.paths import upgrade_record
@@ -54,7 +56,7 @@ def deploy(
     dry_run: bool = False,
     pause_id: str = "",
     prepares_upgrade: bool = False,
-    on_front_problem: Callable[[], None] = lambda: None,
+    on_problem: Callable[[str], None] = lambda _: None,
 ) -> bool:
     """Make the hosts run the cell in `config`, and wait until it serves. Return whether there was anything to do.
 
@@ -67,7 +69,7 @@ def deploy(
         dry_run: only report the plan.
         pause_id: refuse unless every server is paused under this id.
         prepares_upgrade: deliver the images of the cell file, even if the running cell could do without them.
-        on_front_problem: is called if the cell serves, but its clients may not reach it; `report` has got the reason.
+        on_problem: is told why the cell needs attention although it serves; `report` has got the details.
 
     Raises:
         DeployError: the deployment was refused, or a step failed.
@@ -103,16 +105,21 @@ def deploy(
             has_steps |= _admit(config, options, report)
             if imported:  # a resumed restore leaves its marks and files on the hosts until the cell is whole
                 _run(config, options, report, pause_id=pause_id)
+        if not dry_run and revoke_former_keys(key_directory(config), config.cell.name):
+            has_steps = True
+            if distribute(config):
+                on_problem("some members still accept the members' former keys; run `spare deploy` again")
         for follower in followers:
             has_steps |= follower.converge()
         if pair and pair.phase == "detached" and (discard_state or imported) and not dry_run:
             remove_mark(primary_record(config))  # it is an ordinary cell now
         has_steps |= (gateways := Gateways(config, request, options, report)).deploy()
         if gateways.needs_attention:
-            on_front_problem()
+            on_problem("clients may not reach the cell; see above")
         has_steps |= deploy_archivers(config, request, options, report)
-        if not dry_run:
-            clear_former_hosts(config, deployable_text(config), options, report)
+        is_clear = dry_run or clear_former_hosts(config, deployable_text(config), options, report)
+        if not is_clear and (discard_state or imported):  # Only a bootstrap moves members. Any other run is a retry.
+            on_problem("a former host keeps the authority's key; see above")
     return has_steps
 
 

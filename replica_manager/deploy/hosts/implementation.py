@@ -1,7 +1,6 @@
 """The `Deployment` of a cell of hosts."""
 
 import dataclasses
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -48,7 +47,7 @@ class Hosts:
         dry_run = self.operator.dry_run
         if fresh and not dry_run:
             self.operator.confirm([f"stop cell {self._name}, set all its data aside, and start it empty"])
-        problem = threading.Event()
+        problems: list[str] = []
         with (
             self._locked(fresh=fresh),
             archived(self.config, self.operator) if fresh and not dry_run else nullcontext(),
@@ -59,15 +58,24 @@ class Hosts:
                 self.report,
                 discard_state=fresh,
                 dry_run=dry_run,
-                on_front_problem=problem.set,
+                on_problem=problems.append,
             )
         is_well = self._conclude(lambda: started_role(self.config), has_steps=has_steps)
-        return self._is_reachable(problem) and is_well
+        return self._warn_of(problems) and is_well
 
-    def _is_reachable(self, front_problem: threading.Event) -> bool:
-        if front_problem.is_set():
-            self.operator.note("warning: clients may not reach the cell; see above")
-        return not front_problem.is_set()
+    def _warn_of(self, problems: list[str]) -> bool:
+        """Return whether there are none."""
+        for problem in problems:
+            self.operator.note(f"warning: {problem}")
+        return not problems
+
+    def confirm_front(self) -> bool:
+        try:
+            with locking_hosts(self.config, self._options):
+                return deployment.deploy_companions(self.config, self._options, self.report)
+        except ControlError as error:
+            self.operator.note(f"warning: clients may not reach the cell: {error}")
+            return False
 
     def stop(self) -> None:
         has_steps = deployment.stop_cell(self.config, self._options, self.report, dry_run=self.operator.dry_run)
@@ -119,7 +127,7 @@ class Hosts:
         self, state: ImportedState, prepare_stop: PrepareStop, *, fresh: bool, pause_id: str = ""
     ) -> bool:
         config, dry_run = self.config, self.operator.dry_run
-        problem = threading.Event()
+        problems: list[str] = []
         with self._locked(fresh=fresh):
             if fresh and not dry_run:
                 prepare_stop([f"stop cell {self._name}, and set all its data aside"])
@@ -131,11 +139,11 @@ class Hosts:
                 discard_state=fresh,
                 dry_run=dry_run,
                 pause_id=pause_id,
-                on_front_problem=problem.set,
+                on_problem=problems.append,
             )
         if not dry_run:
             confirm_import(config, state, self.report)
-        return self._is_reachable(problem)
+        return self._warn_of(problems)
 
     def plan_upgrade(self, image: str, steps: list[str], file: Path) -> list[str]:
         """See `Deployment`. The refusals come in `prepare_upgrade`."""

@@ -76,7 +76,7 @@ class OneMachine:
                     return True
                 operator = operator.confirmed()
                 with archived(config, operator):
-                    self._stop_locked(operator)
+                    self._stop_for_new_state(operator, "")
 
             def apply() -> None:
                 apply_file(config, operator, restarts_all=False, limit_s=self._options.timeout_s)
@@ -185,7 +185,7 @@ class OneMachine:
                     return True
                 # Without `fresh`, the start refuses if a client has been answered in the meantime.
                 operator = operator.confirmed()
-                self._stop_locked(operator)
+                self._stop_for_new_state(operator, state.digest)
                 self._require_paused(pause_id)  # The operator may have ended it until the servers stopped.
                 if pause_id:  # Undo an earlier attempt. Its advice to the operator would mislead here.
                     settle(checked, lambda _: None)
@@ -200,6 +200,10 @@ class OneMachine:
                 standby=state.standby,
                 is_restore=True,
             )
+
+    def confirm_front(self) -> bool:
+        """See `Deployment`. Only a cell of hosts has one."""
+        return True
 
     def put_back(self, time: str) -> None:
         """Exchange the state of a stopped cell for one that `--fresh` has kept."""
@@ -227,7 +231,8 @@ class OneMachine:
         stop = [f"stop cell {self.config.cell.name}"] if has_running_member(self.config) else []
         return [*stop, *replacement_lines(self._old_state())]
 
-    def _stop_locked(self, operator: Operator) -> None:
+    def _stop_for_new_state(self, operator: Operator, digest: str) -> None:
+        require_may_start(self.config, fresh=True, digest=digest)  # A standby may have been created meanwhile.
         stop_locked(started_config(self.config, purge=False), operator, purge=False)
 
     def _require_paused(self, pause_id: str) -> None:

@@ -61,13 +61,18 @@ def has_untrusted_hosts(config: Config) -> bool:
     return config.cell.is_byzantine and config.cell.kind == "hosts"
 
 
-def renew_host(config: Config, options: Options, candidates: Collection[int], report: Report, limit_s: float) -> Turn:
-    """Take one turn; see `take_turn`. `limit_s` applies to each wait for the servers."""
+def renew_host(
+    config: Config, options: Options, candidates: Collection[int], report: Report, limit_s: float
+) -> tuple[Turn, bool]:
+    """Take one turn; see `take_turn`. `limit_s` applies to each wait for the servers.
+
+    Also return whether what runs beside the members, such as the front, is confirmed to work.
+    """
     load_authority(key_directory(config), config.cell.name)  # Only the workstation has its key.
     with _locked(config) as lock:
         site = HostSite(config, options, report, limit_s, lock)  # It refuses unsafe settings of SSH.
         with locking_hosts(config, options):
-            return take_turn(site, candidates)
+            return take_turn(site, candidates), site.has_companions
 
 
 @contextlib.contextmanager
@@ -91,6 +96,8 @@ class HostSite:
         self._config, self._options, self._limit_s, self._lock = config, options, limit_s, lock
         self._keys, self._request = key_directory(config), deployment.request_of(config, options)
         self.hosts, self.report, self.now_s = hosts_of(config), report, time.time
+        self.has_companions = False
+        """Whether `clean_up` has deployed them, and found no problem."""
         deployment.check_deployment(config, options, report)
         for server in self.hosts:
             require_safe_settings(self._host_of(server), options)
@@ -226,7 +233,7 @@ class HostSite:
         self._tell_servers(turn)
         try:
             self._on_host(turn, "delete_set_aside")
-            deployment.deploy_companions(self._config, self._options, self.report)
+            self.has_companions = deployment.deploy_companions(self._config, self._options, self.report)
         except ControlError as error:
             self.report(f"warning: server {turn.server} is renewed, but {error}")
 
