@@ -10,6 +10,7 @@ import pytest
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys
+from replica_manager.config.key_files import revoked_keys
 from replica_manager.deploy.machine.cleanup import find_marked
 from replica_manager.records.processes import find_supervisor
 from replica_manager.system.processes import is_alive
@@ -120,3 +121,14 @@ def test_down_ends_the_keeper_first_and_nobody_comes_back(make_cell: Callable[..
     assert not is_alive(second)
     assert list(find_marked(cell.paths)) == []
     assert not cell.paths.runtime_dir.exists()
+
+
+@pytest.mark.long
+def test_a_running_cell_outlasts_the_revocation_of_all_former_keys(cell: LiveCell) -> None:
+    cell.ok("keys", "issue", "--always")
+    assert len(revoked_keys(cell.paths.keys)) == 3
+    cell.kill("server 1")
+    cell.wait("its end", lambda: not cell.record("server 1").is_alive)
+    cell.wait_whole()
+    assert cell.put_and_get().endswith(b"1")
+    assert cell.spare_status()["trouble"] == []
