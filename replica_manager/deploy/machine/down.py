@@ -27,7 +27,7 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.server.domains.disks import foreign_owner, mark_of
 from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.state.presence import record_presence, recorded_presence, remove_needless_record
-from replica_manager.system.mounts import mount_points
+from replica_manager.system.mounts import mount_points, require_mounted
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
 
 TIMEOUT_S = 30.0
@@ -177,6 +177,15 @@ def require_no_linked_member(config: Config) -> None:
             raise ProcessError(f"{path} is a symbolic link to {path.resolve()}, so it cannot be deleted", hint)
 
 
+def require_disks_mounted(config: Config) -> None:
+    """Refuse to begin or give up a state without one of its file systems. Its mount would bring the former one back."""
+    paths = CellPaths.of(config)
+    servers = [paths.state("server", server.id) for server in config.server]
+    witnesses = [paths.state("witness", witness.id) for witness in config.witness]
+    for place in (*servers, *witnesses, *(Path(storage) for server in config.server for storage in server.storage)):
+        require_mounted(place)
+
+
 def require_no_foreign_disk(config: Config) -> None:
     """Refuse to give up a state if that would rename or delete other files on a disk that the operator has mounted."""
     own = {os.path.realpath(disk) for disk in find_state_disks(CellPaths.of(config))}
@@ -285,6 +294,7 @@ def _purged(config: Config, paths: CellPaths) -> Sequence[Path]:
     """Return the paths that `--purge` deletes. It deletes only what the cell created."""
     require_no_copy(config, changes_state=True, deletes=True)
     require_no_linked_member(config)
+    require_disks_mounted(config)
     require_no_foreign_disk(config)
     disks = [*_domain_disks(config), *_domain_disks(config, FORMER_PREFIX), *_storage_marks(config)]
     if is_marked(paths.state_dir):

@@ -28,6 +28,7 @@ from replica_manager.deploy.machine.down import (
     has_remains,
     plan_down,
     plan_fresh,
+    require_disks_mounted,
     require_no_foreign_disk,
     require_no_linked_member,
     take_down,
@@ -121,6 +122,7 @@ def check_start(config: Config, *, fresh: bool, imports: bool, report: Reporter 
         require_no_copy(config, changes_state=True, deletes=True)
         require_no_linked_member(config)
     if fresh or not has_served(CellPaths.of(config)):  # A new cell deletes what an unfinished one has left.
+        require_disks_mounted(config)
         require_no_foreign_disk(config)
     else:
         require_no_abandoned_disks(config)

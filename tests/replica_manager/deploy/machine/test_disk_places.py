@@ -15,10 +15,11 @@ from replica_manager.config.paths import BOOTSTRAP_MARK, SERVED_MARK, mark_serve
 from replica_manager.deploy.machine import down, former_state
 from replica_manager.deploy.machine.directories import claim
 from replica_manager.deploy.machine.former_state import keep_state, kept_until_replaced, put_back
-from replica_manager.deploy.machine.up import find_disks, has_served
+from replica_manager.deploy.machine.up import check_start, find_disks, has_served
 from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.server.domains.disks import find_unused
 from replica_manager.state.starting import Disks
+from replica_manager.system import mounts
 from tests.replica_manager.deploy.machine.fake_members import FILE, Cell, command
 
 LAYOUTS = {
@@ -174,6 +175,22 @@ def test_only_a_state_that_is_kept_can_be_put_back(tmp_path: Path) -> None:
         result = command(site.cell, "disks", "put-back", wrong, "--yes")
         assert (result.exit_code, "has no state that is kept" in result.stderr) == (1, True), result.stderr
     assert [file.read_text() for file in site.files] == ["new", "new"]
+
+
+@pytest.mark.parametrize("point", ["state", "state/s1", "state/w0", "a"])
+def test_no_state_is_begun_or_given_up_below_an_empty_mount_point(tmp_path: Path, mount_table, point: str) -> None:
+    cell = Site(tmp_path, *LAYOUTS["outside"]).cell
+    mounts.FSTAB.write_text(f"/dev/sdb1 {tmp_path / point} ext4 nofail 0 0\n")
+    check_start(cell.config, fresh=False, imports=False)  # A restart does without a failed disk.
+    for words in (("deploy", "--fresh", "--dry-run"), ("undeploy", "--purge", "--yes")):
+        result = command(cell, *words)
+        assert (result.exit_code, "which is not mounted" in result.stderr) == (1, True), result.stderr
+    for directory in (cell.paths.state_dir, tmp_path / "a"):
+        shutil.rmtree(directory)
+    with pytest.raises(mounts.NotMounted):
+        check_start(cell.config, fresh=False, imports=True)
+    mount_table.append(tmp_path / point)
+    check_start(cell.config, fresh=False, imports=True)
 
 
 def test_a_start_does_not_discard_what_an_interrupted_command_has_left(tmp_path: Path, monkeypatch) -> None:
