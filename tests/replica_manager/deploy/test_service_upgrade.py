@@ -72,6 +72,9 @@ class Cell:
         self.step()
         return Upgrade(pause_id, "new", "old", "before", pause_id, "digest")
 
+    def confirm_front(self) -> bool:
+        return True
+
     def replace_state(self, imported: ImportedState, _prepare_stop: object, *, fresh: bool, pause_id: str) -> None:
         hosts = FakeHosts()
         hosts.deploy()
