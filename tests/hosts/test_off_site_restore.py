@@ -71,7 +71,7 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(b
         text = text.replace(old.address, new.address)
     site.file.write_text(text)
     began_s = time.monotonic()
-    output = site.run("restore", "--until", second, *site.options)
+    output = site.run("restore", "--until", second, *site.options, code=3)  # The lost hosts have the authority's key.
     print(f"the restore took {time.monotonic() - began_s:.0f} s")
     assert "POST /ruin4" in output.partition("first update left out")[2].splitlines()[0]
     assert digest() == before
