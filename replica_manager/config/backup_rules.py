@@ -2,13 +2,12 @@
 
 import re
 
-from replica_manager.config.findings import Report
+from replica_manager.config.findings import Report, has_url_password
 from replica_manager.config.schema import Config
 from replica_manager.protocol.modes import mode_of
 
 _BACKEND = re.compile(r"[a-z][a-z0-9]+:")
 _BACKENDS = ("azure", "b2", "gs", "local", "rclone", "rest", "s3", "sftp", "swift")
-_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
 
 
 def is_remote(repository: str) -> bool:
@@ -38,7 +37,7 @@ def check_backup(config: Config, report: Report) -> None:
         report.error(key, "scheduled backups have only one destination", "remove `directory` or `repository`")
     if warning := misleading_place(config):
         report.warning(key, *warning)
-    if _PASSWORD.search(rules.repository):
+    if has_url_password(rules.repository):
         hint = "remove it here, and set RESTIC_REPOSITORY to the whole URL in backup-keys/environment"
         report.error(key, "the repository's URL has a password, and every host can read this file", hint)
     if rules.is_archiving and not cell.is_byzantine and not mode_of(cell.mode, cell.f).has_passive_replicas:

@@ -16,7 +16,7 @@ from msgspec import Meta
 from msgspec.structs import FieldInfo
 
 from images.typed_text import hidden_character
-from replica_manager.config.findings import Report, closest, did_you_mean, escaped
+from replica_manager.config.findings import Report, closest, did_you_mean, escaped, has_url_password
 from replica_manager.config.positions import KeyPath
 from replica_manager.config.schema import Config, key_spellings
 
@@ -24,6 +24,8 @@ Section = TypeVar("Section", bound=msgspec.Struct)
 
 _STAND_INS: Mapping[type, Any] = {str: "unnamed", int: -1}
 _VALUE_CHARACTERS_MAX = 60
+_VARIABLE_TABLES = ("environment", "secret_environment", "build_args")
+"""A message does not quote their values, which may be passwords."""
 ELEMENTS_MAX = 1000
 """Some rules compare all pairs of a list's elements."""
 READABLE_BOUND = 1 << 53
@@ -140,7 +142,9 @@ def _report_wrong(wanted: Any, value: Any, path: KeyPath, report: Report) -> Non
         from replica_manager.config.hints import value_hint  # a member with a valid file does not load the hints
 
         hint = value_hint(str(path[-1]), wanted, value)
-        report.error(path, f"expected {describe_type(wanted)}, found {_show(value)}", hint)
+        is_variable = any(key in _VARIABLE_TABLES for key in path)
+        found = "" if is_variable else f", found {_show(value)}"
+        report.error(path, f"expected {describe_type(wanted)}{found}", hint)
         return
     for key, element_type, element in elements:
         try:
@@ -228,6 +232,8 @@ def _show(value: Any) -> str:
         return "true" if value else "false"
     if isinstance(value, dict):
         return "a section"
+    if has_url_password(str(value)):
+        return "a value with a password"
     text = f'"{value}"' if isinstance(value, str) else str(value)
     text = escaped(text[: _VALUE_CHARACTERS_MAX + 1])
     return text if len(text) <= _VALUE_CHARACTERS_MAX else text[:_VALUE_CHARACTERS_MAX] + "…"

@@ -1,6 +1,7 @@
 """Errors and warnings about a configuration file, each with its location and a suggested fix."""
 
 import difflib
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
@@ -11,6 +12,8 @@ from replica_manager.config.schema import key_spellings
 Severity = Literal["error", "warning"]
 ERRORS_MAX = 100
 """A report lists no more errors than this."""
+_URL_PASSWORD = re.compile(r"://[^/:\[]*:(?![0-9]+/)")
+"""What precedes a password. A user may contain `@`. The colon of a port or an IPv6 address does not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,11 @@ class Report:
 def escaped(text: str) -> str:
     """Return `text` with an escape for each character that is not printable."""
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+def has_url_password(text: str) -> bool:
+    """Return whether `text` has a URL with a password. A finding must not quote such a text."""
+    return bool(_URL_PASSWORD.search(text.rpartition("@")[0]))
 
 
 def render_path(path: KeyPath) -> str:

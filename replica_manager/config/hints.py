@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from images.typed_text import character_hint, hidden_character
-from replica_manager.config.findings import did_you_mean
+from replica_manager.config.findings import did_you_mean, has_url_password
 from replica_manager.config.schema import key_spellings
 
 _CHARACTERS_MAX = 1000
@@ -130,4 +130,6 @@ def is_accepted(value: Any, wanted: Any) -> bool:
 
 
 def _literal(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False)
+    if isinstance(value, list):
+        return f"[{', '.join(map(_literal, value))}]"
+    return json.dumps("..." if has_url_password(str(value)) else value, ensure_ascii=False)
