@@ -48,6 +48,7 @@ from exec_wrapper.protocol.sql.owners import Owner
 from exec_wrapper.protocol.sql.requests import HOLD, NO_PIN, NO_PROXY, PAGE_BYTES, PART_BYTES, REVISION, REVISION_KEY
 from exec_wrapper.protocol.sql.rounds import NO_BASE
 from exec_wrapper.protocol.sql.spool import Spool
+from exec_wrapper.stores.dumps.errors import Notes
 from exec_wrapper.stores.fields import pack_fields, unpack_fields
 from exec_wrapper.stores.postgresql.base import BaseStore
 from exec_wrapper.stores.postgresql.dump import load_dump
@@ -55,6 +56,10 @@ from exec_wrapper.stores.postgresql.rows import row_records, sequence_records
 from exec_wrapper.stores.postgresql.session import pin_settings
 from exec_wrapper.stores.store import Change, UndoneChange, UnsupportedChange
 
+_OPEN_DEFINERS = """
+    SELECT oid::regprocedure::text FROM pg_proc
+    WHERE prosecdef AND proacl IS NULL AND pg_get_userbyid(proowner) = %s ORDER BY oid
+"""
 _APPLY_STAGED = pack_fields([pack_fields([b"staged", b""])])
 _REDEFINING = tuple(pack_fields([kind]) for kind in (b"undefine", b"define", b"empty"))
 """An update that changes definitions or files has one of these after the size of its first record."""
@@ -234,6 +239,11 @@ class SqlStore(BaseStore[SqlSession]):
                 self._session.query("DROP OWNED BY %s CASCADE" % role)
             self._session.query('GRANT ALL ON DATABASE "{0}" TO "{0}"'.format(self.database))
             load_dump(path, self.socket_directory, self.database, self._user)
+            # An import leaves out REVOKE too, so every role could otherwise use these with the owner's rights.
+            notes = Notes()
+            for (routine,) in self._session.query(_OPEN_DEFINERS, (self._user,)):
+                self._session.query("REVOKE ALL ON ROUTINE %s FROM PUBLIC" % routine)
+                notes.add("%s is SECURITY DEFINER; grant EXECUTE to the other roles that need it" % routine)
         self.open()
 
     # ── transactions ──
