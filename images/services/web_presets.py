@@ -567,6 +567,7 @@ TypesConfig /etc/mime.types
 DirectoryIndex index.html
 # The boundary of a reply with several ranges is chosen when Apache starts.
 MaxRanges 1
+{htaccess.APACHE_GUARD}
 {{server_config}}
 
 <VirtualHost {_BARRIER_ADDRESS}>
@@ -600,7 +601,7 @@ def apache_tier(service: ServiceDescription, apache: Apache) -> WebTier:
     configuration = _CONFIGURATION.format(
         modules="\n".join(f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so" for name in modules),
         body_bytes=service.body_mib_max << 20,
-        server_config=apache.server_config,
+        server_config=htaccess.apache_directives(apache.server_config),
         sites="".join(_SITE.format(address=address, server=server, **site) for address, server in servers.items()),
     )
     process = Process(
@@ -639,6 +640,6 @@ def _directives(service: ServiceDescription, apache: Apache) -> Iterator[str]:
     )
     own = (*service.environment, *(() if service.redis is None else ("REDIS_URL",)))
     yield "  PassEnv " + " ".join(("LANG", "SITE_URL", "PYTHONDONTWRITEBYTECODE", *hooks, *own))
-    yield apache.config
+    yield htaccess.apache_directives(apache.config)
     for prefix, program in apache.cgi.items():
         yield f"  ScriptAlias {prefix} {program}{'/' if prefix.endswith('/') else ''}"

@@ -114,6 +114,18 @@ CASES = [
         {".": 'RewriteCond %{ENV:REDIRECT_STATUS} =""\nRewriteRule ^index\\.php - [F]'},
         {"/index.php": 403, "/page": RUNS},
     ),
+    ({".": "RewriteRule ^index\\.php/?(.*) /$1 [R=301,L]"}, {"/index.php": RUNS, "/index.php/page": RUNS}),
+    ({".": TO_INDEX}, {"/d/a.php/page": RUNS}),
+    ({"d": "RewriteCond %{SCRIPT_FILENAME} \\.php$\nRewriteRule ^ - [F]"}, {"/d/a.php/x": 403, "/d/a.txt": 200}),
+    ({"d": "RewriteRule ^a.php/x$ - [L]\nRewriteRule ^ - [F]"}, {"/d/a.php/x": RUNS, "/d/a.php/x%0A": 403}),
+    ({".": f'<FilesMatch "\\\\.txt$">\n{DENY}\n</FilesMatch>'}, {"/a.txt": 403, "/a.css": 200}),
+    ({".": f"<Files [^b].txt>\n{DENY}\n</Files>"}, {"/a.txt": 403}),
+    ({"d": f"<Limit HEAD>\n{DENY}\n</Limit>"}, {"/d/a.txt": 403}),
+    ({"d": "RemoveType .php"}, {"/d/a.php": 403, "/d/a.txt": 200}),
+    ({".": "RewriteRule ^a.txt - [F]", "d": "RewriteOptions Inherit"}, {"/d/a.txt": 403, "/d/": 200}),
+    ({".": "RewriteOptions InheritDown\nRewriteRule txt - [F]", "d": "RewriteEngine On"}, {"/d/a.txt": 403}),
+    ({".": "RewriteRule txt - [F]", "d": "RewriteEngine On"}, {"/d/a.txt": 200}),
+    ({".": "RewriteRule txt - [E=a:1]\nRewriteCond %{ENV:a} 1\nRewriteRule ^ - [F]"}, {"/a.txt": 403, "/a.css": 200}),
 ]
 
 
@@ -129,6 +141,7 @@ def test_a_file_that_appears_while_nginx_runs_is_applied(site, rules, statuses):
     [
         *("AuthType Basic\nRequire valid-user", "Require ip 192.0.2.1", "Deny from 192.0.2.1", "SSLRequireSSL"),
         *('<If "true">\nRequire all denied\n</If>', "RewriteCond %{TIME_DAY} 1", "RewriteRule ( -", "</Files>"),
+        *("SetEnvIf Request_URI txt a=1\nRewriteCond %{ENV:a} 1\nRewriteRule ^ - [F]", "AuthMerging And"),
         *("php_value auto_prepend_file login.php", "<Files a.txt>\nRequire valid-user\n</Files>"),
     ],
 )
@@ -163,3 +176,14 @@ def test_apache_must_be_told_what_to_do_with_a_file(tmp_path):
     (tmp_path / ".htaccess").write_text(DENY)
     assert fails()
     assert not fails(f"<Directory {tmp_path}>\nAllowOverride All\n</Directory>")
+
+
+def test_apache_ignores_a_later_file_only_where_it_is_told_to():
+    def configuration(config):
+        return web_tier(ServiceDescription("shop", apache=Apache("/srv", config=config))).files[
+            "/etc/spare/apache.conf"
+        ]
+
+    assert "<Directory />\n  AllowOverrideList ServerSignature\n" in configuration("")
+    assert "AllowOverrideList None" not in configuration("# AllowOverride None\nAllowOverride All")
+    assert " allowoverride none\nAllowOverrideList None\n" in configuration("<Directory /srv>\n allowoverride none")

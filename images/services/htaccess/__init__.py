@@ -5,6 +5,7 @@ each request, as Apache does, because applications also write them while they ru
 """
 
 import json
+import re
 import shlex
 from pathlib import Path
 from typing import Final
@@ -29,6 +30,8 @@ GUARD: Final = (
 """For the beginning of the site's `server` block."""
 SURVEY: Final = "location = /htaccess { js_content htaccess.survey; }"
 """For a `server` block that clients cannot reach."""
+APACHE_GUARD: Final = "<Directory />\n  AllowOverrideList ServerSignature\n</Directory>"
+"""Makes Apache read the files that it would ignore. Any other directive in them then closes their directory."""
 
 _ASK_SURVEY: Final = """\
 import socket, sys
@@ -44,7 +47,7 @@ if head.split()[1] != "204":
 _REFUSE_IGNORED: Final = """\
 found=$(find -L {directories} -name .htaccess -type f -size +0 2> /dev/null | head -n 1)
 if [ -n "$found" ]; then
-  echo "E: Apache would ignore $found; set AllowOverride for its directory in \\`config\\`"
+  echo "E: Apache would not apply $found; set AllowOverride for its directory in \\`config\\`"
   exit 1
 fi
 """
@@ -63,8 +66,15 @@ def survey_script(socket: str) -> str:
     return shlex.join(["python3", "-u", "-c", _ASK_SURVEY, socket])
 
 
+def apache_directives(text: str) -> str:
+    """Return the operator's directives, in which `AllowOverride None` lifts `APACHE_GUARD`."""
+    if "allowoverridelist" in text.lower():
+        return text
+    return re.sub(r"(?im)^[ \t]*AllowOverride[ \t]+None\b.*", r"\g<0>\nAllowOverrideList None", text)
+
+
 def apache_script(apache: Apache) -> str:
-    """Return a shell script that fails if Apache, by its default, would ignore a file. It is empty if none can be."""
+    """Return a shell script that fails if Apache would not apply a file. It is empty if none can be."""
     directories = list(filter(None, (apache.root, *apache.cgi.values())))
     if not directories or "allowoverride" in (apache.config + apache.server_config).lower():
         return ""

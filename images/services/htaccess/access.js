@@ -61,15 +61,16 @@ function locate(path) {
 
 function describe(variables) {
   const path = variables.htaccess_path;
+  const place = locate(path);
   const variable = (name) => {
     if (name === "REQUEST_URI") return path;
-    if (name.endsWith("_FILENAME")) return fileOf(path);
+    if (name.endsWith("_FILENAME")) return fileOf(place.prefix + place.name); // Without PATH_INFO.
     if (name === "QUERY_STRING") return variables.request_uri.replace(/^[^?]*\??/, "");
     if (name === "HTTPS") return variables.client_https || "off";
     return variables[NGINX_VARIABLES[name] ?? name.toLowerCase().replace(/[:-]/g, "_")];
   };
   const isInternal = Boolean(variables.htaccess_earlier_path);
-  return { path: path, isInternal: isInternal, variable: variable, isFileOfKind: isFileOfKind };
+  return { path: path, place: place, isInternal: isInternal, variable: variable, isFileOfKind: isFileOfKind };
 }
 
 // Returns whether a rewritten path still shows the file: it is the same, or a variant such as a.css.gz or a.webp.
@@ -81,21 +82,23 @@ function shows(path, own) {
 function isAdmitted(request) {
   // njs cannot name a directory whose name is not UTF-8, and would miss its rules.
   if (/\uFFFD.*\//.test(request.path)) return false;
-  const place = locate(request.path);
+  const place = request.place;
   const files = place.levels.map((level) => level.file);
   if (!files.length) return true;
   if (!rules.admits(files, place.name, request.variable("REQUEST_METHOD"))) return false;
   // Routing is the job of `front_controller`. But a file that a rule routes around must not be served.
   const own = place.prefix + place.name;
-  const isRouted = request.isInternal && own === FRONT_CONTROLLER;
-  const isServed = !isRouted && isFileOfKind(fileOf(own), "f");
+  const isServed = own !== FRONT_CONTROLLER && isFileOfKind(fileOf(own), "f");
+  // Unlike in Apache, `.` does not match a line feed here, and `$` matches before one.
+  if (isServed && request.path.includes("\n")) return false;
   const hides = (rule) => (rule.isRefusal || isServed) && rule.pattern.test(request.path);
   if (files.some((file) => file.redirections.some(hides))) return false;
-  // Only the innermost rewriting applies, unless it inherits.
+  // Only the innermost rewriting applies, unless it inherits. Inherited rules act as if they were its own.
   const levels = place.levels.filter((level) => level.file.rewriting.isPresent).reverse();
   const last = levels.findIndex((level) => !level.file.rewriting.inherits);
-  return levels.slice(0, last < 0 ? levels.length : last + 1).every((level) => {
-    const path = rewriting.destination(level.file.rewriting, level.prefix, request);
+  return levels.every((level, index) => {
+    if (last >= 0 && index > last && !level.file.rewriting.isHandedDown) return true;
+    const path = rewriting.destination(level.file.rewriting, levels[0].prefix, request);
     return path !== null && (!isServed || shows(path, own));
   });
 }

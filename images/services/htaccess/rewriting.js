@@ -2,11 +2,8 @@
 //
 // Source: the manual of Apache 2.4, mod_rewrite and "RewriteRule Flags".
 const REFERENCE = /\\(.)|([$%])([0-9])|%\{([^}]*)\}/g;
-const VARIABLE = new RegExp(
-  "^(ENV:.*|HTTP[:_].*|HTTPS|(REQUEST|SCRIPT)_FILENAME|REQUEST_(URI|METHOD|SCHEME)|QUERY_STRING|THE_REQUEST" +
-    "|DOCUMENT_ROOT|REMOTE_ADDR|SERVER_(NAME|PORT|PROTOCOL))$",
-  "i"
-);
+const REQUEST_VARIABLE = /^(HTTP[:_].*|(REQUEST|SCRIPT)_FILENAME|REQUEST_(URI|METHOD|SCHEME)|QUERY_STRING)$/i;
+const OTHER_VARIABLE = /^(ENV:.*|HTTPS|THE_REQUEST|DOCUMENT_ROOT|REMOTE_ADDR|SERVER_(NAME|PORT|PROTOCOL))$/i;
 const FLAG = /^(B|BNP|C|CO|DPI|E|END|F|G|L|NC|NE|NS|NV|OR|P|PT|QSA|QSD|QSL|R|S|T|UNSAFEALLOW3F)$/;
 const LONG_FLAGS = {
   CHAIN: "C",
@@ -26,7 +23,7 @@ const LONG_FLAGS = {
 };
 
 function empty() {
-  return { isPresent: false, isOff: false, inherits: false, base: "", rules: [], conditions: [] };
+  return { isPresent: false, isOff: false, inherits: false, isHandedDown: false, base: "", rules: [], conditions: [] };
 }
 
 // Returns the values of each flag.
@@ -43,7 +40,7 @@ function flagsOf(word) {
 
 function checked(template) {
   template.replace(REFERENCE, (_, character, sign, digit, name) => {
-    if (name !== undefined && !VARIABLE.test(name)) throw new Error("unknown variable");
+    if (name !== undefined && !REQUEST_VARIABLE.test(name) && !OTHER_VARIABLE.test(name)) throw new Error("unknown variable");
   });
   if (template.includes("${")) throw new Error("a map");
   return template;
@@ -59,17 +56,32 @@ function test(word, flags, isCondition) {
   return result;
 }
 
+function isRefusal(rule) {
+  return Boolean(rule.flags.F || rule.flags.G || (rule.flags.R && /^[45]/.test(rule.flags.R[0])));
+}
+
+// Returns whether a condition reads a variable that no earlier rule sets. It may come from SetEnvIf, which is ignored.
+function readsForeignVariable(state, condition) {
+  const isSet = (name) => state.rules.some((rule) => (rule.flags.E ?? []).some((text) => text.split(":")[0] === name));
+  return (condition.text.match(/%\{ENV:(?!REDIRECT_)[^}]*/gi) ?? []).some((found) => !isSet(found.slice(6)));
+}
+
 // Adds a directive. Returns false, or throws, if it cannot be applied.
 function add(state, name, words) {
   if (name === "rewriteengine") state.isOff = words[0].toLowerCase() === "off";
   else if (name === "rewritebase") state.base = words[0].replace(/\/?$/, "/");
-  else if (name === "rewriteoptions") state.inherits = words.some((word) => /^inherit/i.test(word));
-  else if (name === "rewritecond" && words[0] !== "expr") {
+  else if (name === "rewriteoptions") {
+    state.inherits = state.inherits || words.some((word) => /^inherit(before)?$/i.test(word));
+    state.isHandedDown = state.isHandedDown || words.some((word) => /^inheritdown/i.test(word));
+  } else if (name === "rewritecond" && words[0] !== "expr") {
     state.conditions.push(Object.assign(test(words[1], flagsOf(words[2]), true), { text: checked(words[0]) }));
   } else if (name === "rewriterule") {
-    const rule = { target: checked(words[1]), conditions: state.conditions };
+    const rule = test(words[0], flagsOf(words[2]), false);
+    rule.target = checked(words[1]);
+    rule.conditions = state.conditions;
     state.conditions = [];
-    state.rules.push(Object.assign(test(words[0], flagsOf(words[2]), false), rule));
+    if (isRefusal(rule) && rule.conditions.some((condition) => readsForeignVariable(state, condition))) return false;
+    state.rules.push(rule);
   } else return false;
   state.isPresent = true;
   return true;
@@ -113,7 +125,7 @@ function destination(state, prefix, request) {
       while (index < state.rules.length && state.rules[index].flags.C) index++;
       continue;
     }
-    if (rule.flags.F || rule.flags.G || /^[45]/.test((rule.flags.R ?? [""])[0])) return null;
+    if (isRefusal(rule)) return null;
     (rule.flags.E ?? []).forEach((assignment) => {
       const found = /^([^:]*):?(.*)/.exec(expand(assignment));
       variables[found[1].toUpperCase()] = found[2];

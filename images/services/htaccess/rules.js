@@ -1,21 +1,28 @@
 // Parses one .htaccess file into the rules that keep a client from a file. No I/O.
 //
-// This is the dialect of njs 0.7, which has neither destructuring nor `for ... of`.
+// This is the dialect of njs 0.7, which has neither destructuring nor `for ... of`. Each request runs in a new
+// machine, so nothing can be cached, and only the regular expressions that are literals are compiled once.
 // Source: the manual of Apache 2.4, "Configuration Sections", mod_authz_core, mod_access_compat and mod_alias.
 import rewriting from "rewriting.js";
 
 const APACHE_VERSION = [2, 4, 62];
 const WORD = /"((?:\\.|[^"\\])*)"|'([^']*)'|((?:\\ |\S)+)/g;
 // These decide nothing about access. The directives of authentication have no effect without `Require`.
-const HARMLESS = new RegExp(
-  "^(add|auth|browsermatch|brotli|cache|cgipassauth|check|default|deflate|directory|errordocument|expires|fcgid" +
-    "|fileetag|filter|header|index|limitrequest|mod_gzip|modpagespeed|options|passenv|php_|readmename|remove" +
-    "|requestheader|satisfy|secfilter(engine|scanpost)|secruleengine|serversignature|set(env|inputf|outputf)|suphp" +
-    "|unsetenv|acceptpathinfo|fallbackresource|languagepriority|forcelanguagepriority|enable|xsendfile|forcetype)"
-);
+const HARMLESS = [
+  /^(header|expires|add|auth(?!merging)|browsermatch|brotli|cache|cgipassauth|check|default|deflate|directory|options)/,
+  /^(errordocument|fcgid|fileetag|filter|index|limitrequest|mod_gzip|modpagespeed|passenv|php_|readmename|remove)/,
+  /^(requestheader|satisfy|secfilter(engine|scanpost)|secruleengine|serversignature|set(env|inputf|outputf)|suphp)/,
+  /^(unsetenv|acceptpathinfo|fallbackresource|(force)?languagepriority|enable|xsendfile|forcetype)/,
+];
+const ABOUT_HANDLERS = /^((set|add|remove)handler|(force|add|remove)type|php_.*)$/;
 const SCRIPT = /\.php$/;
 
+// Apache takes two backslashes for one, except in the directives of mod_rewrite.
 function wordsOf(text) {
+  return rawWordsOf(text).map((word) => word.split("\\\\").join("\\"));
+}
+
+function rawWordsOf(text) {
   const words = [];
   text.replace(WORD, (_, double, single, plain) => words.push(plain ?? single ?? double.replace(/\\"/g, '"')));
   return words;
@@ -27,8 +34,8 @@ function escaped(text) {
 
 function namePattern(section, words) {
   if (section === "filesmatch" || words[0] === "~") return new RegExp(words[words.length - 1]);
-  const wildcards = { "*": ".*", "?": ".", "[!": "[^", "[": "[", "]": "]", "-": "-" };
-  return new RegExp("^" + words[0].replace(/\[!|\W/g, (found) => wildcards[found] ?? escaped(found)) + "$");
+  const wildcards = { "*": ".*", "?": ".", "[!": "[^", "[^": "[^", "[": "[", "]": "]", "-": "-" };
+  return new RegExp("^" + words[0].replace(/\[[!^]|\W/g, (found) => wildcards[found] ?? escaped(found)) + "$");
 }
 
 function hasVersion(words) {
@@ -57,7 +64,7 @@ function enter(outer, section, words, file) {
     inner.scope = newScope(outer.scope.names.concat([namePattern(section, words)]));
     file.scopes.push(inner.scope);
   } else if (section === "limit" || section === "limitexcept") {
-    const methods = words.includes("GET") ? words.concat(["HEAD"]) : words;
+    const methods = words.includes("GET") || words.includes("HEAD") ? words.concat(["GET", "HEAD"]) : words;
     inner.covers = (method) => methods.includes(method) === (section === "limit");
   } else if (section !== "requireany") {
     inner.isUnknown = true;
@@ -75,7 +82,7 @@ function closedByHandler(name, words) {
   if (name === "sethandler" || name === "forcetype") return (file) => SCRIPT.test(file) !== isPhp;
   if (name === "addhandler") return (file) => isListed(file) && !(isPhp && SCRIPT.test(file));
   if (name === "addtype") return (file) => isListed(file) && SCRIPT.test(file) !== isPhp;
-  if (name === "removehandler") return (file) => isListed(file) && SCRIPT.test(file);
+  if (name.startsWith("remove")) return (file) => isListed(file) && SCRIPT.test(file);
   if (/^php_/.test(name) && /^engine (off|0|false)$/i.test(words.join(" "))) return (file) => SCRIPT.test(file);
   return undefined;
 }
@@ -88,13 +95,19 @@ function redirection(name, words) {
 }
 
 // Adds a directive to the file. Returns false, or throws, if it cannot be applied.
-function add(file, context, name, words) {
+function add(file, context, name, rest) {
+  if (name.startsWith("rewrite")) {
+    return !context.isUnknown && !context.scope.names.length && rewriting.add(file.rewriting, name, rawWordsOf(rest));
+  }
+  const isHarmless = HARMLESS.some((pattern) => pattern.test(name));
+  if (isHarmless && !ABOUT_HANDLERS.test(name)) return true;
+  const words = wordsOf(rest);
   const scope = context.scope;
   const text = words.join(" ").toLowerCase();
-  const closed = words.length ? closedByHandler(name, words) : undefined;
+  const closed = words.length && ABOUT_HANDLERS.test(name) ? closedByHandler(name, words) : undefined;
   if (closed) return scope.closed.push(closed) > 0;
   if (/^php_/.test(name) && /^auto_prepend_file (?!none$)./.test(text)) return false;
-  if (HARMLESS.test(name)) return true;
+  if (isHarmless) return true;
   if (context.isUnknown) return text === "all granted" || (name === "allow" && text === "from all");
   if (name === "require" && /^all (granted|denied)$/.test(text)) {
     return scope.requires.push({ covers: context.covers, grants: text === "all granted" }) > 0;
@@ -102,9 +115,7 @@ function add(file, context, name, words) {
   if (name === "order" || ((name === "allow" || name === "deny") && text === "from all")) {
     return scope.hosts.push({ covers: context.covers, word: name === "order" ? text.replace(/ /g, "") : name }) > 0;
   }
-  if (scope.names.length) return false;
-  if (name.startsWith("redirect")) return file.redirections.push(redirection(name, words)) > 0;
-  return rewriting.add(file.rewriting, name, words);
+  return !scope.names.length && name.startsWith("redirect") && file.redirections.push(redirection(name, words)) > 0;
 }
 
 // A line that cannot be applied closes its scope, and is listed in `problems`.
@@ -121,7 +132,7 @@ function parse(text) {
     try {
       if (found[1] === "</") isApplied = contexts.length > 1 && Boolean(contexts.pop());
       else if (found[1]) contexts.push(enter(context, name, wordsOf(found[3].replace(/>\s*$/, "")), file));
-      else isApplied = context.isSkipped || add(file, context, name, wordsOf(found[3]));
+      else isApplied = context.isSkipped || add(file, context, name, found[3]);
     } catch (error) {
       isApplied = false;
     }
