@@ -95,8 +95,9 @@ class Restic:
             BackupError: it can be neither opened nor created.
         """
         self._variables()
-        if is_local := os.path.isabs(self.location):
-            require_place(Path(self.location))
+        place = Path(self.location.removeprefix("local:"))
+        if place.is_absolute():
+            require_place(place)
         is_new = not (self.keys / PASSWORD).exists()
         if is_new:
             self.keys.mkdir(mode=0o700, exist_ok=True)
@@ -113,8 +114,8 @@ class Restic:
             self.run("cat", "config", "--no-lock")
             return False
         self.run("cat", "config", "--no-lock")
-        if is_local:
-            remember_mount(Path(self.location))
+        if place.is_absolute():
+            remember_mount(place)
         return True
 
     def snapshots(self, tags: Sequence[str]) -> list[dict[str, Any]]:

@@ -21,6 +21,7 @@ from replica_manager.protocol.control_errors import RequestRefused
 from replica_manager.records.state_files.state_disk import StateFileWriter, copy_state_file
 from replica_manager.records.state_files.state_file import StateHead
 from replica_manager.state.backups.directory import BackupError, backup_name, list_backups, newest_backup
+from replica_manager.state.backups.restic import Restic
 from replica_manager.state.backups.writing import take_backup
 from replica_manager.system import mounts
 from tests.replica_manager import fake_cell
@@ -297,6 +298,14 @@ def test_no_data_is_written_below_an_empty_mount_point(cell: FakeCell, directory
     mounts.FSTAB.write_text(f"nas:/backups {directory} nfs nofail 0 0\n")
     result = cell.run(*words, str(directory / "shop"))
     assert (result.exit_code, "which is not mounted" in result.stderr, files(directory)) == (1, True, set())
+
+
+@pytest.mark.parametrize("backend", ["", "local:"])
+@pytest.mark.usefixtures("mount_table")
+def test_no_repository_is_created_below_an_empty_mount_point(tmp_path: Path, backend: str) -> None:
+    mounts.FSTAB.write_text(f"nas:/backups {tmp_path}/nas nfs nofail 0 0\n")
+    with pytest.raises(BackupError, match="which is not mounted"):
+        Restic(f"{backend}{tmp_path}/nas/shop", tmp_path / "keys").create()
 
 
 @pytest.mark.parametrize(
