@@ -92,6 +92,10 @@ def _value(found: re.Match[str], variables: Mapping[str, str], observe: Observer
     if found[2] is not None:
         return found[2].replace("\\'", "'")
     if found[1] is not None:
-        unescaped = re.sub(r"\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[0]), found[1])
+        unescaped = re.sub(r"\\(?:0([0-3][0-7]{2})|(.))", _unescaped, found[1])
         return interpolate(unescaped, variables, observe)
     return interpolate(found[3].partition(" #")[0].rstrip(), variables, observe)
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 8)) if escape[1] else _ESCAPES.get(escape[2], escape[0])
