@@ -40,7 +40,8 @@ function flagsOf(word) {
 
 function checked(template) {
   template.replace(REFERENCE, (_, character, sign, digit, name) => {
-    if (name !== undefined && !REQUEST_VARIABLE.test(name) && !OTHER_VARIABLE.test(name)) throw new Error("unknown variable");
+    const isKnown = name === undefined || REQUEST_VARIABLE.test(name) || OTHER_VARIABLE.test(name);
+    if (!isKnown) throw new Error("unknown variable");
   });
   if (template.includes("${")) throw new Error("a map");
   return template;
