@@ -11,7 +11,7 @@ from images.services.schema import FRONT_KEY
 from images.services.secrets import SECRETS_DIRECTORY_NAME, read_secret
 from replica_manager.admin.connections import operator_file
 from replica_manager.admin.fault_model import fault_model
-from replica_manager.admin.pki import operators, proxies
+from replica_manager.admin.pki import made, operators, proxies
 from replica_manager.admin.pki.cell_keys import ensure_authorities, ensure_keys
 from replica_manager.admin.pki.distribution import Delivery, expiry_in_use, renew_members, send_revocations
 from replica_manager.admin.pki.errors import KeysError
@@ -25,7 +25,7 @@ from replica_manager.cli.options import Settings, config_option, output_option
 from replica_manager.cli.output import console, inert, print_json, table
 from replica_manager.cli.questions import confirm_plan
 from replica_manager.cli.reconfigure import refresh
-from replica_manager.config.key_files import HANDOVERS, OPERATORS_AUTHORITY, member_name
+from replica_manager.config.key_files import HANDOVERS, OPERATORS, OPERATORS_AUTHORITY, PROXIES, member_name
 from replica_manager.config.member_addresses import management_addresses
 from replica_manager.config.paths import key_directory
 from replica_manager.config.schema import Config
@@ -210,6 +210,7 @@ def add_operator(settings: Settings, name: str, role: str, days: int) -> int:
 def list_operators(settings: Settings, output: str) -> int:
     """List the operators."""
     directory = key_directory(settings.load())
+    _warn_of_lost(directory / OPERATORS)
     rows = [
         (one.name, one.role, operators.state_of(one, directory), one.expires.strftime(TIME_FORMAT), one.key_id)
         for one in operators.list_operators(directory)
@@ -265,6 +266,7 @@ def add_proxy(settings: Settings, name: str) -> int:
 def list_proxies(settings: Settings, output: str) -> int:
     """List the proxies that have a key."""
     directory = key_directory(settings.load())
+    _warn_of_lost(directory / PROXIES)
     rows = [
         (one.name, operators.state_of(one, directory), one.expires.strftime(TIME_FORMAT), one.key_id)
         for one in proxies.list_proxies(directory)
@@ -289,6 +291,11 @@ def revoke_proxy(settings: Settings, name: str) -> int:
     config = settings.load()
     revoke_proxy_key(key_directory(config), config.cell.name, name)
     return _send_revocation(config, name)
+
+
+def _warn_of_lost(directory: Path) -> None:
+    for file in made.lost_files(directory):
+        click.echo(f"warning: {file.stem} is not listed, because {file} is missing; its key is not revoked", err=True)
 
 
 def _send_revocation(config: Config, name: str) -> int:

@@ -12,6 +12,7 @@ from replica_manager.admin.pki.certificates import key_id_of
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.keys import load_certificate, lost
 from replica_manager.config.key_files import (
+    MADE,
     OPERATORS,
     PROXIES,
     TPMS,
@@ -58,6 +59,12 @@ def last_key(file: Path) -> str:
     if file.exists():
         return key_id_of(load_certificate(file))
     return mark_of(file).read_text() if mark_of(file).exists() else ""
+
+
+def lost_files(directory: Path) -> list[Path]:
+    """Return the files of proxies or operators that `directory` has lost, and whose keys are not revoked."""
+    files = (directory / mark.name for mark in sorted((directory.parent / MADE / directory.name).glob("*.pem")))
+    return [file for file in files if not file.exists() and last_key(file) not in revoked_keys(directory.parent)]
 
 
 def require_unless_revoked(file: Path, kind: str) -> None:

@@ -3,12 +3,14 @@
 import shutil
 
 import pytest
+from click.testing import CliRunner
 
 from agreement.identifiers import MemberId
 from replica_manager.admin.pki import keys, operators, proxies
 from replica_manager.admin.pki.cell_keys import ensure_keys
 from replica_manager.admin.pki.errors import KeysError
 from replica_manager.admin.pki.signing_keys import ensure_membership
+from replica_manager.cli.root import spare
 from replica_manager.config.key_files import MADE, REVOKED, key_limits, limit_keys, revoked_keys
 from replica_manager.config.loader import load
 from replica_manager.config.paths import SERVED_MARK, CellPaths
@@ -124,6 +126,19 @@ def test_a_lost_key_gets_a_successor_only_after_its_revocation(tmp_path, issue, 
     revoke()
     issue(directory, config.cell.name)
     assert revoked_keys(directory) == {former} != {keys.key_id_of(keys.load_certificate(file))}
+
+
+@pytest.mark.parametrize("issue", [proxy, operator])
+def test_a_list_names_a_lost_key_until_it_is_revoked(tmp_path, issue):
+    config, directory = cell(tmp_path, HOSTS), tmp_path / "keys"
+    ensure_keys(config, directory)
+    file, revoke = issue(directory, config.cell.name)
+    file.unlink()
+    words = ["keys", issue.__name__, "list", "-c", str(config.path)]
+    assert f"{file.stem} is not listed" in CliRunner().invoke(spare, words).stderr
+    revoke()
+    result = CliRunner().invoke(spare, words)
+    assert (result.exit_code, "not listed" in result.stderr) == (0, False)
 
 
 def test_deleted_revocations_stay_in_force_and_are_made_again(tmp_path):
