@@ -11,6 +11,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 LINKS = (
     "agreement/import_aliases.py",
+    "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_mounts.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_older_status.py",
     "replica_manager/deploy/hosts/ansible/roles/spare/module_utils/spare_tpm.py",
 )

@@ -83,7 +83,7 @@ class DataPath(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, or fail before the command does anything."""
-        from replica_manager.system.mounts import require_mounted
+        from replica_manager.system.required_mounts import require_mounted
 
         if value == "":
             self.fail("the name is empty", param, ctx)

@@ -39,7 +39,7 @@ from replica_manager.services.errors import InstanceFailed, ServiceError
 from replica_manager.services.instance import Instance
 from replica_manager.services.wrapper_client import WrapperClient
 from replica_manager.state.loading import require_loads
-from replica_manager.system.mounts import require_mounted
+from replica_manager.system.required_mounts import require_mounted
 
 DEFAULT_MIGRATION: Final = "migrate"
 CONTAINER_MIGRATION: Final = "the container's migrations and entry point"

@@ -1,7 +1,6 @@
-"""Tells which file systems are mounted, and notices a path whose file system is absent.
+"""Tells which file systems are mounted, and which of those in /etc/fstab are not.
 
-The mount point of an absent file system is an ordinary directory. What is written there ends up on another disk, and
-the next mount hides it. What is read there is empty or outdated.
+The Ansible role has a link to this file, so it uses only the standard library.
 
 Source: proc(5), `mountinfo`; fstab(5). Both write white space and backslashes in octal. Names are arbitrary bytes.
 """
@@ -12,20 +11,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from replica_manager.system.directories import user_record
-from replica_manager.system.durable_files import replace_file
-from replica_manager.system.errors import ManagerError
-
 FSTAB = Path("/etc/fstab")
-
-
-class NotMounted(ManagerError):
-    """Raised when the file system that should hold a path is not mounted."""
-
-    def __init__(self, path: Path, point: Path, source: Path) -> None:
-        """The file `source` says that a file system belongs on `point`."""
-        super().__init__(f"{path} belongs on the file system at {point}, which is not mounted")
-        self.hint = f"mount it; if it is gone for good, delete {'its line in ' * (source == FSTAB)}{source}"
 
 
 def mount_table(process: int | None = None) -> str:
@@ -40,43 +26,31 @@ def mount_points() -> Iterator[tuple[str, Path]]:
         yield device.decode(), unescaped(point)
 
 
-def require_mounted(path: Path) -> None:
-    """Raise `NotMounted` if `path` lacks the file system that /etc/fstab names, or that `remember_mount` has seen."""
-    real = Path(os.path.realpath(path))
-    present = _mount_point_of(real)
-    for point, source in _expected(real):
-        # Only the path's own parents are resolved, because a look at another mount point may hang.
-        if any(one.is_relative_to(point) for one in (path.absolute(), real)):
-            place = Path(os.path.realpath(point))
-            if real.is_relative_to(place) and not present.is_relative_to(place):
-                raise NotMounted(path, point, source)
-
-
-def remember_mount(directory: Path) -> None:
-    """Record on which file system `directory` is, for mounts that /etc/fstab lacks. Needs a writable home."""
-    real = Path(os.path.realpath(directory))
-    if (point := _mount_point_of(real)) != Path("/"):
-        with contextlib.suppress(OSError):
-            _record(real).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            replace_file(_record(real), bytes(point))
-
-
-def _expected(real: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield mount points, each with the file that names it."""
-    with contextlib.suppress(OSError):
-        for fields in map(bytes.split, FSTAB.read_bytes().split(b"\n")):
-            if len(fields) > 1 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
-                yield unescaped(fields[1]), FSTAB
-    with contextlib.suppress(OSError):
-        yield Path(os.fsdecode(_record(real).read_bytes())), _record(real)
-
-
-def _mount_point_of(real: Path) -> Path:
+def mount_point_of(real: Path) -> Path:
+    """Return where the file system is mounted that has `real`, a path without symbolic links."""
     return max((point for _, point in mount_points() if real.is_relative_to(point)), default=Path("/"))
 
 
-def _record(real: Path) -> Path:
-    return user_record("directory", real, ".mount")
+def lacks_mount(path: Path, point: Path) -> bool:
+    """Return whether `path` is below `point`, and no file system is mounted there or between the two."""
+    real = Path(os.path.realpath(path))
+    # Only the path's own parents are resolved, because a look at another mount point may hang.
+    if not any(one.is_relative_to(point) for one in (path.absolute(), real)):
+        return False
+    place = Path(os.path.realpath(point))
+    return real.is_relative_to(place) and not mount_point_of(real).is_relative_to(place)
+
+
+def absent_mount(path: Path) -> Path | None:
+    """Return the mount point in /etc/fstab whose file system `path` lacks, if there is one."""
+    return next((point for point in _fstab_points() if lacks_mount(path, point)), None)
+
+
+def _fstab_points() -> Iterator[Path]:
+    with contextlib.suppress(OSError):
+        for fields in map(bytes.split, FSTAB.read_bytes().split(b"\n")):
+            if len(fields) > 1 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
+                yield unescaped(fields[1])
 
 
 def unescaped(field: bytes) -> Path:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.sites import token_site, wait_for_status
+from tests.hosts.sites import json_in, token_site, wait_for_status
 from tests.hosts.testbed import Bed, Guest, paced
 from tests.waiting import until
 
@@ -41,8 +41,8 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(b
         until(paced(is_archived), "an upload")
         return time.monotonic() - began_s
 
-    def digest() -> str:
-        (found,) = set(site.ask("checkpoint")["digests"].values())
+    def digest(code: int = 0) -> str:
+        (found,) = set(json_in(site.run("checkpoint", "-o", "json", code=code))["digests"].values())
         return found
 
     # Each host's archiver tells both servers what it has done.
@@ -58,7 +58,7 @@ def test_new_hosts_restore_the_site_to_the_second_before_a_destructive_request(b
     alpha.destroy()  # with the archiver that was working
     wait_for_status(beta, 3)
     site.fetch(beta, "t3")
-    before = digest()
+    before = digest(code=3)  # The lost server's disks are unchecked.
     time.sleep(1)
     second = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
     site.fetch(beta, "ruin4")

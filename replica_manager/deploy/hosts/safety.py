@@ -193,7 +193,14 @@ def _check_pause(survey: Survey, member: MemberId) -> None:
 
 
 def _check_bootstrap(survey: Survey) -> None:
-    """Refuse a bootstrap if a member has run before, and its state may only be unmounted or in another directory."""
+    """Refuse a bootstrap if a member has run before, and its state may only be unmounted or in another directory.
+
+    Even a state that is to be discarded must be mounted. Otherwise the next mount would bring it back.
+    """
+    for member in survey.members:
+        for point in survey.of(member).absent_mounts:
+            message = f"{title(member)} needs {point} on {survey.host_of(member)}, which is not mounted"
+            raise DeployError(message, "mount it; if it is gone for good, delete its line in /etc/fstab there")
     if survey.request.discard_state:
         return
     for member in survey.members:

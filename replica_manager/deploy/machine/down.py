@@ -27,8 +27,9 @@ from replica_manager.records.processes import ProcessRecord, ProcessRecords, Rep
 from replica_manager.server.domains.disks import foreign_owner, mark_of
 from replica_manager.server.storage.clean_stop import FORMER_CELL
 from replica_manager.state.presence import record_presence, recorded_presence, remove_needless_record
-from replica_manager.system.mounts import mount_points, require_mounted
+from replica_manager.system.mounts import mount_points
 from replica_manager.system.processes import ProcessIdentity, end_all, send, wait_until_ended
+from replica_manager.system.required_mounts import require_mounted
 
 TIMEOUT_S = 30.0
 """Time for a server to stop its domains and close its log before it is killed."""

@@ -25,7 +25,7 @@ from replica_manager.records.state_files.errors import StateFileError
 from replica_manager.records.state_files.state_disk import OpenStateFile
 from replica_manager.records.state_files.state_file import read_summary
 from replica_manager.system.durable_files import replace_file
-from replica_manager.system.mounts import NotMounted, remember_mount, require_mounted
+from replica_manager.system.required_mounts import NotMounted, remember_mount, require_mounted
 
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?P<cell>[a-z0-9-]+)-(?P<number>[0-9]{6,18})-(?P<time>[0-9]{8}T[0-9]{6}Z)\.state")

@@ -21,7 +21,7 @@ from replica_manager.config.schema import Config
 from replica_manager.state.backups.directory import BackupError, require_place
 from replica_manager.state.backups.time_limits import Ended, run_limited
 from replica_manager.system.durable_files import replace_file
-from replica_manager.system.mounts import remember_mount
+from replica_manager.system.required_mounts import remember_mount
 from replica_manager.system.scratch import locks_around
 
 KEYS_DIRECTORY = "backup-keys"

@@ -11,6 +11,7 @@ from replica_manager.state.backups.directory import BackupError
 from replica_manager.state.backups.restic import Restic
 from replica_manager.state.nfs.moving import find_tree
 from replica_manager.system import mounts
+from replica_manager.system.required_mounts import NotMounted, require_mounted
 
 
 @pytest.mark.parametrize(
@@ -41,10 +42,10 @@ def test_a_path_needs_the_file_system_that_fstab_names(
     mounts.FSTAB.write_text("\n".join(lines))
     mount_table.append(tmp_path / mounted)
     if is_refused:
-        with pytest.raises(mounts.NotMounted):
-            mounts.require_mounted(tmp_path / path)
+        with pytest.raises(NotMounted):
+            require_mounted(tmp_path / path)
     else:
-        mounts.require_mounted(tmp_path / path)
+        require_mounted(tmp_path / path)
 
 
 @pytest.mark.usefixtures("mount_table")
@@ -52,7 +53,7 @@ def test_an_empty_mount_point_becomes_neither_a_repository_nor_the_data_of_a_sit
     mounts.FSTAB.write_text(f"nas:/data {tmp_path} nfs\n")
     with pytest.raises(BackupError, match="not mounted"):
         Restic(str(tmp_path / "repository"), tmp_path / "keys").create()
-    with pytest.raises(mounts.NotMounted):
+    with pytest.raises(NotMounted):
         find_tree(None, [str(tmp_path)])
 
 

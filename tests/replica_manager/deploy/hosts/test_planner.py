@@ -2,14 +2,17 @@
 
 import dataclasses
 import itertools
+from pathlib import Path
 
 import pytest
 
 from replica_manager.deploy.errors import DeployError
-from replica_manager.deploy.hosts.facts import HostFacts, Package, Supplies
+from replica_manager.deploy.hosts.facts import HostFacts, Package, Request, Supplies
+from replica_manager.deploy.hosts.layout import layout_of
 from replica_manager.deploy.hosts.safety import disks_before_bootstrap
 from replica_manager.state.starting import Disks
 from tests.replica_manager.deploy.hosts.fake_hosts import DOWN, FRESH, IMAGE, MOVED, TEXT, FakeHosts, deployed, moved
+from tests.replica_manager.deploy.hosts.role_modules import load_module
 
 CHANGED = TEXT + "[timeouts]\nlag_ms = 20000\n"
 IN_TURN = ["restart witness-0", "restart server-1", "restart server-0"]
@@ -279,3 +282,15 @@ def test_each_unreachable_host_has_a_hint_and_only_a_deployed_cell_can_replace_o
             cell.plan()
         hint = caught.value.hint
         assert ("it is up" in hint, "--ask-sudo-password" in hint, "replace" in hint) == (True, True, is_deployed)
+
+
+def test_a_state_is_not_replaced_while_its_disk_is_not_mounted(tmp_path: Path) -> None:
+    cell, module = deployed(), load_module("spare_inspection")
+    (fstab := tmp_path / "fstab").write_text("/dev/sdb /var/lib/spare/shop/s0 ext4 nofail 0 0\n")
+    module.absent_mount.__globals__["FSTAB"] = fstab
+    module.unit_state = lambda _: {"MainPID": "0", "ActiveState": "inactive"}
+    member = layout_of(cell.config, Request("spare.toml"), "a")["members"]["server-0"] | {"address": "127.0.0.1"}
+    cell.change_member("a", "server-0", absent_mounts=module.inspect_member(member, tmp_path)["absent_mounts"])
+    assert not cell.plan().steps
+    with pytest.raises(DeployError, match="/var/lib/spare/shop/s0 on a, which is not mounted"):
+        cell.plan(discard_state=True)

@@ -194,14 +194,24 @@ def test_a_purge_deletes_only_the_domains_disks_from_a_mounted_disk(host: FakeHo
     (disk := host.root / STATE / member / "my disk").joinpath("a").mkdir(parents=True)
     for name in ("a/s0.g1.qcow2", "accounts.db"):
         (disk / name).touch()
-    host.module.MOUNTS = host.file.with_name("mounts")
-    host.module.MOUNTS.write_text(f"/dev/sdb {disk} ext4 rw 0 0\n".replace("my disk", r"my\040disk"))
+    host.module.mount_points = lambda: [("8:16", disk)]
     assert "keeping other files in" in host.remove(purge=True)
     assert host.files() == {*FOREIGN, f"{STATE}/{member}/my disk/accounts.db"}
 
 
 def test_other_files_stay_on_a_disk_that_is_a_members_directory(host: FakeHost) -> None:
     (host.root / STATE / "s0/accounts.db").touch()
-    host.module.mount_points = lambda: [host.root / STATE / "s0"]
+    host.module.mount_points = lambda: [("8:16", host.root / STATE / "s0")]
     host.remove(purge=True)
     assert host.files() == {*FOREIGN, f"{STATE}/s0/accounts.db"}
+
+
+@pytest.mark.parametrize("point", [STATE, f"{STATE}/s0", "srv"])
+def test_a_purge_needs_the_disks_that_fstab_names(host: FakeHost, point: str) -> None:
+    (fstab := host.file.with_name("fstab")).write_text(f"/dev/sdb {host.root / point} ext4 nofail 0 0\n")
+    host.module.absent_mount.__globals__["FSTAB"] = fstab
+    with pytest.raises(host.module.Failure, match="not mounted"):
+        host.remove(purge=True)
+    assert host.files() == SETTINGS | DATA | FOREIGN
+    host.remove()
+    assert host.files() == DATA | FOREIGN

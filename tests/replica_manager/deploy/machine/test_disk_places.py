@@ -20,6 +20,7 @@ from replica_manager.protocol.control_errors import ProcessError
 from replica_manager.server.domains.disks import find_unused
 from replica_manager.state.starting import Disks
 from replica_manager.system import mounts
+from replica_manager.system.required_mounts import NotMounted
 from tests.replica_manager.deploy.machine.fake_members import FILE, Cell, command
 
 LAYOUTS = {
@@ -187,7 +188,7 @@ def test_no_state_is_begun_or_given_up_below_an_empty_mount_point(tmp_path: Path
         assert (result.exit_code, "which is not mounted" in result.stderr) == (1, True), result.stderr
     for directory in (cell.paths.state_dir, tmp_path / "a"):
         shutil.rmtree(directory)
-    with pytest.raises(mounts.NotMounted):
+    with pytest.raises(NotMounted):
         check_start(cell.config, fresh=False, imports=True)
     mount_table.append(tmp_path / point)
     check_start(cell.config, fresh=False, imports=True)

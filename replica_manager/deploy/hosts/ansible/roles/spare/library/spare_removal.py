@@ -22,11 +22,11 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.spare_common import Failure
+from ansible.module_utils.spare_mounts import absent_mount, mount_points
 from ansible.module_utils.spare_swap import SwapFile
 
 SYSTEMD, PROGRAM, MACHINE_ID = Path("/etc/systemd/system"), Path("/usr/lib/spare"), Path("/etc/machine-id")
 TIMERS = Path("/var/lib/systemd/timers")
-MOUNTS = Path("/proc/self/mounts")
 DROP_INS = ("cell.conf", "state-directory.conf")
 DATA_KEYS = ("storage", "image_dir", "record", "state_dir")
 DISKS = r"s\d+\.g\d+(\.qcow2)?(\.(new|aside-.*|former-cell-.*))?"
@@ -67,6 +67,14 @@ def check_servers(layout: Any, cell_file: Path) -> None:
         raise Failure(cause, _OTHER_CELL)
 
 
+def check_mounts(places: list[Path]) -> None:
+    """Refuse a purge that would leave the data on a disk that is not mounted."""
+    for place in places:
+        if point := absent_mount(place):
+            cause = f"{place} belongs on the file system at {point}, which is not mounted"
+            raise Failure(cause, "mount it; if it is gone for good, delete its line in /etc/fstab")
+
+
 def check(layout: Any) -> None:
     """Refuse a host on which the names in `layout` belong to another cell."""
     check_servers(layout, Path(layout["gateway_cell_file"]))
@@ -82,6 +90,8 @@ def check(layout: Any) -> None:
     if cell_file.exists() and (name := tomllib.loads(cell_file.read_text("utf-8"))["cell"]["name"]) != cell:
         raise Failure(f"{cell_file} belongs to the cell {name}", _OTHER_CELL)
     (state,) = directories(member, "state_dir")
+    if layout["purge"]:
+        check_mounts([state, *matching(state, member["state_entries"]), *directories(member, "storage")])
     if (authority := state / "keys/authority.crt").exists():
         certificate = base64.b64decode(authority.read_text().split("-----")[2])
         if base64.b64decode(layout["authority"]) not in certificate:
@@ -176,8 +186,9 @@ def data(layout: Any) -> Iterator[Path]:
             for place in (catalog / ".containers", catalog / ".sandboxes", catalog):
                 yield from matching(place, member["images"])
             yield from (catalog / ".host", catalog / ".saved", catalog / ".incoming")
+    points = {point for _, point in mount_points()}
     for entry in matching(state, member["state_entries"]):
-        is_mounted_member = entry.name != "log" and not entry.is_symlink() and entry.resolve() in mount_points()
+        is_mounted_member = entry.name != "log" and not entry.is_symlink() and entry.resolve() in points
         yield from matching(entry, member["member_entries"]) if is_mounted_member else [entry]
     yield state / "keys"
 
@@ -227,17 +238,11 @@ def remove(path: Path) -> None:
     """
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
-    elif mounts := {point for point in mount_points() if point.is_relative_to(path.resolve())}:
+    elif mounts := {point for _, point in mount_points() if point.is_relative_to(path.resolve())}:
         for entry in set(path.resolve().iterdir()) - mounts:
             remove(entry)
     else:
         shutil.rmtree(path)
-
-
-def mount_points() -> list[Path]:
-    """Return all mount points. Unlike `Path.is_mount`, this finds bind mounts. Their escapes are octal; see proc(5)."""
-    points = (line.split()[1] for line in MOUNTS.read_bytes().splitlines())
-    return [Path(os.fsdecode(point.decode("unicode_escape").encode("latin-1"))) for point in points]
 
 
 def remove_if_empty(directory: Path) -> None:
