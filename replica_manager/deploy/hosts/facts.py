@@ -53,9 +53,9 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """One member on its host."""
 
     has_state: bool = False
+    """Whether it has an agreement log or domain disks."""
     absent_mounts: list[str] = []
     """The mount points in /etc/fstab that its state or its `storage` needs, and on which nothing is mounted."""
-    """Whether it has an agreement log or domain disks."""
     is_active: bool = False
     """Whether systemd runs the unit, or is about to restart it."""
     is_running: bool = False
