@@ -90,7 +90,7 @@ def test_a_client_can_send_a_whole_window_without_waiting_for_the_proxy(tmp_path
     asyncio.run(scenario())
 
 
-def test_only_the_connection_that_fills_the_proxys_memory_is_ended(tmp_path, monkeypatch) -> None:
+def test_only_the_connection_that_fills_the_proxys_memory_is_ended(tmp_path, monkeypatch, capsys) -> None:
     async def scenario() -> None:
         async with connector(tmp_path, listener(certificate(tmp_path, P256))) as connect:
             good, open_unread = (await connect("Deliver"))(), await connect("Broadcast")
@@ -102,7 +102,9 @@ def test_only_the_connection_that_fills_the_proxys_memory_is_ended(tmp_path, mon
 
             await exchange()
             calls = [open_unread(iter([bytes(WINDOW_BYTES - 1000)])) for _ in range(5)]
-            assert await calls[0].code() is grpc.StatusCode.UNAVAILABLE
+            # gRPC's client says INTERNAL if it is still writing when the connection ends.
+            assert await calls[0].code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL)
+            assert "unfinished messages exceed 4 MiB" in capsys.readouterr().out
             await exchange()
 
     monkeypatch.setattr("replica_manager.proxy.fabric.listener.UNREAD_BYTES_MAX", 4 << 20)

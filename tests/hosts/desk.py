@@ -53,12 +53,13 @@ class Cell:
     def hosts(self) -> list[Guest]:
         return [*self.servers, self.witness]
 
-    def spare(self, words: str) -> str:
-        """Run a command on the workstation, which must exit with 0."""
+    def spare(self, words: str, code: int = 0) -> str:
+        """Run a command on the workstation, which must exit with `code`."""
         began_s = time.monotonic()
-        output = self.desk.run(f"cd {self.name}; spare {words} 2>&1", timeout_s=COMMAND_TIMEOUT_S)
-        print(f"$ spare {words}  ({time.monotonic() - began_s:.0f} s)\n{output}\n", flush=True)
-        return output
+        done = self.desk.attempt(f"cd {self.name}; spare {words} 2>&1", timeout_s=COMMAND_TIMEOUT_S)
+        print(f"$ spare {words}  ({time.monotonic() - began_s:.0f} s)\n{done.stdout}\n", flush=True)
+        assert done.returncode == code, f"spare {words}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout.strip()
 
     def ask(self, words: str) -> dict[str, Any]:
         return json.loads(self.desk.run(f"cd {self.name}; spare {words} -o json"))

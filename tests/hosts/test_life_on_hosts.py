@@ -106,7 +106,7 @@ def replace_server_and_crash_the_other(bed: Bed, cell: Cell, load: Load) -> None
     cell.wait_for_status(3)
     (cell.servers[0],) = bed.start("delta")
     cell.servers[0].write("/etc/systemd/system/spare-server@.service.d/watchdog.conf", "[Service]\nWatchdogSec=30\n")
-    cell.spare(f"server replace 0 --host {cell.servers[0].address} --yes; test $? = 3")
+    cell.spare(f"server replace 0 --host {cell.servers[0].address} --yes", code=3)
     cell.desk.run(f"rm {cell.name}/keys/member-hosts/s0,*{lost}")
     cell.spare("status")
     assert cell.processes()[1:] == others
