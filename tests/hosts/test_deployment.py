@@ -75,7 +75,7 @@ def test_blank_hosts_get_an_empty_cell_only_if_the_operator_gives_the_state_up(b
     site.file.with_suffix(".state.json").unlink()  # Release 0.4.0 wrote none.
     site.refuse("an earlier deployment", "deploy")
     assert site.show(f"ls {STATE}/keys 2>/dev/null | wc -l") == ["0"] * 3
-    site.run("restore", "saved", *site.options)
+    site.run("restore", "saved", *site.options, code=3)  # The lost hosts have the authority's key.
     assert site.fetch(site.hosts[0]) == "t1"
     site.run("undeploy", "--purge", "--yes", *site.options[:2])
     site.run("deploy")
