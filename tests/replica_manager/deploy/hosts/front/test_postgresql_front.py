@@ -91,14 +91,16 @@ def test_haproxy_passes_no_http_and_ends_the_sessions_when_the_address_leaves(la
     command = ["env", f"CREDENTIALS_DIRECTORY={lab.directory}", "haproxy", "-db", "-n", "50", "-f", str(file)]
     lab.stack.callback(keep(subprocess.Popen([*lab.enter, *command])).kill)
 
-    def connect(port: int) -> socket.socket | None:
+    def attempt(port: int) -> socket.socket | None:
         with contextlib.suppress(ConnectionRefusedError):
             return keep(namespaces.call_in(lab.name, lambda: socket.create_connection((ADDRESS, port), 30)))
         return None
 
+    def connect(port: int) -> socket.socket:
+        return until(lambda: attempt(port), f"HAProxy on port {port}")  # It opens one port after the other.
+
     web = http.client.HTTPConnection("shop.test")
-    plain = until(lambda: connect(80), "HAProxy")
-    for web.sock in (plain, keep(tls.wrap_socket(connect(443), server_hostname="localhost"))):
+    for web.sock in (connect(80), keep(tls.wrap_socket(connect(443), server_hostname="localhost"))):
         assert get(web, "/sql/read")[0] == 404
     connect(5432).sendall(b"startup")
     listening.settimeout(30)
