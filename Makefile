@@ -1,4 +1,4 @@
-# Two commands do everything on any Linux with git, make and Python 3.11 or later: `make demo` and `make test`.
+# Two commands do everything on any Linux with git, make and Python 3.15 or later: `make demo` and `make test`.
 SHELL := /bin/bash
 PYTHON_BIN := .venv/bin
 # Cells and tests start many processes; without bytecode each would compile the whole product again.

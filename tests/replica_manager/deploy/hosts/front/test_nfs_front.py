@@ -131,5 +131,6 @@ def test_the_proxy_judges_the_real_address_of_a_client(lab: Lab, monkeypatch: py
     assert "an NFS call waits for the cell" not in log.read_text()
     connect(CLIENT, 700).sendall(call)
     until(lambda: "an NFS call waits for the cell" in log.read_text(), "the call")
-    (locker := connect(CLIENT, 0, (ADDRESS, 111))).sendall(marked(encode_call(1, LOCK_PROGRAM, 4, 2, None, bytes(4))))
+    locker = until(lambda: connect(CLIENT, 0, (ADDRESS, 111)), "HAProxy on port 111")
+    locker.sendall(marked(encode_call(1, LOCK_PROGRAM, 4, 2, None, bytes(4))))
     assert locker.recv(100) == marked(encode_reply(1, struct.pack(">II", 0, 2)))  # NLM4_DENIED_NOLOCKS
